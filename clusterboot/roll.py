@@ -17,6 +17,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from clusterboot import bootstrap
+from clusterboot.command_lines import REBALANCE, UP
 from clusterboot.deadline import Deadline
 from clusterboot.diagnosis.verdict import Verdict
 from clusterboot.errors import (
@@ -210,7 +211,7 @@ async def _ready(asked: Request) -> UpResult:
     moving = any(problem.kind is Kind.FOR_REBALANCE for problem in preview.warnings)
     if preview.plan.steps or moving:
         message = "the cluster is not what the topology says: no node is restarted before it is."
-        hint = f"run 'clusterboot up{' --rebalance' if moving else ''}' first"
+        hint = f"run '{REBALANCE if moving else UP}' first"
         raise Refused.of("not-as-written", message, hint=hint)
     if asked.dry_run:
         if not _can_roll(preview.verdict):
@@ -281,7 +282,7 @@ def _doubts(before: View, after: View, finished: Iterable[View]) -> Iterator[Pro
     name = before.name
     if after.id != before.id:
         message = f"{name} has come back as another node, with a new id: it has lost its cluster-config-file."
-        hint = f"write 'retire: [\"{before.id}\"]' into the topology and run 'clusterboot up --rebalance'; "
+        hint = f"write 'retire: [\"{before.id}\"]' into the topology and run '{REBALANCE}'; "
         hint += "see that the data folder of each node survives a restart"
         yield node_problem("restarted-empty", message, name, hint=hint)
     if after.me.slots:

@@ -23,6 +23,7 @@ PURE_ROOMS = f"{GROUND} nodes plan safety diagnosis results goal"
 ROOMS: dict[str, str] = {
     "errors": "",
     "addresses": "",
+    "command_lines": "",
     "slots": "errors",
     "wording": "",
     "background": "",
@@ -59,7 +60,7 @@ MODULES: dict[str, str] = {
         "rules wrong_values loader"
     ),
     "nodes": (
-        "views ports memory parsing borrowed versions command_lines addressing clones masterauth "
+        "views ports memory parsing borrowed versions addressing clones masterauth "
         "leftover_settings lost_primaries"
     ),
     "plan": "spread placement copy_pace steps shares contents open_slots restart_order",
@@ -91,7 +92,7 @@ MODULES: dict[str, str] = {
 # The rooms and modules that may use the connections. All others get the nodes as `wire/ask.Asker`.
 DOORS = {"wire/client": {"wire", "settings/helper", "throwaway", "commands"}, "wire/connection": {"wire"}}
 # What every room and module may import.
-ANYWHERE = {"addresses"}
+ANYWHERE = {"addresses", "command_lines"}
 PACKAGES = {
     "yaml": {"topology/document", "topology/syntax"},
     # The plugin hands tests a client of redis-py.
@@ -102,7 +103,7 @@ PACKAGES = {
 # No I/O, no clock, no asyncio, no random numbers.
 PURE = {
     *PURE_ROOMS.split(),
-    "addresses",
+    *ANYWHERE,
     "wire/node_commands",
     "wire/replies",
     "wire/traffic",

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from clusterboot import render
+from clusterboot.command_lines import STATUS
 from clusterboot.commands.connect import Access, ConnectOptions, access_to, connected, names_node, read_access
 from clusterboot.commands.node_arguments import given_nodes, in_words_of_options, load_new
 from clusterboot.commands.process import limit_output, reader_gone, run_async, send, writing
@@ -36,7 +37,7 @@ _HINTS = {
     **dict.fromkeys(
         ("connection-lost", "not-redis"),
         "check the port; for a cluster with TLS, 'clusterboot init --from HOST:PORT --tls' writes a file for "
-        "'clusterboot status'",
+        f"'{STATUS}'",
     ),
 }
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from clusterboot import render
+from clusterboot.command_lines import DOWN
 from clusterboot.commands.connect import OVERTIME, Access, ConnectOptions, connected, read_access
 from clusterboot.commands.process import limit_output, run_async
 from clusterboot.commands.shell import Shell
@@ -183,7 +184,7 @@ def _fail(shell: Shell, failed: ClusterbootError, local: Spawned | None) -> Exit
     if local and local.names:
         first, *others = failed.problems
         keys = " --keep-data" if local.kept else ""
-        stop = f"'clusterboot down{keys}' stops the local servers that were started"
+        stop = f"'{DOWN}{keys}' stops the local servers that were started"
         failed.problems = (first._replace(hint=f"{first.hint}; {stop}" if first.hint else stop), *others)
     problems, partial = failed.problems, failed.outcome
     if not isinstance(partial, UpResult):

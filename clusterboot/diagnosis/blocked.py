@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from clusterboot.addresses import BUS_OFFSET, Endpoint
+from clusterboot.command_lines import UP
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, GapKind, bus_problem
 from clusterboot.errors import Lasting, Problem
-from clusterboot.nodes.command_lines import UP
 from clusterboot.wording import agree, count, it_or_them, join_words, shortened
 
-THEN_UP = "then run 'clusterboot up'"
+THEN_UP = f"then run '{UP}'"
 _ORDER: tuple[GapKind, ...] = ("handshake", "noaddr", "fail", "fail?", "down", "one-sided", "met")
 
 
@@ -156,8 +156,8 @@ def moved(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
             f"{it_or_them(names)}: {agree('it', names)} {agree('is', names)} at {now} now; "
             f"{observed(tried, evidence)}."
         )
-    hint = "run 'clusterboot up': it tells the nodes each other's new addresses"
-    return bus_problem("node-moved", message, names[0], hint=hint, commands=UP, lasting=Lasting.FOR_UP)
+    hint = f"run '{UP}': it tells the nodes each other's new addresses"
+    return bus_problem("node-moved", message, names[0], hint=hint, commands=(UP,), lasting=Lasting.FOR_UP)
 
 
 def just_back(gaps: Sequence[Gap]) -> Problem:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from itertools import islice
 
+from clusterboot.command_lines import UP
 from clusterboot.diagnosis import wrong_address
 from clusterboot.diagnosis.bus import BusView, Evidence, bus_problem
 from clusterboot.diagnosis.gaps import MAX_ALIKE, explain_gaps
@@ -15,7 +16,6 @@ from clusterboot.diagnosis.priority import in_order
 from clusterboot.diagnosis.reasons import Explained, Findings, symptoms
 from clusterboot.diagnosis.replicas import unsynced
 from clusterboot.errors import Lasting, Problem
-from clusterboot.nodes.command_lines import UP
 from clusterboot.wording import shortened
 
 
@@ -50,5 +50,5 @@ def _apart(bus: BusView) -> list[Problem]:
     more = f" | and {len(groups) - MAX_ALIKE} more" if len(groups) > MAX_ALIKE else ""
     first, second = groups[0][0], groups[1][0]
     message = f"the nodes are {len(groups)} groups that do not know each other: {' | '.join(parts)}{more}."
-    hint = "run 'clusterboot up': it lets them meet"
-    return [bus_problem("not-met", message, first, second, hint, commands=UP, lasting=Lasting.FOR_UP)]
+    hint = f"run '{UP}': it lets them meet"
+    return [bus_problem("not-met", message, first, second, hint, commands=(UP,), lasting=Lasting.FOR_UP)]

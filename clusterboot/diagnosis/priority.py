@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from clusterboot.command_lines import UP
 from clusterboot.errors import Exit, Problem, Urgency
-from clusterboot.nodes.command_lines import UP
 
 _FIRST = "correct what is named above first"
 
@@ -27,7 +27,9 @@ def in_order(problems: Iterable[Problem]) -> tuple[Problem, ...]:
     if Urgency.KEYS_IN_DANGER in ranks:
         return tuple(map(_without_advice, shown))
     if Urgency.REFUSAL in ranks or Urgency.CLONE in ranks:
-        shown = [problem._replace(unless=_FIRST) if problem.commands == UP else problem for problem in shown]
+        shown = [
+            problem._replace(unless=_FIRST) if problem.commands == (UP,) else problem for problem in shown
+        ]
     return tuple(shown)
 
 

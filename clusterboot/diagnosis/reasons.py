@@ -10,21 +10,21 @@ from collections.abc import Iterator, Mapping, Sequence, Set
 from functools import partial
 from typing import NamedTuple
 
+from clusterboot.command_lines import REBALANCE, UP, call
 from clusterboot.diagnosis.priority import in_order
 from clusterboot.diagnosis.verdict import Judge, NodeHealth, Verdict
 from clusterboot.errors import Kind, Lasting, Problem, Urgency, not_ready
-from clusterboot.nodes.command_lines import UP, call
 from clusterboot.nodes.memory import is_full
 from clusterboot.nodes.views import Views
 from clusterboot.slots import NONE, Slots, union
 from clusterboot.wording import agree, count, join_words, shortened
 
-_UP = "run 'clusterboot up': it does what is missing"
+_UP = f"run '{UP}': it does what is missing"
 _PATIENCE = "gossip may still be under way: look again in a moment"
 # For servers before Redis 7, which do not count CLUSTER FORGET.
 _OR_FORGOTTEN = (
     "gossip may still be under way, and a node that was told to forget another (CLUSTER FORGET) refuses it "
-    "for 60 s: wait a minute and run 'clusterboot up' again"
+    f"for 60 s: wait a minute and run '{UP}' again"
 )
 symptom = partial(not_ready, urgency=Urgency.SYMPTOM)
 
@@ -121,7 +121,7 @@ def memory_full(judge: Judge, views: Views) -> Iterator[Problem]:
             "maxmemory-policy leaves nothing to evict.",
             full[0],
             hint="raise maxmemory, delete keys, or move slots away: add a node, or set 'balance: memory' if "
-            "others have room, then run 'clusterboot up --rebalance'",
+            f"others have room, then run '{REBALANCE}'",
             kind=Kind.MEMORY_FULL,
             lasting=Lasting.SETTING,
             replaces=frozenset(),
@@ -228,7 +228,7 @@ def _links(facts: Symptoms, name: str, health: NodeHealth) -> Iterator[Problem]:
 
 def _slots_unserved(facts: Symptoms) -> Iterator[Problem]:
     if facts.unserved:
-        yield slots_missing(facts.unserved, _UP, UP)
+        yield slots_missing(facts.unserved, _UP, (UP,))
 
 
 def _replicas_missing(facts: Symptoms) -> Iterator[Problem]:
@@ -242,7 +242,7 @@ def _replicas_missing(facts: Symptoms) -> Iterator[Problem]:
         which = shortened([f"{name} of {primary}" for name, primary in pairs])
         message = f"{len(pairs)} nodes are not replicas of their primaries yet: {which}."
     peer = primary if len(pairs) == 1 else None
-    yield symptom("replicas-missing", message, name, peer, _UP, commands=UP, lasting=Lasting.FOR_UP)
+    yield symptom("replicas-missing", message, name, peer, _UP, commands=(UP,), lasting=Lasting.FOR_UP)
 
 
 def _too_few_replicas(facts: Symptoms) -> Iterator[Problem]:

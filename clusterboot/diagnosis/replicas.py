@@ -7,11 +7,11 @@ from itertools import chain
 from typing import Any
 
 from clusterboot.addresses import Endpoint
+from clusterboot.command_lines import UP
 from clusterboot.diagnosis.blocked import THEN_UP
 from clusterboot.diagnosis.bus import Evidence
 from clusterboot.diagnosis.reasons import Findings
 from clusterboot.errors import Cause, Lasting, Problem, Urgency, not_ready
-from clusterboot.nodes.command_lines import UP
 from clusterboot.nodes.masterauth import give_masterauth
 from clusterboot.nodes.ports import dials_old_address, port_for
 from clusterboot.nodes.versions import missing_modules, version_problem
@@ -116,7 +116,7 @@ def _has_old_address(replica: _Replica) -> Iterator[Problem]:
         known = ("", None, source.ip, source.me.ip, source.config.get("cluster-announce-ip"))
         if replica.info.get("master_host") not in known or dials_old_address(view, source):
             why = f": it still looks for it at {replica.to}, its address before"
-            yield replica.lags(why, f"run 'clusterboot up': it shows {replica.name} the new one", commands=UP)
+            yield replica.lags(why, f"run '{UP}': it shows {replica.name} the new one", commands=(UP,))
 
 
 def _lacks_module(replica: _Replica) -> Iterator[Problem]:

@@ -14,11 +14,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 from clusterboot.addresses import BUS_OFFSET, Endpoint, is_loopback_address
+from clusterboot.command_lines import UP, call, configure
 from clusterboot.diagnosis.blocked import THEN_UP, cannot_reach, observed, stuck
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, bus_problem
 from clusterboot.errors import Lasting, Problem
 from clusterboot.nodes.addressing import BUS_PORT, IP, PORT, PUBLISH
-from clusterboot.nodes.command_lines import UP, call, configure
 from clusterboot.nodes.views import View, grouped, number
 from clusterboot.wording import agree, it_or_them, join_words, shortened
 
@@ -244,7 +244,7 @@ def forgotten(bus: BusView, evidence: Evidence, peer: str, nodes: Sequence[str])
         told = [name for name in bus.names if name in evidence.forgot]
     cause = f"{shortened(told)} {agree('was', told)} told to forget a node (INFO commandstats)"
     message = f"{how}; {cause}: most likely {peer}, which is then refused for 60 s{news}."
-    wait = "wait a minute and run 'clusterboot up' again: it goes on from here"
+    wait = f"wait a minute and run '{UP}' again: it goes on from here"
     way = f"if it still says this, let TCP port {end.port} of {peer} through for {join_words(nodes)}"
     return bus_problem("forgotten", message, nodes[0], peer, f"{wait}; {way}", lasting=Lasting.MAY_PASS)
 
@@ -277,5 +277,5 @@ def left_alone(names: Sequence[str], how: str) -> Problem:
         f"{shortened(names)} {agree('knows', names)} no other node any more, and the others still list "
         f"{it_or_them(names)} (CLUSTER NODES): {how}."
     )
-    hint = f"run 'clusterboot up': it joins {join_words(names)} to the others again"
-    return bus_problem("node-reset", message, names[0], hint=hint, commands=UP, lasting=Lasting.FOR_UP)
+    hint = f"run '{UP}': it joins {join_words(names)} to the others again"
+    return bus_problem("node-reset", message, names[0], hint=hint, commands=(UP,), lasting=Lasting.FOR_UP)

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import pairwise
 
 from clusterboot.addresses import BUS_OFFSET, Endpoint, is_numeric
+from clusterboot.command_lines import REBALANCE, STATUS
 from clusterboot.errors import Problem, warning
 from clusterboot.goal.situation import last_above
 from clusterboot.nodes.addressing import contradictions
@@ -123,7 +124,7 @@ def _without_gaps(owned: Mapping[str, Slots]) -> Mapping[str, Slots]:
 def _warnings(silent: Sequence[str], gone: Sequence[str]) -> Iterator[Problem]:
     if silent:
         message = f"{shortened(silent)} cannot be used now: the file has what the others say."
-        hint = "'clusterboot status' with the file says why"
+        hint = f"'{STATUS}' with the file says why"
         yield warning("members-silent", message, silent[0], hint=hint)
     if gone:
         ids = shortened([id_[:8] for id_ in gone])
@@ -131,6 +132,6 @@ def _warnings(silent: Sequence[str], gone: Sequence[str]) -> Iterator[Problem]:
             f"{ids} {agree('is', gone)} listed without an address of {agree('its', gone)} own: the file has "
             f"{it_or_them(gone)} in a comment."
         )
-        forget = "'clusterboot up --rebalance' lets the others forget it"
+        forget = f"'{REBALANCE}' lets the others forget it"
         hint = f"if a node is gone for good, uncomment it under 'retire': {forget}"
         yield warning("members-gone", message, gone[0], hint=hint)

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 
 from clusterboot.addresses import is_loopback
+from clusterboot.command_lines import REBALANCE, UP
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.goal.situation import Situation
 from clusterboot.goal.stages import NEW, Pins, owned_and_wanted
@@ -57,7 +58,7 @@ def _other_number_of_primaries(situation: Situation) -> Iterator[Problem]:
         return
     verb, primaries = "is" if serving == 1 else "are", count(serving, "primary", "primaries")
     message = f"there {verb} {primaries}, the topology asks for {wanted}: the primaries are kept."
-    drains = "'clusterboot up --rebalance' drains primaries that are replicas by the file"
+    drains = f"'{REBALANCE}' drains primaries that are replicas by the file"
     other_way = f"spell out every role: {drains}" if serving > wanted else "add a node to it"
     yield warning("primaries-differ", message, hint=f"adapt 'replicas' in the topology, or {other_way}")
 
@@ -123,20 +124,20 @@ def _role_differs(node: Node, pins: Pins, called: Collection[str]) -> Iterator[P
     if pin is None:
         return
     if pin.role == "replica" and role == "primary":
-        hint = "'clusterboot up --rebalance' swaps the roles back; or swap them in the topology"
+        hint = f"'{REBALANCE}' swaps the roles back; or swap them in the topology"
         if all(head in called for head, other in pins.items() if other.role == "primary"):
             reset = f"run CLUSTER RESET SOFT on {name}, which empties this replica"
-            hint = f"{reset}, then 'clusterboot up --rebalance'; or change its role in the topology"
+            hint = f"{reset}, then '{REBALANCE}'; or change its role in the topology"
         message = (
             f"{name} is a replica of {pin.primary} now, not a primary as in the topology: a failover is kept."
         )
         yield _failover("failed-over", message, name, pin.primary, hint)
     elif pin.role == "replica" and wanted and pin.primary not in (wanted, pins.get(wanted, NEW).primary):
         message = f"{name} replicates {pin.primary}, not {wanted} as in the topology: that is kept."
-        hint = f"'clusterboot up --rebalance' moves {name}; or change the topology"
+        hint = f"'{REBALANCE}' moves {name}; or change the topology"
         yield warning("replica-moved", message, name, pin.primary, hint)
     elif pin.role == "primary" and role == "replica":
-        hint = "'clusterboot up --rebalance' swaps the roles, or drains it; or change the topology"
+        hint = f"'{REBALANCE}' swaps the roles, or drains it; or change the topology"
         message = f"{name} is a primary now, not a replica as in the topology: a failover is kept."
         yield _failover("failed-over", message, name, wanted, hint)
 
@@ -200,9 +201,9 @@ def fewer_replicas(topology: Topology, fresh: Placement, target: Placement, pins
         return
     heads = {name: pin.primary for name, pin in pins.items() if pin.primary}
     spare = next((name for name, head in heads.items() if have[head] > wanted.get(head, 0)), None)
-    hint = "add a node to the topology and run 'clusterboot up': it becomes a replica there"
+    hint = f"add a node to the topology and run '{UP}': it becomes a replica there"
     if spare:
-        move = f"'clusterboot up --rebalance' moves {spare} there, which {heads[spare]} can spare"
+        move = f"'{REBALANCE}' moves {spare} there, which {heads[spare]} can spare"
         hint = f"{move}; or {hint}"
     which = shortened([f"{name} has {have[name] or 'none'} of {wanted[name]}" for name in lacking])
     primaries = count(len(lacking), "primary has", "primaries have")
@@ -238,5 +239,5 @@ def slots_differ(owned: Mapping[str, Slots], wants: Wanted) -> Iterator[Problem]
         else:
             texts.append(f"{name} has {count(len(owned[name]), 'slot')} instead of {goal[name]}")
     message = f"the slots do not lie as the topology says: {shortened(texts)}. They are kept."
-    hint = "run 'clusterboot up' with --rebalance to move them"
+    hint = f"run '{UP}' with --rebalance to move them"
     yield warning("shares-differ", message, differing[0], hint=hint)

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 
+from clusterboot.command_lines import REBALANCE, TAKEOVER, call
 from clusterboot.errors import Problem, refusal
 from clusterboot.goal.situation import Situation
-from clusterboot.nodes.command_lines import REBALANCE, TAKEOVER, call
 from clusterboot.nodes.views import grouped
 from clusterboot.plan.contents import load_not_counted, load_word
 from clusterboot.plan.placement import called_primaries
@@ -65,7 +65,7 @@ def _importing_replicas(situation: Situation) -> Iterator[Problem]:
                 f"{name} is importing slots, and would become a replica of {spot.primary}: a reshard is "
                 "under way or was interrupted."
             )
-            hint = "wait until it is done; 'clusterboot up --rebalance' finishes what an interrupted run left"
+            hint = f"wait until it is done; '{REBALANCE}' finishes what an interrupted run left"
             yield refusal("resharding", message, name, spot.primary, hint)
 
 
@@ -106,7 +106,7 @@ def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
     for name, view in views.items():
         if not view.keys or view.me.slots or view.me.replica or view.me.moving:
             continue
-        hint = "run 'clusterboot up --rebalance' with this topology: it keeps all keys, and deletes copies"
+        hint = f"run '{REBALANCE}' with this topology: it keeps all keys, and deletes copies"
         if not served:
             # It claims them when it loads the keys (verifyClusterConfigWithData).
             hint = f"run SAVE on {name} and start it again: it serves the slots of its keys then; or take it "

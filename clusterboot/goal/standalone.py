@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from clusterboot.addresses import BUS_MODE, BUS_OFFSET
+from clusterboot.command_lines import REBALANCE
 from clusterboot.errors import Problem, node_problem, warning
 from clusterboot.nodes.memory import memory
 from clusterboot.nodes.parsing import parse_fields, parse_info
@@ -151,7 +152,7 @@ def _around(server: Standalone, view: View, needed: Sequence[str]) -> Iterator[P
     if server.libraries:
         libraries = count(server.libraries, "library", "libraries")
         message = f"{name} has {libraries} of functions, which each primary needs."
-        hint = "'clusterboot up --rebalance' loads them on new primaries; load later ones on each"
+        hint = f"'{REBALANCE}' loads them on new primaries; load later ones on each"
         yield warning("functions-needed", message, name, hint=hint)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator
 
+from clusterboot.command_lines import REBALANCE
 from clusterboot.errors import Problem, Refused, warning
 from clusterboot.jobs import redis, valkey
 from clusterboot.jobs.job import Job, JobPace, Window, shown, slots_moving
@@ -71,7 +72,7 @@ def cancelled_job_warnings(jobs: Iterable[Job], views: Views) -> list[Problem]:
 
 def running_job_warnings(jobs: Iterable[Job], views: Views) -> list[Problem]:
     """Return a warning for each job."""
-    hint = "let it end; 'clusterboot up --rebalance' ends one that fails again and again"
+    hint = f"let it end; '{REBALANCE}' ends one that fails again and again"
     return _warnings(jobs, views, "{} is getting {}.", hint)
 
 

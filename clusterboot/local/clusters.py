@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from clusterboot.command_lines import DOWN
 from clusterboot.disk import records
 from clusterboot.disk.records import Record
 from clusterboot.disk.topology_file import STDIN
@@ -121,7 +122,7 @@ def _plan(servers: Sequence[Server], recorded: SpawnedCluster) -> dict[Server, S
     for server in servers:
         if plan[server] == "running" and not answers(server):
             node = running[server.endpoint]
-            hint = f"resume it with 'kill -CONT {node.pid}' if it is stopped; or run 'clusterboot down', "
+            hint = f"resume it with 'kill -CONT {node.pid}' if it is stopped; or run '{DOWN}', "
             hint += "which ends all servers of its cluster and deletes their keys"
             problems.append(shutdown.stuck(node, hint))
     if problems:
@@ -206,7 +207,7 @@ def _end(running: Sequence[SpawnedNode]) -> None:
     for survivor in process.end(names):
         name = names[survivor]
         message = f"{name}: its server (process {survivor.pid}) does not end."
-        hint = "kill it yourself, then run 'clusterboot down' again"
+        hint = f"kill it yourself, then run '{DOWN}' again"
         problems.append(node_problem("server-not-stopped", message, name, hint=hint))
     if problems:
         raise NodeFailed(*problems)

@@ -7,6 +7,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
+from clusterboot.command_lines import STATUS, UP
 from clusterboot.errors import Exit, Problem, from_problems, node_problem
 from clusterboot.local.server import LOG, PIDFILE, is_of, read_reply, send, unsaved
 from clusterboot.local.spawned import SpawnedNode
@@ -54,7 +55,7 @@ def in_order(running: Sequence[SpawnedNode], *, ended: bool) -> tuple[list[Spawn
         elif ended and {"role:slave", "master_link_status:down"} <= info:
             why = "it replicates a server that has ended, and may have their only copy"
             hint = "wait up to half a minute until it has taken over, then run this again; if it does not, "
-            hint += "'clusterboot status' says what to do"
+            hint += f"'{STATUS}' says what to do"
             problems.append(unsaved(node.name, why, hint)._replace(exit=Exit.REFUSED))
         (replicas if "role:slave" in info else primaries).append(node)
     if problems:
@@ -67,7 +68,7 @@ def save_and_end(nodes: Sequence[SpawnedNode], end: float) -> None:
 
     Raises NodeFailed with all that have not saved their keys; a server that cannot save them keeps running.
     """
-    again = "run this again, or 'clusterboot up --spawn' to start the others again"
+    again = f"run this again, or '{UP} --spawn' to start the others again"
     problems: list[Problem] = []
     asked: list[tuple[SpawnedNode, socket.socket]] = []
     for node in nodes:
@@ -87,7 +88,7 @@ def save_and_end(nodes: Sequence[SpawnedNode], end: float) -> None:
             hint = "it ends when it is done; --timeout waits longer"
             problems.append(unsaved(node.name, "it is still writing them", hint))
         elif not has_saved(node):
-            hint = f"'clusterboot up --spawn' starts it again; {log}"
+            hint = f"'{UP} --spawn' starts it again; {log}"
             problems.append(unsaved(node.name, "it was killed", hint))
     if problems:
         raise from_problems(problems)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Literal
 
 from clusterboot.addresses import BUS_MODE, Endpoint
+from clusterboot.command_lines import DOWN, UP
 from clusterboot.errors import Exit, NodeFailed, Problem, UsageError, warning
 from clusterboot.local.binary import Binary, locate
 from clusterboot.local.server import CONFIG, Server, folder_name, unsaved
@@ -122,7 +123,7 @@ def differences(
             if settings := sorted({name for name, _ in old.items() ^ new.items()}):
                 what = f"with other settings than the topology has now ({shortened(settings)})"
                 names_by_difference[what].append(node.name)
-    hint = "run 'clusterboot down --keep-data', then 'clusterboot up --spawn': they start with their keys"
+    hint = f"run '{DOWN} --keep-data', then '{UP} --spawn': they start with their keys"
     warnings = []
     for what, names in names_by_difference.items():
         message = f"{count(len(names), 'spawned server')} {agree('runs', names)} {what}: {shortened(names)}."
@@ -145,7 +146,7 @@ def _settings(server: Server) -> dict[str, str]:
 def check_logs(servers: Iterable[Server]) -> None:
     """Raise NodeFailed for killed servers that are to start without the file that has their keys."""
     hint = "set appendonly to yes in servers.config again, and run this again; without it they start with "
-    hint += "their keys after 'clusterboot down --keep-data'"
+    hint += f"their keys after '{DOWN} --keep-data'"
     problems = []
     for server in servers:
         with suppress(FileNotFoundError):

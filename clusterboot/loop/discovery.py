@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from clusterboot.addresses import Endpoint
+from clusterboot.command_lines import UP
 from clusterboot.errors import NodeFailed
 from clusterboot.goal.describe import Answers
 from clusterboot.loop.look import look_at
@@ -25,7 +26,7 @@ async def discover(seed: Node, fleet: Asker, within: float, *, wait: float = 0.0
     first = (await look_at(fleet, [seed.name], until=until, wait=wait)).all[seed.name]
     if len(first.peers) == 1 and not first.me.slots:
         message = f"{seed.name} is in no cluster: it knows no other node and has no slots."
-        hint = f"'clusterboot init {seed.address}' writes a file, with which 'clusterboot up' forms one"
+        hint = f"'clusterboot init {seed.address}' writes a file, with which '{UP}' forms one"
         raise NodeFailed.of("no-cluster", message, node=seed.name, hint=hint)
     answers: dict[str, tuple[Endpoint, View]] = {}
     asked: set[Endpoint] = set()

@@ -6,6 +6,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 
+from clusterboot.command_lines import REBALANCE
 from clusterboot.errors import Exit, NodeFailed, Problem, from_problems, refusal
 from clusterboot.goal.examine import Goal
 from clusterboot.loop.act import command
@@ -84,7 +85,7 @@ async def keys_elsewhere(
 
 
 def _stranded(node: str, new_owner: str, keys: str, consequence: str, remedy: str) -> Problem:
-    hint = f"run 'clusterboot up --rebalance' with this topology: {remedy}"
+    hint = f"run '{REBALANCE}' with this topology: {remedy}"
     return refusal("keys-elsewhere", f"{node} holds {keys}: clients {consequence}.", node, new_owner, hint)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Sequence
 
+from clusterboot.command_lines import REBALANCE
 from clusterboot.deadline import Deadline
 from clusterboot.errors import Exit, Kind, NodeFailed, OutOfTime, Problem, from_problems, not_ready
 from clusterboot.loop.act import FLUSH_FUNCTIONS
@@ -35,7 +36,7 @@ _LATE_SECONDS = 0.5
 _RESET_SECONDS = 30.0
 _WHOLE = (
     "to let some members leave a cluster that goes on, list these under 'retire', all others under 'nodes', "
-    "and run 'clusterboot up --rebalance'; to reset the whole cluster, list all members under 'nodes'"
+    f"and run '{REBALANCE}'; to reset the whole cluster, list all members under 'nodes'"
 )
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping
 
+from clusterboot.command_lines import REBALANCE
 from clusterboot.errors import NodeFailed, Problem, warning
 from clusterboot.loop.key_copies import in_database, key_counts
 from clusterboot.nodes.memory import memory
@@ -73,7 +74,7 @@ def _moves(state: Mapping[str, str]) -> bool:
 
 def unserved_warnings(views: Views, unserved_keys: Mapping[str, int]) -> Iterator[Problem]:
     """Yield a warning for each node that has such keys."""
-    hint = "run 'clusterboot up --rebalance' with this topology: it gives them back or keeps them"
+    hint = f"run '{REBALANCE}' with this topology: it gives them back or keeps them"
     for name, total in unserved_keys.items():
         keys = f"{count(total, 'key')} in slots that it does not serve, which no client finds"
         lost = ", and which it may delete at its next start" if views[name].deletes_keys else ""

@@ -14,8 +14,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from clusterboot.addresses import BUS_OFFSET, Endpoint, is_loopback_address, is_numeric
+from clusterboot.command_lines import call, configure
 from clusterboot.errors import Problem, refusal
-from clusterboot.nodes.command_lines import call, configure
 from clusterboot.nodes.ports import port
 from clusterboot.nodes.views import View, Views, grouped, number
 from clusterboot.topology import Announce, Node, Topology

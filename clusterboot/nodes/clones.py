@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from clusterboot.addresses import Endpoint
+from clusterboot.command_lines import call
 from clusterboot.errors import Problem, Urgency, refusal
 from clusterboot.nodes.addressing import meeting_point
-from clusterboot.nodes.command_lines import call
 from clusterboot.nodes.parsing import own_links
 from clusterboot.nodes.ports import port
 from clusterboot.nodes.views import View, number

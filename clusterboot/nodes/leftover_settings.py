@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from clusterboot.command_lines import UP
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.nodes.borrowed import (
     BARRIER,
@@ -37,7 +38,7 @@ def lowered_by_other_runs(views: Views) -> Iterator[Problem]:
                 f"{count(len(names), 'node has', 'nodes have')} {kind}, set by a run that is still active or "
                 f"was interrupted: {shortened(names)}.",
                 names[0],
-                hint="if no other run is active, 'clusterboot up' restores them",
+                hint=f"if no other run is active, '{UP}' restores them",
                 kind=Kind.SETTINGS_LOWERED,
             )
 

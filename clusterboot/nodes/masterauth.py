@@ -6,8 +6,8 @@ from collections.abc import Collection, Iterator, Mapping
 from shlex import quote
 from typing import Any
 
+from clusterboot.command_lines import call
 from clusterboot.errors import Kind, Problem, refusal, warning
-from clusterboot.nodes.command_lines import call
 from clusterboot.nodes.views import Views
 from clusterboot.wording import agree, clause, shortened
 

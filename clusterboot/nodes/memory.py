@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from clusterboot.command_lines import REBALANCE
 from clusterboot.errors import Problem, warning
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.topology import Topology
@@ -78,7 +79,7 @@ def uneven_memory(topology: Topology, views: Views) -> Iterator[Problem]:
     # If it refuses writes already, the cluster is not Ready for that reason, which has the same hint.
     if full[first] < NEARLY_FULL or evenly > ROOM or is_full(views[first]):
         return
-    hint = "run 'clusterboot up --rebalance', which shares out the memory evenly"
+    hint = f"run '{REBALANCE}', which shares out the memory evenly"
     if topology.balance != "memory":
         chosen = any(node.slots is not None for node in topology.nodes)
         without = ", without 'slots' at its nodes" if chosen else ""

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import permutations
 from typing import Literal
 
+from clusterboot.command_lines import DOWN
 from clusterboot.errors import Kind, Lasting, Problem, not_ready, refusal, warning
 from clusterboot.nodes.views import View, Views, grouped
 from clusterboot.wording import agree, clause, join_words, shortened
@@ -57,7 +58,7 @@ _HINT_STRANGERS = "upgrade one of them, or give each a cluster of its own"
 _HINT_MEMBERS = "let the nodes of one version leave soon: list them under 'retire', and run 'up --rebalance'"
 _HINT_RUNNING = (
     "upgrade {}, or list newer nodes instead and the old ones under 'retire' ('up --rebalance'); where the "
-    "nodes hold no data yet, run 'clusterboot down TOPOLOGY --reset --yes' and then "
+    f"nodes hold no data yet, run '{DOWN} --reset --yes' and then "
     "'up', which makes primaries of the older ones"
 )
 

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from clusterboot.addresses import is_loopback
+from clusterboot.command_lines import REBALANCE
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.nodes.versions import Formats, reads
 from clusterboot.plan.spread import Fit, closeness, format_shares, level, pair, pick
@@ -261,7 +262,7 @@ def _warnings(
             f"{shortened(idle)} {'is a primary' if len(idle) == 1 else 'are primaries'} "
             "without slots: slots that are served stay where they are, and a tiny weight gets none.",
             idle[0],
-            hint=f"{first}'clusterboot up --rebalance' moves slots there",
+            hint=f"{first}'{REBALANCE}' moves slots there",
             kind=Kind.NO_SLOTS,
         )
     zones, hosts = [], []

@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from clusterboot.addresses import BUS_MODE
+from clusterboot.command_lines import UP
 from clusterboot.errors import Problem, refusal
 from clusterboot.nodes.masterauth import locked_out
 from clusterboot.nodes.views import View, Views
@@ -156,5 +157,5 @@ def restart_refusals(steps: Iterable[Step], views: Views, needed: Mapping[str, i
                 f"{step.node} has no replica, and there is no other primary for its slots: clients would get "
                 "errors while it restarts.",
                 step.node,
-                hint="add a replica to the topology and run 'clusterboot up', then run this command again",
+                hint=f"add a replica to the topology and run '{UP}', then run this command again",
             )

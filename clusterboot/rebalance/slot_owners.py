@@ -11,6 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from math import inf
 
+from clusterboot.command_lines import STATUS
 from clusterboot.deadline import Deadline
 from clusterboot.errors import Cause, Kind, NodeFailed, Problem, node_problem
 from clusterboot.nodes.parsing import parse_fields, parse_nodes
@@ -97,7 +98,7 @@ async def agreed(
 def _no_agreement(name: str, target: View, slots: Slots) -> Problem:
     message = f"{name} still does not say that {target.name} serves {slots.named}, {duration(_AGREE)} after "
     message += "they moved there."
-    hint = f"check the bus connections of {name} with 'clusterboot status', then run the same command again"
+    hint = f"check the bus connections of {name} with '{STATUS}', then run the same command again"
     return node_problem("slots-disagree", message, name, target.name, hint)
 
 

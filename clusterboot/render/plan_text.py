@@ -8,6 +8,7 @@ from typing import Any
 from rich.cells import cell_len
 
 from clusterboot.addresses import Endpoint
+from clusterboot.command_lines import UP
 from clusterboot.nodes.views import grouped
 from clusterboot.plan import steps as kinds
 from clusterboot.plan.steps import Forget, Meet, MoveSlots, Plan, Step
@@ -43,7 +44,7 @@ def plan(page: Page, result: Validated) -> None:
         page.line()
         page.line(("'clusterboot plan --format json' lists every node and step", DIM))
     page.line()
-    page.line(("  → ", DIM), words.with_file("for the live nodes: 'clusterboot up --dry-run'"), hang=4)
+    page.line(("  → ", DIM), words.with_file(f"for the live nodes: '{UP} --dry-run'"), hang=4)
 
 
 def _shares(sizes: Sequence[int]) -> str:

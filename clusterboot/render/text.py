@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 
 from clusterboot import results
+from clusterboot.command_lines import DOWN, UP
 from clusterboot.diagnosis.verdict import answers
 from clusterboot.errors import Kind
 from clusterboot.plan.restart_order import Restart, described
@@ -230,7 +231,7 @@ def down(page: Page, result: results.DownResult) -> None:
     if result.kept:
         # Servers that were killed may not have saved any.
         keys = "these keys" if result.stopped else "the keys that they had saved"
-        later = f"'clusterboot up --spawn' goes on with {keys}, 'clusterboot down' deletes them"
+        later = f"'{UP} --spawn' goes on with {keys}, '{DOWN}' deletes them"
         page.line(("  → ", DIM), words.with_file(later), hang=4)
     if result.left and not (result.stopped or result.gone or result.reset):
         started = "'clusterboot ls' lists what 'up --spawn' has started"

@@ -35,10 +35,8 @@ _MAX_MARKS = 2
 _MAX_RETIRED = 10
 _ID = re.compile("[0-9a-f]{40}")
 _TO_RUNNER = re.compile(r"^([ \t]*):(?=:)|##(?=\w*\[)", re.MULTILINE)
-# The commands in hints that need a topology file, and the file that this process was called with.
-_COMMAND = re.compile(
-    r"(?:(?<![^'\n])|(?<=&& ))clusterboot (up|status|down|call)(?: TOPOLOGY)?(?='|$| --(?!help))"
-)
+# Where `command_lines` leaves room for the topology file, and the file that this process was called with.
+_COMMAND = re.compile(r"clusterboot (\w+) TOPOLOGY\b")
 _called_with = {"file": "TOPOLOGY"}
 _shown_with: set[str] = set()
 # By kind, in the order in which they are sent.
@@ -262,7 +260,7 @@ def name_file(file: str | os.PathLike[str]) -> None:
 
 
 def with_file(hint: str) -> str:
-    """Return a hint with the topology file in each command that needs it, so that users can copy it."""
+    """Return a hint with the topology file in place of TOPOLOGY, so that users can copy it."""
 
     def command(match: re.Match[str]) -> str:
         _shown_with.add(_called_with["file"])

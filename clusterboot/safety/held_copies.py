@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import inf
 
+from clusterboot.command_lines import TAKEOVER, call, configure, send
 from clusterboot.errors import Problem, warning
 from clusterboot.nodes.borrowed import DEFAULTS, DELAY
-from clusterboot.nodes.command_lines import TAKEOVER, call, configure, send
 from clusterboot.nodes.ports import dials
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.wording import agree, clause, it_or_them, join_words

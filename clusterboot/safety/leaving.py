@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from clusterboot.command_lines import DOWN, REBALANCE
 from clusterboot.errors import Cause, Exit, Kind, Problem, refusal, warning
 from clusterboot.nodes.addressing import listed_at
 from clusterboot.nodes.lost_primaries import heir_of
@@ -63,8 +64,7 @@ class Leaving(NamedTuple):
                 f"{clause(names, 'is')} to leave the cluster (retire) and "
                 f"{agree('has', names)} not left yet.",
                 names[0],
-                hint="run 'clusterboot up --rebalance': it drains, forgets and resets what is listed under "
-                "retire",
+                hint=f"run '{REBALANCE}': it drains, forgets and resets what is listed under retire",
                 kind=Kind.FOR_REBALANCE,
             )
 
@@ -208,8 +208,8 @@ def _unknown(entry: Retire) -> Problem:
 def _elsewhere(entry: Retire, views: Views) -> Problem:
     """Warn of an entry that serves in another cluster; the nodes `views` may have formed a second one."""
     move = (
-        "; or, if its data is to move here: run 'clusterboot down TOPOLOGY --reset --yes', which frees these "
-        "nodes while they are empty, then 'clusterboot up TOPOLOGY --rebalance'"
+        f"; or, if its data is to move here: run '{DOWN} --reset --yes', which frees these "
+        f"nodes while they are empty, then '{REBALANCE}'"
     )
     message = f"{entry.name} under retire serves slots, but not of this cluster: its data stays where it is."
     hint = f"delete the entry{'' if any(view.keys for view in views.values()) else move}"

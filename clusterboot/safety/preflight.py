@@ -11,6 +11,7 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from functools import partial
 
 from clusterboot.addresses import BUS_OFFSET, is_loopback_address
+from clusterboot.command_lines import REBALANCE
 from clusterboot.errors import Exit, Kind, Problem, Urgency, refusal, warning
 from clusterboot.nodes.addressing import contradictions, listed_at, meeting_point, unusable_announcements
 from clusterboot.nodes.masterauth import locked_out, locked_out_after_failover
@@ -165,7 +166,7 @@ def _slots_open(views: Views) -> Iterator[Problem]:
             f"{clause(names, 'has')} slots that are being migrated or imported: "
             f"{shortened(_open_slots(views))}. They are being moved, or that was interrupted."
         )
-        hint = "wait until it is done; 'clusterboot up --rebalance' finishes what an interrupted run left"
+        hint = f"wait until it is done; '{REBALANCE}' finishes what an interrupted run left"
         yield warning("slots-open", message, names[0], hint=hint, kind=Kind.FOR_REBALANCE)
 
 
@@ -191,7 +192,7 @@ def stale_marks_left(marks: Mapping[str, Slots]) -> Iterator[Problem]:
             f"replicas still mark slots as half moved, and their primaries do not: {which}. If such a "
             "replica takes over, it can send clients to the wrong node."
         )
-        hint = "run 'clusterboot up --rebalance': it clears these marks"
+        hint = f"run '{REBALANCE}': it clears these marks"
         yield warning("slots-open", message, next(iter(marks)), hint=hint, kind=Kind.FOR_REBALANCE)
 
 

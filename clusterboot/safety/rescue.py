@@ -12,9 +12,9 @@ from shlex import quote
 from typing import NamedTuple, TypedDict
 
 from clusterboot.addresses import Endpoint
+from clusterboot.command_lines import REBALANCE, TAKEOVER, call, send
 from clusterboot.errors import Cause, Lasting, Problem, Urgency, refusal
 from clusterboot.nodes.borrowed import DELAY
-from clusterboot.nodes.command_lines import REBALANCE, TAKEOVER, call, send
 from clusterboot.nodes.lost_primaries import (
     LostPrimary,
     electable,

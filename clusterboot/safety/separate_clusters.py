@@ -11,8 +11,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
+from clusterboot.command_lines import DOWN, REBALANCE, call
 from clusterboot.errors import Problem, refusal
-from clusterboot.nodes.command_lines import REBALANCE, call
 from clusterboot.nodes.views import Views
 from clusterboot.plan.placement import Placement
 from clusterboot.plan.steps import DropSlots, connected_groups
@@ -127,10 +127,7 @@ def outranked_owners(views: Views) -> Iterator[Problem]:
 
 def _left_over(topology: Topology, views: Views, fresh: Placement, groups: list[_Group]) -> Iterator[Problem]:
     """Refuse slots that fresh nodes would not have there, or that two groups own; no node has keys."""
-    hint = (
-        f"{_ONE_EACH}; if this is left over from another attempt, 'clusterboot down TOPOLOGY --reset --yes' "
-        "empties the nodes"
-    )
+    hint = f"{_ONE_EACH}; if this is left over from another attempt, '{DOWN} --reset --yes' empties the nodes"
     for cluster in groups if topology.slots == "auto" else ():
         for name in cluster.owners:
             if extra := views[name].me.slots - fresh.spots[name].slots:

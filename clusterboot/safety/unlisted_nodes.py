@@ -16,8 +16,8 @@ from functools import cached_property, partial
 from typing import NamedTuple
 
 from clusterboot.addresses import Endpoint, is_loopback_address
+from clusterboot.command_lines import REBALANCE
 from clusterboot.errors import Kind, Problem, refusal
-from clusterboot.nodes.command_lines import REBALANCE
 from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.plan.steps import connected_groups
 from clusterboot.safety.rescue import Remedy, all_lost, give_up
@@ -101,7 +101,7 @@ def unsafe_to_replace(
                     "wait until a replica has taken over, which may take half a minute, and run this again"
                     if name in restarted
                     else "start it again with its data; or wait until a replica was promoted, list another "
-                    "node instead and this one under 'retire', and run 'clusterboot up --rebalance'"
+                    f"node instead and this one under 'retire', and run '{REBALANCE}'"
                 )
                 message = (
                     f"{name} does not run and is a primary of the cluster by the view of {teller}: an empty "

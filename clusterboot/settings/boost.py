@@ -13,6 +13,7 @@ from contextlib import suppress
 from math import inf
 from typing import Protocol
 
+from clusterboot.command_lines import STATUS, UP
 from clusterboot.errors import Kind, NodeFailed, Problem, node_problem, warning
 from clusterboot.nodes import borrowed
 from clusterboot.nodes.borrowed import BARRIER, COUNTING, DELAY, LOAD, TIMEOUT, Settings, decode_mark
@@ -250,7 +251,7 @@ class Boost:
         if not names:
             return
         if why := await self._start_helper():
-            hint = "should this run be killed, run 'clusterboot up': it restores them"
+            hint = f"should this run be killed, run '{UP}': it restores them"
             message = f"settings of nodes are changed for a while without a helper: {why}."
             self.warnings.append(warning("no-helper", message, hint=hint))
         holds = (self._hold(name, counting, elections=elections, migration=migration) for name in names)
@@ -334,9 +335,9 @@ class Boost:
     def _problem(self, reasons: Mapping[str, str]) -> Problem:
         """Return the problem that nodes are not restored, for `reasons`."""
         name, self._reason = next(iter(reasons.items()))
-        hint = "run 'clusterboot up', which restores them"
+        hint = f"run '{UP}', which restores them"
         if self._helper is not None and (self._lowered or self._held):
-            wait = "wait for a helper process that still tries; if 'clusterboot status' shows them then"
+            wait = f"wait for a helper process that still tries; if '{STATUS}' shows them then"
             hint = f"{wait}, {hint}"
         held = self._held.get(name, {TIMEOUT: ""})
         what = "elections or replica migration off"

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from clusterboot.addresses import is_loopback
+from clusterboot.command_lines import UP
 from clusterboot.errors import Cause, Problem, node_problem
 from clusterboot.topology import Auth, Node, Tls
 from clusterboot.wire.connection import ssl_reason
@@ -85,7 +86,7 @@ def _not_listening(node: Node, ip: str, tls: Tls | None) -> Problem:
     # --spawn starts servers on this machine, without TLS.
     spawn = ""
     if tls is None and is_loopback(node.host):
-        spawn = " ('clusterboot up --spawn' starts an empty one, unless 'down --keep-data' has stopped it)"
+        spawn = f" ('{UP} --spawn' starts an empty one, unless 'down --keep-data' has stopped it)"
     hint = f"start the server{spawn}, or fix its host and port in the topology"
     text = f"cannot be reached: nothing listens at {_where(node, ip)}."
     return _problem("connection-refused", text, node, hint)

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 from typing import Self, TypeAlias
 
+from clusterboot.command_lines import STATUS
 from clusterboot.errors import Cause, Kind, NodeFailed, Problem, node_problem
 from clusterboot.wire.node_commands import name_of, rules_of
 from clusterboot.wording import shortened
@@ -78,7 +79,7 @@ _KINDS = {
     "cluster-down": (
         r"CLUSTERDOWN\b",
         "{node} says that the cluster is down: {text}",
-        "run 'clusterboot status TOPOLOGY' for the reasons",
+        f"run '{STATUS}' for the reasons",
     ),
     "busy": (r"BUSY\b", "{node} takes no other commands now: {text}", "wait for it{or_kill}"),
 }

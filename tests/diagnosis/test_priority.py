@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from clusterboot.command_lines import UP
 from clusterboot.diagnosis.priority import in_order
 from clusterboot.errors import Exit, Urgency, node_problem, not_ready, refusal, warning
-from clusterboot.nodes.command_lines import UP
 
 DOWN = node_problem("connection-refused", "a cannot be reached.", "a", hint="start it")
 EMPTIED = refusal("primary-emptied", "b is empty.", "b", hint="hold", urgency=Urgency.KEYS_IN_DANGER)
-MISSING = not_ready("slots-missing", "no node serves 5.", hint="run up", commands=UP, urgency=Urgency.SYMPTOM)
+MISSING = not_ready(
+    "slots-missing", "no node serves 5.", hint="run up", commands=(UP,), urgency=Urgency.SYMPTOM
+)
 STATE = not_ready("state-fail", "c says cluster_state:fail.", "c", urgency=Urgency.SYMPTOM)
 UNSEEN = not_ready("not-seen", "c does not see a.", "c", "a", urgency=Urgency.SYMPTOM)
 

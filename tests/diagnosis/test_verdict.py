@@ -71,7 +71,7 @@ def lists_too(name: str, *peers: Peer, but: str = "-") -> Change:
 PORTS = dict(zip(NAMES, range(7001, 7007), strict=True))
 SHAKING = stranger(1, flags=("handshake",))
 DOWN = {"role": "slave", "master_link_status": "down"}
-UP = "\n  → run 'clusterboot up': it does what is missing"
+UP = "\n  → run 'clusterboot up TOPOLOGY': it does what is missing"
 MISCONF, DENIED = "MISCONF Errors writing to the AOF file", "NOPERM this user has no permissions"
 REASONS: dict[str, Change] = {
     "one does not list another": lists_too("a", but="b"),

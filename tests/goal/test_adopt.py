@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from clusterboot.command_lines import REBALANCE
 from clusterboot.diagnosis.verdict import lost_slots
 from clusterboot.goal.adopt import adopt
 from clusterboot.goal.differences import fewer_replicas, roles_differ
-from clusterboot.nodes.command_lines import REBALANCE
 from clusterboot.nodes.views import Views
 from clusterboot.plan.placement import Placement, Spot, place
 from clusterboot.plan.steps import AddSlots, Meet, MoveSlots, Replicate, SetEpoch, Step, plan
@@ -219,7 +219,7 @@ def test_keys_of_a_member_without_slots_are_refused_except_by_a_rebalance() -> N
     views = build(THREE, "a:0-8191 b:8192-16383 c*3", "abc").views()
     [refusal] = adopt(THREE, views).refusals
     assert refusal.code == "keys-without-slots"
-    assert "up --rebalance" in str(refusal.hint)
+    assert "up TOPOLOGY --rebalance" in str(refusal.hint)
     assert refusal.commands == (REBALANCE,)
     assert adopt(THREE, views, rebalance=True).refusals == ()
     # A node that joins with keys becomes a primary: as a replica it would lose them.
@@ -249,7 +249,7 @@ def test_a_primary_that_cannot_read_the_others_data_is_upgraded_before_it_gets_s
     pins = {name: Spot("primary", None, slots(share)) for name, share in zip("abc", shares, strict=True)}
     [warning] = place(file("a b c d"), pins, dict.fromkeys("abc", 13) | {"d": old}).warnings
     assert warning.code == "primary-without-slots"
-    hint = "'clusterboot up --rebalance' moves slots there"
+    hint = "'clusterboot up TOPOLOGY --rebalance' moves slots there"
     first = "upgrade d, which cannot read the data of the others; then "
     assert warning.hint == first * upgrades + hint
 

@@ -45,6 +45,5 @@ def shown(problems: Iterable[Problem]) -> str:
         if problem.unless:
             lines.append(f"    first: {problem.unless}")
         # Commands that the hint already has, as most with `up`, are not repeated.
-        hint = f"{problem.hint} clusterboot up TOPOLOGY"
-        lines += [line for line in problem.commands if line not in hint]
+        lines += [line for line in problem.commands if line not in (problem.hint or "")]
     return "\n".join(lines)

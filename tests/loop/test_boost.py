@@ -325,7 +325,7 @@ async def test_settings_that_cannot_be_restored_are_an_error_that_names_the_next
     why = f"b refused CONFIG SET {TIMEOUT}: ERR no"
     assert problem.message == f"b may still have lowered settings, with elections off: {why}."
     assert problem.hint.startswith("wait for a helper process") == helped
-    assert problem.hint.endswith("run 'clusterboot up', which restores them")
+    assert problem.hint.endswith("run 'clusterboot up TOPOLOGY', which restores them")
     assert helper is None or helper.dismissed == []
 
 
@@ -548,7 +548,7 @@ async def test_nodes_that_refuse_to_be_held_are_named_and_keep_later_changes_of_
     await boost.hold("a", migration=True)
     [no_helper], boost.warnings = boost.warnings, []
     assert no_helper.code == "no-helper"
-    assert no_helper.hint == "should this run be killed, run 'clusterboot up': it restores them"
+    assert no_helper.hint == "should this run be killed, run 'clusterboot up TOPOLOGY': it restores them"
     fleet.refuse("a", "CONFIG", "SET")
     await boost.hold("a", elections=True)
     fleet.refuse("b", "CONFIG", "GET")

@@ -111,7 +111,7 @@ def test_a_nearly_full_primary_is_a_warning_while_others_have_room(
     ],
 )
 def test_the_hint_depends_on_the_file(topology: Topology, hint: str | None) -> None:
-    run = "'clusterboot up --rebalance', which shares out the memory evenly"
+    run = "'clusterboot up TOPOLOGY --rebalance', which shares out the memory evenly"
     assert [problem.hint for problem in warnings_of(topology, "a=95/100 b=40/100")] == (
         [f"{hint} {run}"] if hint else []
     )

@@ -95,8 +95,8 @@ def test_a_node_that_no_other_sees_stands_out(unseen: Mapping[str, str], alone: 
 @pytest.mark.parametrize(
     ("hint", "typed"),
     [
-        ("run 'clusterboot up': it does it", "run 'clusterboot up a.yaml': it does it"),
-        ("'clusterboot up --rebalance' moves it", "'clusterboot up a.yaml --rebalance' moves it"),
+        ("run 'clusterboot up TOPOLOGY': it does it", "run 'clusterboot up a.yaml': it does it"),
+        ("'clusterboot up TOPOLOGY --rebalance' moves it", "'clusterboot up a.yaml --rebalance' moves it"),
         ("'clusterboot down TOPOLOGY --reset --yes'", "'clusterboot down a.yaml --reset --yes'"),
         ("run 'clusterboot down b.yaml'", "run 'clusterboot down b.yaml'"),
         ("run this:\nclusterboot call TOPOLOGY -- PING", "run this:\nclusterboot call a.yaml -- PING"),

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 import pytest
 
+from clusterboot.command_lines import REBALANCE
 from clusterboot.errors import Problem
-from clusterboot.nodes.command_lines import REBALANCE
 from clusterboot.nodes.views import Views
 from clusterboot.safety.held_copies import copies_held
 from clusterboot.safety.rescue import merged_clusters, urgent_problems, with_way_out

@@ -75,7 +75,9 @@ def test_causes_that_form_a_circle_are_explained(error: Exception, cause: Except
 
 def test_the_hint_for_a_refused_connection_on_this_machine_has_a_command_that_starts_a_server() -> None:
     here = node("a", host="127.0.0.1")
-    assert "('clusterboot up --spawn' starts" in str(explain(ConnectionRefusedError(), here, "", None).hint)
+    assert "('clusterboot up TOPOLOGY --spawn' starts" in str(
+        explain(ConnectionRefusedError(), here, "", None).hint
+    )
 
 
 @pytest.mark.parametrize(

@@ -1,14 +1,14 @@
-"""Lines for a shell that change nodes of the topology, for `commands` of a problem. Pure."""
+"""The commands that hints name, as lines for a shell. `render` writes the file in place of TOPOLOGY. Pure."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from shlex import quote
 
-from clusterboot.nodes.views import grouped
-
-UP = ("clusterboot up TOPOLOGY",)
-REBALANCE = "clusterboot up TOPOLOGY --rebalance"
+UP = "clusterboot up TOPOLOGY"
+REBALANCE = f"{UP} --rebalance"
+STATUS = "clusterboot status TOPOLOGY"
+DOWN = "clusterboot down TOPOLOGY"
 TAKEOVER = "CLUSTER FAILOVER TAKEOVER"
 
 
@@ -22,7 +22,10 @@ def send(commands: Mapping[str, Iterable[str]], *, everyone: bool = False) -> tu
 
     `everyone`: they are all nodes of the topology, so a line for all of them need not name any.
     """
-    nodes = grouped((command, name) for name, lines in commands.items() for command in lines)
+    nodes: dict[str, list[str]] = {}
+    for name, lines in commands.items():
+        for command in lines:
+            nodes.setdefault(command, []).append(name)
     total = len(commands) if everyone else 0
     return tuple(call(() if len(names) == total else names, command) for command, names in nodes.items())
 
