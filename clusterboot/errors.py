@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from enum import Enum, Flag, IntEnum, auto
 from functools import partial
-from typing import ClassVar, NamedTuple, Self
+from typing import ClassVar, NamedTuple, Self, TypedDict
 
 
 class Exit(IntEnum):
@@ -110,7 +110,7 @@ class Kind(Enum):
     NO_SLOTS = auto()
     # By its settings or its version a replica cannot begin to copy its primary.
     CANNOT_ATTACH = auto()
-    # A living member that the topology does not list.
+    # A member that the topology does not list, living or lost.
     STRANGER = auto()
     SETSLOT_REFUSED = auto()
     SETSLOT_AT_REPLICA = auto()
@@ -146,21 +146,32 @@ class Lasting(Enum):
     COSTS_KEYS = auto()
 
 
+class Remedy(TypedDict, total=False):
+    """What to do about a problem, as fields of `Problem`."""
+
+    hint: str | None
+    extra_lines: tuple[str, ...]
+    commands: tuple[str, ...]
+    retire: tuple[str, ...]
+
+
 class Problem(NamedTuple):
     """One thing that is wrong: a reason in a verdict, a warning, or part of an exception.
 
     `code` is stable, for scripts. `message` is one sentence that names the node; `hint` is the next step.
     `node` and `peer` are names in the topology, or addresses without one. `exit` is the exit status for this
-    problem alone. `file`, `line` and `column` (from 1) are its place in a topology file. `passes`: it ends by
-    itself, though others with this code may not; `lasting` says it of all with this code.
+    problem alone. `file`, `line` and `column` (from 1) are its place in a topology file. `lasting` says how
+    long it stays, unless this one is known to end on its own (`passes`).
 
     `commands` are lines for a shell that do what the hint says, in order; with TOPOLOGY for the file. What a
     person has to make sure of before them is `unless`: it is shown before the hint, and is no part of it.
-    `retire` are ids to write under that key of the file. `kind` says what a run does about the problem.
+    `retire` are ids to write under that key of the file. `extra_lines` are shown below the hint, but are not
+    for scripts: a line for redis-cli, or more steps. A hint is never edited: a caller that knows more adds
+    `remarks`, which are shown after it, or gives the problem another one (`with_hint`).
 
-    `urgency` says what is shown first. Less urgent problems that it `replaces` are left out: all of a code or
-    of an exit status, or those of a code about one node, as (code, node). That the cluster is down
-    (`state-fail`) follows from whatever else is wrong.
+    `kind` says what a run does about the problem, `urgency` what is shown first. Less urgent problems that it
+    `replaces` are left out: all of a code or of an exit status, or those of a code about one node, as (code,
+    node). By default that is `state-fail`: the cluster is down because of whatever else is wrong.
     """
 
     code: str
@@ -176,6 +187,8 @@ class Problem(NamedTuple):
     commands: tuple[str, ...] = ()
     unless: str | None = None
     retire: tuple[str, ...] = ()
+    extra_lines: tuple[str, ...] = ()
+    remarks: tuple[str, ...] = ()
     kind: Kind = Kind.OTHER
     urgency: Urgency = Urgency.CAUSE
     replaces: frozenset[str | Exit | tuple[str, str]] = frozenset({"state-fail"})
@@ -186,8 +199,44 @@ class Problem(NamedTuple):
         """What a run can do about the failure of a node, whatever is said of it."""
         return _CAUSES.get(self.code, Cause.OTHER)
 
+    @property
+    def remedy(self) -> Remedy:
+        """What to do about it, for a problem that follows from this one."""
+        return Remedy(
+            hint=self.hint, extra_lines=self.extra_lines, commands=self.commands, retire=self.retire
+        )
 
-warning = partial(Problem, exit=Exit.DONE, urgency=Urgency.WARNING)
+    @property
+    def advice(self) -> str:
+        """What a person has to do, as text; `render` adds the commands and fills in the file."""
+        hint = "; ".join(filter(None, (self.hint, *self.remarks)))
+        return "\n".join((", then ".join(filter(None, (self.unless, hint))), *self.extra_lines))
+
+    @property
+    def commands_below(self) -> tuple[str, ...]:
+        """The commands that the advice does not name: they are shown below it."""
+        return tuple(command for command in self.commands if command not in self.advice)
+
+    def with_hint(
+        self,
+        hint: str | None,
+        *,
+        unless: str | None = None,
+        commands: tuple[str, ...] = (),
+        retire: tuple[str, ...] = (),
+        extra_lines: tuple[str, ...] = (),
+    ) -> Problem:
+        """Return the problem with this advice in place of all that it had."""
+        return self._replace(
+            hint=hint, unless=unless, commands=commands, retire=retire, extra_lines=extra_lines, remarks=()
+        )
+
+    def with_remarks(self, *remarks: str) -> Problem:
+        """Return the problem with more to say after its hint."""
+        return self._replace(remarks=(*self.remarks, *filter(None, remarks)))
+
+
+warning = partial(Problem, exit=Exit.DONE)
 # Whatever forbids a change says more of members outside the file than that a node lists them.
 refusal = partial(
     Problem,

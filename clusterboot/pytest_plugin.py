@@ -186,7 +186,7 @@ def _reason(problem: Problem) -> str:
     """Return a problem as text, with its place in a file and its hint."""
     place = [str(part) for part in (problem.file, problem.line, problem.column) if part is not None]
     message = ": ".join(filter(None, (":".join(place), problem.message)))
-    return "\n  → ".join(filter(None, (message, (problem.hint or "").replace("\n", "\n    "))))
+    return "\n  → ".join(filter(None, (message, problem.advice.replace("\n", "\n    "))))
 
 
 def _turns(config: pytest.Config) -> Turns | None:

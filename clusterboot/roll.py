@@ -269,12 +269,12 @@ async def _restart(asked: Request, name: str, views: Views, finished: Iterable[s
         # The command of a service manager fails if the server exits at its start.
         away = await _why_away(asked.fleet, before)
         message = f"the command for {name} ended with exit status {status}."
-        hint = _hint("look at what it has printed", away[0].cause if away else Cause.OTHER, before)
-        raise NodeFailed.of("restart-failed", message, node=name, hint=hint)
+        problem = node_problem("restart-failed", message, name, hint="look at what it has printed")
+        raise NodeFailed(problem.with_remarks(_needed_to_start(before, away[0]) if away else ""))
     await _until_back(asked, before)
     after = (await look_at(asked.fleet, [name])).all[name]
-    if problem := next(_doubts(before, after, [views[other] for other in finished]), None):
-        raise NodeFailed(problem)
+    if doubt := next(_doubts(before, after, [views[other] for other in finished]), None):
+        raise NodeFailed(doubt)
 
 
 def _doubts(before: View, after: View, finished: Iterable[View]) -> Iterator[Problem]:
@@ -321,8 +321,9 @@ async def _why_away(fleet: Asker, before: View) -> tuple[Problem, int] | None:
         server, data = await fleet.ask(name, ("INFO", "server"), PERSISTENCE)
     except NodeFailed as failed:
         [problem] = failed.problems
-        hint = _HINTS.get(problem.cause, problem.hint or "")
-        return problem._replace(hint=_hint(hint, problem.cause, before)), 0
+        if problem.cause in _HINTS:
+            problem = problem.with_hint(_HINTS[problem.cause])
+        return problem.with_remarks(_needed_to_start(before, problem)), 0
     fields = parse_fields(text(server)) | parse_fields(text(data))
     if fields.get("run_id", before.run_id) == before.run_id:
         message = f"{name} has not restarted: it is still the same process."
@@ -333,8 +334,7 @@ async def _why_away(fleet: Asker, before: View) -> tuple[Problem, int] | None:
     return None
 
 
-def _hint(hint: str, cause: Cause, before: View) -> str:
-    """Return a hint with the setting that a newer version needs, if the server seems not to have started."""
+def _needed_to_start(before: View, away: Problem) -> str:
+    """Return the setting that a newer version needs, if the server seems not to have started."""
     # A proxy, or a name that disappears with the server, gives any of these causes.
-    needed = after_upgrade(before) if cause in Cause.UNREACHED else ""
-    return f"{needed}: {hint}" if needed else hint
+    return after_upgrade(before) if away.cause in Cause.UNREACHED else ""

@@ -284,6 +284,19 @@ def test_only_what_shows_problems_compares_their_codes() -> None:
     assert not comparisons, "\n".join(comparisons)
 
 
+def test_no_hint_is_edited() -> None:
+    """Only `errors` and `render` read a hint; the others add remarks, or replace it with `with_hint`."""
+    edits = [
+        f"{path}:{node.lineno}: {ast.unparse(node)}"
+        for module, path in ALL
+        if not within(module, CODE_READERS)
+        for node in ast.walk(ast.parse(path.read_text()))
+        if (isinstance(node, ast.Attribute) and node.attr == "hint")
+        or (isinstance(node, ast.Call) and re.search(r"\._replace\([^()]*\bhint=", ast.unparse(node)))
+    ]
+    assert not edits, "\n".join(edits)
+
+
 def test_the_reader_of_imports_finds_every_kind_of_import(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -72,4 +72,5 @@ def _of_options(problem: Problem, hints: Mapping[str, str]) -> Problem:
     message = problem.message
     for in_file, in_options in _IN_OPTIONS.items():
         message = message.replace(in_file, in_options)
-    return problem._replace(message=message, hint={**_HINTS, **hints}.get(problem.code, problem.hint))
+    problem, hint = problem._replace(message=message), {**_HINTS, **hints}.get(problem.code)
+    return problem.with_hint(hint) if hint else problem

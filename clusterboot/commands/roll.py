@@ -19,7 +19,7 @@ from clusterboot.commands.connect import OVERTIME, ConnectOptions, connected, re
 from clusterboot.commands.process import limit_output, run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.disk.kept_values import KeptValues
-from clusterboot.errors import ClusterbootError, Exit, Interrupted, Problem, usage_error
+from clusterboot.errors import ClusterbootError, Exit, Interrupted, Kind, usage_error
 from clusterboot.results import RollResult
 from clusterboot.settings.helper_client import HelperClient
 from clusterboot.throwaway import guardian_client
@@ -27,6 +27,7 @@ from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import until
 from clusterboot.wording import count
 
+_RESUME = "this goes on from there:"
 _FIELDS = ("host", "port", "name", "zone")
 # Runs a command and exits with its status; after a signal with the number that shells use.
 _RUN = """
@@ -62,7 +63,7 @@ def roll(
     limit_output(lambda: deadline.seconds, results=False)
     restarts = _Restarts(shell, command, time.time() if since_seconds is None else since_seconds)
 
-    async def work() -> tuple[RollResult, list[Problem]]:
+    async def work() -> RollResult:
         seconds = deadline.seconds + OVERTIME
         helper = HelperClient(topology, access.credentials, seconds, beats=True, tap=shell.log_file)
         # Never a screen that is redrawn: what the command prints comes between the lines.
@@ -81,13 +82,14 @@ def roll(
                     helper=helper,
                     keep=KeptValues().keep,
                 )
-                return await rolling.roll(request), report.warned
+                return await rolling.roll(request)
 
     try:
-        result, warned = run_async(work())
+        result = run_async(work())
     except ClusterbootError as failed:
         return _fail(shell, failed, restarts)
-    shell.warn([problem for problem in result.warnings if problem not in warned])
+    # Warnings about keys were printed when they were found.
+    shell.warn([problem for problem in result.warnings if problem.kind is not Kind.KEYS_AT_RISK])
     shell.result(lambda: render.json.roll(result), lambda page: render.text.roll(page, result, commands))
     return Exit.DONE
 
@@ -99,26 +101,28 @@ def _fail(shell: Shell, failed: ClusterbootError, restarts: _Restarts) -> Exit:
     if number := sum(step.kind == "restart" for step in failed.outcome.steps):
         shell.note(f"{count(number, 'node')} restarted before this")
     first, *others = failed.problems
-    hint = "" if isinstance(failed, Interrupted) else first.hint or ""
-    if "\n" not in hint:  # what follows is a command to paste
-        first = first._replace(hint="; then ".join(filter(None, (hint, restarts.resume))))
+    if isinstance(failed, Interrupted) or not first.advice:
+        first = first.with_hint(_RESUME, extra_lines=(restarts.resume,))
+    # Other lines to paste may save keys: nothing comes between them and their hint.
+    elif not (first.extra_lines or first.commands_below):
+        first = first.with_remarks(f"then {_RESUME}")._replace(extra_lines=(restarts.resume,))
     problems = (first, *others)
     return shell.fail("roll", problems, render.json.roll(failed.outcome, problems))
 
 
 class _Restarts:
-    """Runs the user's command for one node after the other. `resume` says how another run continues."""
+    """Runs the user's command for one node after the other. With the line `resume` another run continues."""
 
     def __init__(self, shell: Shell, command: Sequence[str], since: float) -> None:
         self._shell = shell
         self._command = command
         self.begun = False
-        self.resume = f"this goes on from there:\n{_resuming_command(command, since)}"
+        self.resume = _resuming_command(command, since)
 
     async def restart(self, node: Node, descriptors: Sequence[int]) -> int:
         """Run the command for a node, with these descriptors open, and return its exit status."""
         if not self.begun:
-            self._shell.note(f"If this run is killed, {self.resume}")
+            self._shell.note(f"If this run is killed, {_RESUME}\n{self.resume}")
         self.begun = True
         process = _start(_filled(self._command, node), descriptors)
 

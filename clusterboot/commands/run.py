@@ -90,7 +90,7 @@ def _explained(shell: Shell, work: Callable[[], int]) -> int:
     except Interrupted as stopped:
         first = stopped.problems[0]
         message = f"stopped by {first.exit.name} before the command began; all servers are stopped."
-        raise Interrupted(first._replace(message=message, hint=None)) from stopped
+        raise Interrupted(first._replace(message=message).with_hint(None)) from stopped
 
 
 def _shape(file: Path | None, primaries: int | None, replicas: int | None, timeout: float | None) -> Topology:
@@ -109,7 +109,7 @@ def _form(cluster: Throwaway, timeout: float, tap: OnExchange | None) -> UpResul
         return run_async(cluster.form(timeout, tap))
     except OutOfTime as failed:
         first, *reasons = failed.problems
-        raise OutOfTime(first._replace(hint="give it more time with --timeout"), *reasons) from failed
+        raise OutOfTime(first.with_hint("give it more time with --timeout"), *reasons) from failed
 
 
 def _keep_logs(cluster: Throwaway, folder: Path) -> None:

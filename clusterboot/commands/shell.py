@@ -173,10 +173,10 @@ def _problems_of(error: Exception) -> Sequence[Problem]:
     if isinstance(error, ClusterbootError):
         return error.problems
     if isinstance(error, ImportError):
-        from clusterboot.disk.installation import repair_hint
+        from clusterboot.disk.installation import reinstall
 
         message = f"this installation of clusterboot is broken: {error}."
-        return [Problem("installation-broken", message, hint=repair_hint())]
+        return [Problem("installation-broken", message, **reinstall())]
     from clusterboot.disk.log import report
 
     hint = report(error)

@@ -185,7 +185,7 @@ def _fail(shell: Shell, failed: ClusterbootError, local: Spawned | None) -> Exit
         first, *others = failed.problems
         keys = " --keep-data" if local.kept else ""
         stop = f"'{DOWN}{keys}' stops the local servers that were started"
-        failed.problems = (first._replace(hint=f"{first.hint}; {stop}" if first.hint else stop), *others)
+        failed.problems = (first.with_remarks(stop), *others)
     problems, partial = failed.problems, failed.outcome
     if not isinstance(partial, UpResult):
         return shell.fail("up", problems, render.json.failure("up", problems, failed.warnings))

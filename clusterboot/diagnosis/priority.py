@@ -40,4 +40,4 @@ def _rank(problem: Problem) -> Urgency:
 def _without_advice(problem: Problem) -> Problem:
     if _rank(problem) in (Urgency.KEYS_IN_DANGER, Urgency.WARNING):
         return problem
-    return problem._replace(hint=None, commands=(), unless=None, retire=())
+    return problem.with_hint(None)

@@ -255,15 +255,15 @@ def _too_few_replicas(facts: Symptoms) -> Iterator[Problem]:
             f"{view.name} refuses all writes of clients (NOREPLICAS): it wants {count(wanted, 'replica')} "
             f"in sync (min-replicas-to-write) and has {good}."
         )
-        problem = symptom("replicas-too-few", message, view.name, hint="wait until its replicas are in sync")
-        if has < wanted:
-            problem = problem._replace(
-                hint=f"lower min-replicas-to-write to {has}, also in the configuration file",
+        problem = symptom("replicas-too-few", message, view.name)
+        if has >= wanted:
+            yield problem.with_hint("wait until its replicas are in sync")
+        else:
+            yield problem._replace(lasting=Lasting.SETTING).with_hint(
+                f"lower min-replicas-to-write to {has}, also in the configuration file",
                 commands=(call([view.name], f"CONFIG SET min-replicas-to-write {has}"),),
                 unless="start or add replicas instead, if none of its writes may be lost with it",
-                lasting=Lasting.SETTING,
             )
-        yield problem
 
 
 def _cluster_state(facts: Symptoms) -> Iterator[Problem]:

@@ -46,11 +46,12 @@ def ended(problem: Problem, views: Views) -> Problem:
         return problem
     message = f"{problem.message.removesuffix('.')}; most likely it has ended at its first sync"
     if modules := missing_modules(view, views.values()):
-        return problem._replace(message=f"{message}, since it lacks the {modules}.", hint=_LOAD.format(name))
+        message += f", since it lacks the {modules}."
+        return problem._replace(message=message).with_hint(_LOAD.format(name))
     if not view.me.replica:
         return problem
     cause = f"correct the cause that the log of {name} gives, such as too little memory"
-    return problem._replace(message=f"{message}.", hint=f"{cause}, and start {name} again")
+    return problem._replace(message=f"{message}.").with_hint(f"{cause}, and start {name} again")
 
 
 class _Replica:
@@ -74,19 +75,19 @@ class _Replica:
         replicas = number(of_primary.get("connected_slaves", ""))
         self.again = evidence.syncs.get(self.primary, 0) > max(1, replicas)
 
-    def problem(self, code: str, message: str, hint: str, **fields: Any) -> Problem:
+    def problem(self, code: str, message: str, hint: str | None, **fields: Any) -> Problem:
         return not_ready(code, message, self.name, self.peer, hint, **fields)
 
-    def because(self, code: str, why: str, hint: str, **fields: Any) -> Problem:
+    def because(self, code: str, why: str, hint: str | None, **fields: Any) -> Problem:
         message = f"{self.name} is not in sync with {self.primary}{why}."
         return self.problem(code, message, hint, **fields)
 
     def lags(self, why: str, hint: str, **fields: Any) -> Problem:
-        return self.because("replica-out-of-sync", why, hint, **{"lasting": Lasting.NETWORK, **fields})
+        return self.because("replica-out-of-sync", why, hint, lasting=Lasting.NETWORK, **fields)
 
 
 def _versions_differ(replica: _Replica) -> Iterator[Problem]:
-    if problem := version_problem(replica.problem("", "", "", lasting=Lasting.SETTING), replica.views):
+    if problem := version_problem(replica.view, replica.source):
         yield problem
 
 
@@ -202,8 +203,8 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
     problem = replica.because("replica-waits", why, f"wait for it: --wait 60 does that{sooner}; {log}")
     # A delay of an hour is there on purpose.
     for held in copies_held(replica.views) if delay > LONG_DELAY else ():
-        problem = problem._replace(
-            hint=held.hint, commands=held.commands, unless=held.unless, lasting=Lasting.SETTING
+        problem = replica.because(
+            "replica-waits", why, **held.remedy, unless=held.unless, lasting=Lasting.SETTING
         )
     yield problem
 

@@ -7,6 +7,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from shlex import join
 
+from clusterboot.errors import Remedy
+
 
 def install_command(*packages: str, force: bool = False) -> str:
     """Return the command that installs packages here; with `force` it also replaces installed ones."""
@@ -18,13 +20,13 @@ def install_command(*packages: str, force: bool = False) -> str:
     return join((*command, *([option] if force else ()), *packages))
 
 
-def repair_hint() -> str:
+def reinstall() -> Remedy:
     """Return the next step where a package that clusterboot needs is missing or broken."""
     from importlib import metadata  # takes longer to import than all of the above
 
     try:
         needed = metadata.requires("clusterboot") or ()
     except metadata.PackageNotFoundError:  # it runs from a source tree
-        return "install clusterboot as its README says"
+        return {"hint": "install clusterboot as its README says"}
     packages = (package for package in needed if ";" not in package)  # not those of extras
-    return f"install what it needs again:\n{install_command(*packages, force=True)}"
+    return {"hint": "install what it needs again:", "extra_lines": (install_command(*packages, force=True),)}

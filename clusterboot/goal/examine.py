@@ -12,7 +12,7 @@ from typing import NamedTuple
 from clusterboot.addresses import Endpoint
 from clusterboot.diagnosis.priority import in_order
 from clusterboot.diagnosis.verdict import Judge
-from clusterboot.errors import Exit, Problem, Urgency, node_problem
+from clusterboot.errors import Exit, Problem, Remedy, Urgency, node_problem
 from clusterboot.goal.adopt import Adopted, adopt
 from clusterboot.nodes.masterauth import primary_of
 from clusterboot.nodes.versions import failover_warnings, formats
@@ -22,7 +22,6 @@ from clusterboot.plan.placement import Placement, place
 from clusterboot.plan.steps import Plan, Step, plan
 from clusterboot.safety import preflight, rescue
 from clusterboot.safety.leaving import Leaving
-from clusterboot.safety.rescue import Remedy
 from clusterboot.safety.separate_clusters import without_copies
 from clusterboot.safety.unlisted_nodes import retire
 from clusterboot.topology import Topology

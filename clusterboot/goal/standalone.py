@@ -65,8 +65,8 @@ def report(
     row = row._replace(keys=view.keys, memory=used_memory, maxmemory=maxmemory)
     needed = [f"'{setting}'" for setting in _needed(view)]
     message = f"{name} is a standalone server, not a cluster node."
-    hint = "\n".join(_steps(node, view, needed, login, " --ask-pass" if ask_pass else ""))
-    head = node_problem("cluster-disabled", message, name, hint=hint)
+    hint, *steps = _steps(node, view, needed, login, " --ask-pass" if ask_pass else "")
+    head = node_problem("cluster-disabled", message, name, hint=hint, extra_lines=tuple(steps))
     if info.get("role") == "slave":
         return StandaloneResult(topology, (row,), (head,))
     warnings = (*_around(server, view, needed), *_commands(view, server))
@@ -129,7 +129,7 @@ def _obstacles(node: Node, view: View) -> Iterator[Problem]:
             f"there are keys outside of database 0 ({others:,}): with them, {view.name} would not start as a "
             "cluster node."
         )
-        yield node_problem("other-databases", message, view.name, hint="\n".join((hint, *moves)))
+        yield node_problem("other-databases", message, view.name, hint=hint, extra_lines=tuple(moves))
 
 
 def _around(server: Standalone, view: View, needed: Sequence[str]) -> Iterator[Problem]:

@@ -8,7 +8,7 @@ from clusterboot.errors import Cause, NodeFailed, Problem, node_problem
 from clusterboot.results import Answer, CallResult
 from clusterboot.wire.ask import ROLE, Asker, ask_all, ask_or_raise
 from clusterboot.wire.node_commands import name_of
-from clusterboot.wire.replies import Command, Rejected, Reply, explain, harmless, items
+from clusterboot.wire.replies import CHECK_PROCESS, Command, Rejected, Reply, explain, harmless, items
 from clusterboot.wording import agree, shortened
 
 # The server sends more than one answer to these, or none.
@@ -42,8 +42,8 @@ def _refused(nodes: Sequence[str], command: Command, reply: Rejected) -> Iterabl
     if reply.needs_login or reply.denied:
         return explained
     message = f"{shortened(nodes)} {agree('refuses', nodes)} {name_of(command)}: {harmless(reply)}"
-    hint = explained[0].hint if explained[0].cause is Cause.BUSY else None
-    return [node_problem("call-refused", message, nodes[0], hint=hint)]
+    remedy = explained[0].remedy if explained[0].cause is Cause.BUSY else {}
+    return [node_problem("call-refused", message, nodes[0], **remedy)]
 
 
 async def _ask(fleet: Asker, name: str, command: Command, seconds: float) -> Reply:
@@ -58,8 +58,8 @@ async def _ask(fleet: Asker, name: str, command: Command, seconds: float) -> Rep
         if ending and problem.cause is Cause.HUNG_UP:
             return None
         if problem.cause is Cause.SILENT:
-            hint = f"{name_of(command)} may take longer: allow more time with --timeout; or {problem.hint}"
-            raise NodeFailed(problem._replace(hint=hint)) from failed
+            hint = f"{name_of(command)} may take longer: allow more time with --timeout; or {CHECK_PROCESS}"
+            raise NodeFailed(problem.with_hint(hint)) from failed
         raise
     return reply
 

@@ -92,7 +92,7 @@ def _check_away(run: Run, look: Look) -> None:
     if any(problem.cause is not Cause.LOADING for problem in look.away.values()):
         ids = ids_of_away(run.members.own, look.views, look.away, run.fleet.ip)
         names = {node_id: name for name, node_id in ids.items()}
-        away = rescue.with_way_out(look.away, ids, look.views, look.waited).values()
+        away = rescue.with_way_out(look.away, ids, look.views).values()
         raise NodeFailed(*in_order((*rescue.urgent_problems(look.views, names), *away)))
 
 

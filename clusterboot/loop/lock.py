@@ -161,7 +161,7 @@ class Lock:
             message = (
                 f"another 'clusterboot up --rebalance' on this cluster would not be seen: {problem.message}"
             )
-            self._warn([warning("rebalance-unseen", message, problem.node, hint=problem.hint)])
+            self._warn([warning("rebalance-unseen", message, problem.node, **problem.remedy)])
             return None
         return parse_clients(text(listed))
 

@@ -16,7 +16,7 @@ from clusterboot.errors import Cause, Lasting, NodeFailed, Problem
 from clusterboot.loop.key_copies import with_copies, with_shard_keys
 from clusterboot.loop.survey import SMALL, survey
 from clusterboot.nodes import parsing
-from clusterboot.nodes.views import View, Views
+from clusterboot.nodes.views import View, Views, grouped
 from clusterboot.results import Note, Reporter
 from clusterboot.safety import rescue
 from clusterboot.wire.ask import CLUSTER_NODES, GREETING, Asker, ask_all, now, text
@@ -51,14 +51,10 @@ _LOOK_SHARE, _MAX_LOOK_SECONDS = 0.2, 5.0
 
 
 class Look(NamedTuple):
-    """One look at all nodes: a view of each that answered, the problem of each that did not.
-
-    `waited` says how long the run has waited for them.
-    """
+    """One look at all nodes: a view of each that answered, the problem of each that did not."""
 
     views: Views
     away: Mapping[str, Problem]
-    waited: str = ""
 
     @property
     def all(self) -> Views:
@@ -106,14 +102,13 @@ async def look_at(
         if any(problem.lasting is Lasting.COSTS_KEYS for problem in rescue.urgent_problems(look.views, {})):
             break
         away = await _wait(fleet, away, report, end)
-    waited = ""
     if wait and now() >= end:
         waited = f"clusterboot waited {duration(now() - start)} for it"
-        away = {name: _waited_for(problem, waited) for name, problem in away.items()}
+        away |= {name: why.with_remarks(waited) for name, why in away.items() if why.cause in Cause.MAY_PASS}
     order = [name for name in names if name in away]
     if wait:
         order.sort(key=lambda name: away[name].cause in Cause.MAY_PASS)  # what ended the waiting comes first
-    return Look(look.views, {name: away[name] for name in order}, waited)
+    return Look(look.views, {name: away[name] for name in order})
 
 
 async def _wait(
@@ -149,21 +144,13 @@ async def _wait(
     return missing
 
 
-def _waited_for(problem: Problem, waited: str) -> Problem:
-    if problem.cause not in Cause.MAY_PASS:
-        return problem
-    return problem._replace(hint=f"{problem.hint}; {waited}" if problem.hint else waited)
-
-
 def _passing(away: Mapping[str, Problem]) -> bool:
     return all(problem.cause in Cause.MAY_PASS for problem in away.values())
 
 
 def waiting_for(away: Mapping[str, Problem]) -> Note:
     """Return what the progress says: "waiting for a and b: connection refused; c: loading data"."""
-    by_reason: dict[str, list[str]] = {}
-    for name, problem in away.items():
-        by_reason.setdefault(_WAITING_BECAUSE[problem.cause], []).append(name)
+    by_reason = grouped((_WAITING_BECAUSE[problem.cause], name) for name, problem in away.items())
     return Note("waiting for " + "; ".join(f"{shortened(names)}: {why}" for why, names in by_reason.items()))
 
 

@@ -1,4 +1,4 @@
-"""The last check before the first change: what forbids the missing steps, or shows only in more questions."""
+"""The last check before the first change: refusals that depend on the plan, or need more questions."""
 
 from __future__ import annotations
 
@@ -108,8 +108,8 @@ async def refuse(run: Run, goal: Goal) -> None:
     if run.dry_run and len(single) == len(steps):
         # A user who may only look gets the plan too, except for moves, which have to be measured. One warning
         # for each user is enough: its hint is for all nodes.
-        by_hint = {problem.hint: problem._replace(exit=Exit.DONE) for problem in reversed(lacking)}
-        run.warn(reversed(by_hint.values()))
+        by_advice = {problem.advice: problem._replace(exit=Exit.DONE) for problem in reversed(lacking)}
+        run.warn(reversed(by_advice.values()))
     else:
         problems += lacking
     if problems:

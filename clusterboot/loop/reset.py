@@ -93,7 +93,7 @@ async def _refuse(
 ) -> None:
     """Raise everything that forbids a reset; `running` is the refusal for another run at work, if any."""
     refusals = preflight.node_refusals(topology, views)
-    problems = [problem._replace(hint=_WHOLE) for problem in refusals if problem.kind is Kind.STRANGER]
+    problems = [problem.with_hint(_WHOLE) for problem in refusals if problem.kind is Kind.STRANGER]
     problems += [running] if running else []
     # A clone would keep the data that clients wrote to it, and continue to look for the others.
     problems += await find_clones(fleet, topology, views)

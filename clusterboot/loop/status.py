@@ -90,7 +90,7 @@ async def _result_of_look(
     find = partial(examine, topology, leaving=members.leaving, away=away_ids)
     goal = await examine_closely(fleet, topology, views, find, recorded, until=until)
     views, judge = goal.views, goal.judge
-    away = rescue.with_way_out(look.away, judge.ids, views, look.waited)
+    away = rescue.with_way_out(look.away, judge.ids, views)
     verdict = judge.verdict(views, away)
     if not (verdict.ready or goal.clones):
         verdict = verdict._replace(served=served_slots(views, verdict.nodes, deaf))
@@ -134,7 +134,7 @@ def _without_attached(refusals: Iterable[Problem], views: Views) -> Iterator[Pro
         replica, primary = views.get(refusal.node or ""), views.get(refusal.peer or "")
         if refusal.kind is Kind.CANNOT_ATTACH and replica and primary and replica.me.primary == primary.id:
             if replica.in_sync:
-                yield refusal._replace(exit=Exit.DONE, urgency=Urgency.WARNING)
+                yield refusal._replace(exit=Exit.DONE)
         else:
             yield refusal
 

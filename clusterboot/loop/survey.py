@@ -10,7 +10,17 @@ from clusterboot.nodes import parsing
 from clusterboot.nodes.borrowed import SETTINGS
 from clusterboot.nodes.views import View
 from clusterboot.wire.ask import CLUSTER_LINKS, CLUSTER_NODES, DBSIZE, GREETING, PING, ROLE, Asker, text
-from clusterboot.wire.replies import Command, Rejected, Reply, explain, loading, raise_errors, settings, words
+from clusterboot.wire.replies import (
+    ENABLE_CLUSTER,
+    Command,
+    Rejected,
+    Reply,
+    explain,
+    loading,
+    raise_errors,
+    settings,
+    words,
+)
 from clusterboot.wording import count
 
 # Max nodes of a small cluster: 64 replies of 64 lines cost less than a tick of the servers' own 100 ms cron,
@@ -65,16 +75,16 @@ def _no_cluster(name: str, info: Reply, refused: Rejected) -> Problem:
     fields, databases = parsing.parse_info(text(info))
     if problem.cause is not Cause.NO_CLUSTER_NODE or not databases:
         return problem
-    message, hint = f"{problem.message} It has {count(sum(databases.values()), 'key')}", problem.hint
+    message, hint = f"{problem.message} It has {count(sum(databases.values()), 'key')}", ENABLE_CLUSTER
     if max(databases):
         message += f", {sum(databases.values()) - databases.get(0, 0)} of them outside of database 0"
         # With these keys a node starts only if it allows several databases, which Valkey 9 introduced.
         if "valkey_version" in fields and View(name, "", (), fields).version.major >= 9:
-            hint = f"set 'cluster-databases {max(databases) + 1}' too when you {hint}"
+            hint = f"set 'cluster-databases {max(databases) + 1}' too when you {ENABLE_CLUSTER}"
         else:
             move = f"move these keys ('SELECT {max(databases)}', 'MOVE key 0') or delete them"
-            hint = f"a cluster node has no other database: first {move}; then {hint}"
-    return problem._replace(message=f"{message}.", hint=hint)
+            hint = f"a cluster node has no other database: first {move}; then {ENABLE_CLUSTER}"
+    return problem._replace(message=f"{message}.").with_hint(hint)
 
 
 def _without_info(

@@ -85,4 +85,4 @@ def unchecked_warnings(failed: NodeFailed) -> Iterator[Problem]:
     """Yield a warning for each node that could not be checked for such keys."""
     for problem in failed.problems:
         message = f"{problem.node} may have keys in slots that it does not serve: {problem.message}"
-        yield warning("keys-unchecked", message, problem.node, hint=problem.hint)
+        yield warning("keys-unchecked", message, problem.node, **problem.remedy)

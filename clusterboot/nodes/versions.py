@@ -197,18 +197,15 @@ def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[P
         )
 
 
-def version_problem(reason: Problem, views: Views) -> Problem | None:
-    """Return the problem of versions behind `reason`, that a replica is not in sync; None: they allow it."""
-    replica, primary = views.get(reason.node or ""), views.get(reason.peer or "")
-    if replica is None or primary is None or can_replicate(primary, replica):
+def version_problem(replica: View, primary: View | None) -> Problem | None:
+    """Return that a replica is out of sync because of its version; None if the versions allow a sync."""
+    if primary is None or can_replicate(primary, replica):
         return None
     if can_replicate_for_now(primary, replica) and replica.info.get("master_sync_in_progress") == "1":
         return None
-    message = f"{reason.node} is not in sync with {reason.peer}: {_incompatibility(primary, replica)}."
-    hint = _HINT_RUNNING.format(reason.node)
-    return not_ready(
-        "versions-cannot-replicate", message, reason.node, reason.peer, hint, lasting=Lasting.SETTING
-    )
+    name, hint = replica.name, _HINT_RUNNING.format(replica.name)
+    message = f"{name} is not in sync with {primary.name}: {_incompatibility(primary, replica)}."
+    return not_ready("versions-cannot-replicate", message, name, primary.name, hint, lasting=Lasting.SETTING)
 
 
 def missing_modules(view: View | None, others: Iterable[View]) -> str:

@@ -26,7 +26,7 @@ from clusterboot.results import Transfer
 from clusterboot.slots import Slots, union
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.node_commands import probes
-from clusterboot.wire.replies import AS_ADMINISTRATOR, Command, Rejected, explain, set_user, settings, words
+from clusterboot.wire.replies import Command, Rejected, allow, explain, settings, words
 from clusterboot.wording import shortened
 
 # The commands of each method, to the source and to the target.
@@ -172,8 +172,7 @@ async def cannot_log_in(fleet: Asker, source: View, target: View, failure: str =
             return None
     what = f"to bring slots, as which {source.name} logs in there (primaryuser)"
     message = f"{target.name} does not allow the user {user} {what}."
-    hint = f"{AS_ADMINISTRATOR}\n{set_user(user, _LOGIN_RULES)}"
-    return node_problem("no-permission", message, target.name, source.name, hint)
+    return node_problem("no-permission", message, target.name, source.name, **allow(user, _LOGIN_RULES))
 
 
 async def _databases(fleet: Asker, source: View, target: View) -> list[Problem]:

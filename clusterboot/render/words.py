@@ -276,6 +276,4 @@ def file_was_missing() -> bool:
 
 def advice(problem: Problem) -> str:
     """Return what to do about a problem: a sentence, and each command that is not in it on a line below."""
-    hint = with_file(", then ".join(filter(None, (problem.unless, problem.hint))))
-    lines = (line for line in map(with_file, problem.commands) if line not in hint)
-    return "\n".join(filter(None, (hint, *lines)))
+    return with_file("\n".join(filter(None, (problem.advice, *problem.commands_below))))

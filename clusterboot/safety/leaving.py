@@ -10,12 +10,12 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from clusterboot.command_lines import DOWN, REBALANCE
-from clusterboot.errors import Cause, Exit, Kind, Problem, refusal, warning
+from clusterboot.errors import Cause, Exit, Kind, Problem, Remedy, refusal, warning
 from clusterboot.nodes.addressing import listed_at
 from clusterboot.nodes.lost_primaries import heir_of
 from clusterboot.nodes.versions import can_replicate
 from clusterboot.nodes.views import Peer, View, Views
-from clusterboot.safety.rescue import LOST, Remedy, all_lost, give_up
+from clusterboot.safety.rescue import LOST, all_lost, give_up
 from clusterboot.safety.unlisted_nodes import backups
 from clusterboot.slots import union
 from clusterboot.topology import Node, Retire, Topology

@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from shlex import quote
-from typing import NamedTuple, TypedDict
+from typing import NamedTuple
 
 from clusterboot.addresses import Endpoint
 from clusterboot.command_lines import REBALANCE, TAKEOVER, call, send
-from clusterboot.errors import Cause, Lasting, Problem, Urgency, refusal
+from clusterboot.errors import Cause, Lasting, Problem, Remedy, Urgency, refusal
 from clusterboot.nodes.borrowed import DELAY
 from clusterboot.nodes.lost_primaries import (
     LostPrimary,
@@ -28,18 +28,10 @@ from clusterboot.nodes.versions import missing_modules
 from clusterboot.nodes.views import Peer, View, Views, number
 from clusterboot.safety.held_copies import SYNC, hold, old_settings, part, shut_down, take_over
 from clusterboot.slots import Slots
-from clusterboot.wording import agree, clause, count, duration, join_words, shortened
+from clusterboot.wording import agree, clause, count, duration, it_or_them, join_words, shortened
 
 # How others list a node that they have lost; a minority never agrees on 'fail'.
 LOST = frozenset({"fail", "fail?", "noaddr"})
-
-
-class Remedy(TypedDict, total=False):
-    """What ends a problem, as fields of `Problem`: what to do, the commands for it, and the ids to retire."""
-
-    hint: str
-    commands: tuple[str, ...]
-    retire: tuple[str, ...]
 
 
 _danger = partial(refusal, urgency=Urgency.KEYS_IN_DANGER, replaces=frozenset())
@@ -91,7 +83,7 @@ def merge_unchecked(why: Problem) -> Problem:
         "members that the topology does not list may be of another cluster, and nodes may lose their keys to "
         f"them: this could not be checked. {why.message}",
         why.node,
-        hint=why.hint,
+        **why.remedy,
     )
 
 
@@ -117,7 +109,7 @@ def emptied_primaries(views: Views) -> Iterator[Problem]:
     yield _costs_keys(
         "primary-emptied",
         f"{clause(emptied, 'has started without its')} data, and {shortened(replicas)}, which still "
-        f"{agree('has', replicas)} {count(keys, 'key')}, will copy {'it' if len(emptied) == 1 else 'them'} "
+        f"{agree('has', replicas)} {count(keys, 'key')}, will copy {it_or_them(emptied)} "
         f"{f'within {duration(delay)}' if delayed else 'now'}.",
         emptied[0],
         replicas[0],
@@ -273,13 +265,8 @@ class _Away(NamedTuple):
         return has_replicas or not all_lost(self.lines)
 
 
-def with_way_out(
-    away: Mapping[str, Problem], ids: Mapping[str, str], views: Views, waited: str = ""
-) -> dict[str, Problem]:
-    """Return the problems in `away`, with a way out for members that the others have lost.
-
-    `waited` says how long the run has waited for them.
-    """
+def with_way_out(away: Mapping[str, Problem], ids: Mapping[str, str], views: Views) -> dict[str, Problem]:
+    """Return the problems in `away`, with a way out for members that the others have lost."""
     nodes = [_Away(name, why, ids[name], views.lines_about(ids[name]).values()) for name, why in away.items()]
     modules = missing_modules(None, views.values())
     gone = [
@@ -293,7 +280,7 @@ def with_way_out(
     return {
         **away,
         **{node.name: _new_or_moved(node) for node in nodes if node.down and not node.lines and views.served},
-        **{node.name: _not_running(node, modules, waited) for node in nodes if node.down and node.lines},
+        **{node.name: _not_running(node, modules) for node in nodes if node.down and node.lines},
         **_replaced([node for node in gone if node.id not in slots]),
         **{node.name: _keys_on_disk(node, slots, nodes, views) for node in gone if node.id in slots},
     }
@@ -302,15 +289,16 @@ def with_way_out(
 def _new_or_moved(node: _Away) -> Problem:
     """Return the problem of a node that no other looks for at its address."""
     data = f"start {node.name} with its data; if it has none, start an empty server in its place"
-    return node.problem._replace(hint="look again", unless=data)
+    return node.problem.with_hint("look again", unless=data)
 
 
-def _not_running(node: _Away, modules: str, waited: str) -> Problem:
+def _not_running(node: _Away, modules: str) -> Problem:
     """Return the problem of a member that may start again: an empty server would be another node."""
-    ways = ["start the server again, with its data", waited]
-    if modules and node.may_lack_modules:
-        ways.append(f"it needs the {modules} of the other nodes (loadmodule)")
-    return node.problem._replace(hint="; ".join(filter(None, ways)))
+    problem = node.problem.with_hint("start the server again, with its data")
+    needs = (
+        f"it needs the {modules} of the other nodes (loadmodule)" if modules and node.may_lack_modules else ""
+    )
+    return problem.with_remarks(*node.problem.remarks, needs)
 
 
 def _replaced(nodes: Sequence[_Away]) -> dict[str, Problem]:
@@ -321,8 +309,8 @@ def _replaced(nodes: Sequence[_Away]) -> dict[str, Problem]:
     keep = f", without nodes.conf if {agree('it', primaries)} may have late writes" if primaries else ""
     entries, place = '", "'.join(ids), "its place" if len(names) == 1 else "the place of each"
     return {
-        node.name: node.problem._replace(
-            hint=f"write 'retire: [\"{entries}\"]' into the topology, and run '{REBALANCE}'",
+        node.name: node.problem.with_hint(
+            f"write 'retire: [\"{entries}\"]' into the topology, and run '{REBALANCE}'",
             unless=f"start {join_words(names)} again with {agree('its', names)} data{keep}; if the data is "
             f"lost, start an empty server in {place}",
             retire=ids,
@@ -337,9 +325,8 @@ def _keys_on_disk(node: _Away, slots: Mapping[str, Slots], away: Iterable[_Away]
     # Whatever keeps its replicas away, they may have the keys.
     replicas = [other.name for other in away if any(line.primary == node.id for line in other.lines)]
     shard = [node.name, *replicas]
-    return node.problem._replace(
-        message=f"{node.problem.message.removesuffix('.')}, and no living node has the keys of its slots "
-        f"{slots[node.id].short}.",
+    message = f"{node.problem.message.removesuffix('.')}, and no living node has the keys of its slots"
+    return node.problem._replace(message=f"{message} {slots[node.id].short}.").with_hint(
         unless=f"start {join_words(shard)} again with {agree('its', shard)} data, or another node with a "
         f"backup, and repair the network if {agree('it runs', shard)}; only if all of "
         "that is impossible, start an empty server in its place",

@@ -12,11 +12,10 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from clusterboot.command_lines import DOWN, REBALANCE, call
-from clusterboot.errors import Problem, refusal
+from clusterboot.errors import Problem, Remedy, refusal
 from clusterboot.nodes.views import Views
 from clusterboot.plan.placement import Placement
 from clusterboot.plan.steps import DropSlots, connected_groups
-from clusterboot.safety.rescue import Remedy
 from clusterboot.safety.unlisted_nodes import backups
 from clusterboot.slots import COUNT, NONE, Slots, union
 from clusterboot.topology import Topology

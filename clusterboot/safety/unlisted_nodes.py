@@ -17,10 +17,10 @@ from typing import NamedTuple
 
 from clusterboot.addresses import Endpoint, is_loopback_address
 from clusterboot.command_lines import REBALANCE
-from clusterboot.errors import Kind, Problem, refusal
+from clusterboot.errors import Kind, Problem, Remedy, refusal
 from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.plan.steps import connected_groups
-from clusterboot.safety.rescue import Remedy, all_lost, give_up
+from clusterboot.safety.rescue import all_lost, give_up
 from clusterboot.slots import Slots, union
 from clusterboot.wording import MAX_NAMES_SHOWN, agree, clause, count, join_words, shortened
 
@@ -234,8 +234,8 @@ def _has_backup(lost: _Outsider, heir: View, leave: Remedy) -> Problem:
     )
     newer = f"start {lost.peer.address} again if it still has its data, which may be newer; if not"
     unless = None if lost.successor or not lost.peer.ip else newer
-    take_place: Remedy = {**leave, "hint": f"{leave['hint']}: {heir.name} takes its place with all its keys"}
-    return refusal("data-lost", message, names[0], heir.name, unless=unless, **take_place)
+    problem = refusal("data-lost", message, names[0], heir.name, unless=unless, **leave)
+    return problem.with_remarks(f"{heir.name} takes its place with all its keys")
 
 
 def _ghost(dead: _Outsider, views: Views, guess: str | None, leave: Remedy) -> Problem:

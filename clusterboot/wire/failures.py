@@ -17,7 +17,7 @@ from clusterboot.command_lines import UP
 from clusterboot.errors import Cause, Problem, node_problem
 from clusterboot.topology import Auth, Node, Tls
 from clusterboot.wire.connection import ssl_reason
-from clusterboot.wire.replies import Rejected
+from clusterboot.wire.replies import CHECK_AUTH, CHECK_PROCESS, Rejected
 from clusterboot.wire.replies import explain as explain_reply
 from clusterboot.wording import join_words
 
@@ -193,7 +193,7 @@ def unreachable(node: Node, ip: str, seconds: float | None) -> Problem:
 
 def silent(node: Node, seconds: float) -> Problem:
     """Return that a node accepts connections but did not answer within `seconds`."""
-    hint = _with_more_time("check whether the process is stopped, stuck or overloaded", seconds)
+    hint = _with_more_time(CHECK_PROCESS, seconds)
     text = f"takes connections but did not answer within {_seconds(seconds)}."
     return _problem("not-answering", text, node, hint)
 
@@ -227,10 +227,10 @@ def refused_login(reply: Rejected, node: Node, password: str) -> Problem:
     if not doubts:
         return problem
     message = f"{problem.message.removesuffix('.')}: {join_words(doubts)}."
-    hint = f"remove what does not belong to it, or {problem.hint}"
+    hint = f"remove what does not belong to it, or {CHECK_AUTH}"
     if auth.password and (variable := re.fullmatch(r"\$\{(\w+)\}", password)):
         hint = f"write password_env: {variable[1]} in the topology, in place of password"
-    return problem._replace(message=message, hint=hint)
+    return problem._replace(message=message).with_hint(hint)
 
 
 def _flaws(password: str) -> list[str]:

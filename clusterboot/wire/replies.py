@@ -8,7 +8,7 @@ from itertools import chain
 from typing import Self, TypeAlias
 
 from clusterboot.command_lines import STATUS
-from clusterboot.errors import Cause, Kind, NodeFailed, Problem, node_problem
+from clusterboot.errors import Cause, Kind, NodeFailed, Problem, Remedy, node_problem
 from clusterboot.wire.node_commands import name_of, rules_of
 from clusterboot.wording import shortened
 
@@ -19,6 +19,14 @@ MAX_SHOWN_LENGTH = 300
 # Shorter passwords are not hidden in error replies: they would be found within other words.
 _MIN_HIDDEN_LENGTH = 4
 
+# Hints that are also part of longer ones.
+CHECK_AUTH = "check auth of this node in the topology; each node may have its own"
+CHECK_PROCESS = "check whether the process is stopped, stuck or overloaded"
+ENABLE_CLUSTER = (
+    "set 'cluster-enabled yes' in its configuration (Redis 8.12 and later also need "
+    "cluster-bus-port-protected-mode no) and change nothing else there, run 'SHUTDOWN SAVE' on it, which "
+    "keeps its keys, and start it again; 'clusterboot status HOST:PORT' says what else it needs"
+)
 # By code: the pattern at the start of the reply, message, hint. The first match counts. `or_kill` names the
 # command that ends a script (SCRIPT KILL or FUNCTION KILL), if the reply does.
 _KINDS = {
@@ -30,7 +38,7 @@ _KINDS = {
     "wrong-password": (
         r"WRONGPASS\b|ERR invalid password",
         "{node} does not accept the user name or password.",
-        "check auth of this node in the topology; each node may have its own",
+        CHECK_AUTH,
     ),
     "password-not-set": (
         r"ERR .*AUTH.* without any password|ERR Client sent AUTH, but no password is set",
@@ -56,9 +64,7 @@ _KINDS = {
     "cluster-disabled": (
         r"ERR .*cluster support disabled",
         "{node} is not a cluster node: cluster support is disabled.",
-        "set 'cluster-enabled yes' in its configuration (Redis 8.12 and later also need "
-        "cluster-bus-port-protected-mode no) and change nothing else there, run 'SHUTDOWN SAVE' on it, which "
-        "keeps its keys, and start it again; 'clusterboot status HOST:PORT' says what else it needs",
+        ENABLE_CLUSTER,
     ),
     "command-unavailable": (
         r"(?i)ERR unknown (sub)?command",
@@ -93,8 +99,6 @@ _HARMFUL = re.compile(
 # What NOPERM can be about besides the command, and the ACL rule for all of it.
 _ACCESS = re.compile(r"permissions to access .*?\b(key|channel|database)")
 _ALL = {"key": ("~*",), "channel": ("&*",), "database": ("alldbs",)}
-AS_ADMINISTRATOR = "run this as an administrator, on each node that lacks it:"
-"""Begins the hint that has `set_user` in its second line."""
 
 # Unknown node: it has not heard of it yet. Already busy or set: another run was first. LOADING: it restarted.
 _TRANSIENT = re.compile(
@@ -193,7 +197,7 @@ def items(reply: Reply) -> list[Reply]:
 
 
 def words(reply: Reply) -> list[str]:
-    """Return the texts in a reply that is a list."""
+    """Return the items of a reply that is a list, with an empty text for each one that is not text."""
     return [item if isinstance(item, str) else "" for item in items(reply)]
 
 
@@ -248,8 +252,7 @@ def no_permission(node: str, refused: Sequence[Rejected], rules: Iterable[str] =
     lacks += dict.fromkeys(f"access all {reply.denied_data}s" for reply in refused if reply.denied_data)
     user = refused[0].user
     message = f"{node} does not allow its user {user} to {' and to '.join(lacks)}."
-    hint = f"{AS_ADMINISTRATOR}\n{set_user(user, rules or missing_rules(refused))}"
-    return node_problem("no-permission", message, node, hint=hint)
+    return node_problem("no-permission", message, node, **allow(user, rules or missing_rules(refused)))
 
 
 def missing_rules(refused: Iterable[Rejected]) -> list[str]:
@@ -258,9 +261,10 @@ def missing_rules(refused: Iterable[Rejected]) -> list[str]:
     return list(dict.fromkeys(chain.from_iterable(rules)))
 
 
-def set_user(user: str, rules: Iterable[str]) -> str:
-    """Return the command that adds `rules`, quoted so that a shell and redis-cli read the same."""
-    return " ".join(["ACL SETUSER", *map(_quoted, (user, *rules))])
+def allow(user: str, rules: Iterable[str]) -> Remedy:
+    """Return how to add `rules` to a user, quoted so that a shell and redis-cli read the same."""
+    line = " ".join(["ACL SETUSER", *map(_quoted, (user, *rules))])
+    return {"hint": "run this as an administrator, on each node that lacks it:", "extra_lines": (line,)}
 
 
 def _quoted(word: str) -> str:

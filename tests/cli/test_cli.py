@@ -349,7 +349,7 @@ def test_several_files_are_all_checked(file: Path) -> None:
 @pytest.mark.parametrize(
     ("words", "meant"),
     [
-        ("start", "clusterboot up TOPOLOGY --spawn"),
+        ("start", "clusterboot up --spawn"),
         ("help up", "clusterboot up --help"),
         ("version", "clusterboot --version"),
         ("--cluster create 10.0.0.1:6379", "clusterboot init HOST:PORT..."),

@@ -41,9 +41,8 @@ def shown(problems: Iterable[Problem]) -> str:
             f"{_WORDS[problem.exit]} {problem.code}{' of ' + about if about else ''}: {problem.message}"
         )
         if problem.hint:
-            lines.append(f"  → {problem.hint}")
+            lines.append(f"  → {problem._replace(unless=None).advice}")
         if problem.unless:
             lines.append(f"    first: {problem.unless}")
-        # Commands that the hint already has, as most with `up`, are not repeated.
-        lines += [line for line in problem.commands if line not in (problem.hint or "")]
+        lines += problem.commands_below
     return "\n".join(lines)

@@ -62,7 +62,7 @@ def run(fleet: Late, wait: float, *, timeout: float | None = None, command: str 
 
 
 def errors(ended: Run) -> list[tuple[str, str | None, str | None]]:
-    return [(problem.code, problem.node, problem.hint) for problem in ended.ended.problems]
+    return [(problem.code, problem.node, problem.advice) for problem in ended.ended.problems]
 
 
 def test_a_run_waits_for_nodes_that_start_one_by_one() -> None:
@@ -100,7 +100,7 @@ def test_a_problem_that_does_not_pass_ends_the_waiting_at_once_and_comes_first(c
     fleet = Late({"a": [(FOREVER, REFUSED)], "b": [(FOREVER, SILENT)], "c": [(9, REFUSED), (99, PASSWORD)]})
     ended = run(fleet, 60, command=command)
     problems = ended.ended.problems if command == "up" else ended.ended.verdict.reasons
-    told = [(problem.code, problem.hint) for problem in problems if problem.node in ("a", "b", "c")]
+    told = [(problem.code, problem.advice) for problem in problems if problem.node in ("a", "b", "c")]
     assert sorted(told[:3]) == [(REFUSED, "do it"), (SILENT, "do it"), (PASSWORD, "do it")]
     assert command == "status" or told[0][0] == PASSWORD
     assert 9 < ended.seconds < 11

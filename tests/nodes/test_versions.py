@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from clusterboot.errors import Exit, Kind, Lasting, Problem
+from clusterboot.errors import Exit, Kind, Lasting
 from clusterboot.nodes import versions
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.versions import Format
@@ -183,17 +183,14 @@ def test_untested_versions_have_the_format_of_their_release_line(server: str, nu
 def test_a_replica_that_cannot_read_its_primary_is_a_problem_of_versions(
     primary: str, replica: str, info: dict[str, str], why: str | None
 ) -> None:
-    reason = Problem("replica-out-of-sync", "b is not in sync.", node="b", peer="a", exit=Exit.NOT_READY)
     b = running(replica, "b")
-    problem = versions.version_problem(
-        reason, {"a": running(primary), "b": replace(b, info={**b.info, **info})}
-    )
+    problem = versions.version_problem(replace(b, info={**b.info, **info}), running(primary))
     assert (problem is None) == (why is None)
     if problem is not None:
         assert (problem.code, problem.node, problem.peer) == ("versions-cannot-replicate", "b", "a")
         assert (problem.hint, problem.lasting) == (versions._HINT_RUNNING.format("b"), Lasting.SETTING)
         assert str(why) in problem.message
-    assert versions.version_problem(reason, {"b": b}) is None
+    assert versions.version_problem(b, None) is None
 
 
 @pytest.mark.parametrize("old", ["d", "ad", "abd"])

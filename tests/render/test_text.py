@@ -161,8 +161,8 @@ ALONE = report(
         {"save": "", "appendonly": "no"},
     ),
 )
-REPLICA = ALONE.reasons[0]._replace(
-    hint="begin with its primary: 'clusterboot status 10.0.0.2:6379' has the steps"
+REPLICA = ALONE.reasons[0].with_hint(
+    "begin with its primary: 'clusterboot status 10.0.0.2:6379' has the steps"
 )
 ROLLED = RollResult(
     local(2),

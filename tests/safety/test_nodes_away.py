@@ -69,11 +69,11 @@ def test_where_nothing_listens_the_modules_of_the_other_nodes_are_named() -> Non
     refused, ids = _AWAY._replace(code="connection-refused"), {"d": world["d"].id}
     again = "start the server again, with its data"
     problem = with_way_out({"d": refused}, ids, world.views("abc"))["d"]
-    assert problem.hint == f"{again}; it needs the modules bf and ft of the other nodes (loadmodule)"
+    assert problem.advice == f"{again}; it needs the modules bf and ft of the other nodes (loadmodule)"
     assert with_way_out({"d": _AWAY}, ids, world.views("abc")) == {"d": _AWAY}
     assert with_way_out({"d": refused}, {"d": "?d"}, world.views("abc")) == {"d": refused}, "never a member"
     world["d"].slots = slots("0-5")
-    assert with_way_out({"d": refused}, ids, world.views("abc"))["d"].hint == again, "no replica"
+    assert with_way_out({"d": refused}, ids, world.views("abc"))["d"].advice == again, "no replica"
 
 
 def test_a_node_that_all_others_have_lost_has_a_way_out() -> None:

@@ -15,13 +15,13 @@ from clusterboot.wire.node_commands import name_of, probe
 from clusterboot.wire.replies import (
     Command,
     Rejected,
+    allow,
     explain,
     hide,
     items,
     loading,
     no_permission,
     raise_errors,
-    set_user,
     settings,
     slow,
     stopped,
@@ -169,7 +169,7 @@ def test_refusals_that_another_look_explains_are_transient(text: str) -> None:
 def test_a_missing_permission_names_the_user() -> None:
     problem = explain(Rejected("NOPERM no permissions to run this command", "ann", "CLUSTER MEET"), "a")
     assert problem.message == "a does not allow its user ann to run CLUSTER MEET."
-    assert str(problem.hint).endswith('\nACL SETUSER ann "+cluster|meet"')
+    assert problem.advice.endswith('\nACL SETUSER ann "+cluster|meet"')
 
 
 def test_nodes_that_answer_late_not_at_all_or_while_they_load() -> None:
@@ -297,12 +297,12 @@ RUN, KEY = (
 def test_all_missing_permissions_are_named(refused: dict[Command, str], lacks: str, rules: list[str]) -> None:
     problem = no_permission("a", [Rejected(text, "ops", name_of(sent)) for sent, text in refused.items()])
     assert problem.message == f"a does not allow its user ops to {lacks}."
-    assert shlex.split(str(problem.hint).splitlines()[1]) == ["ACL", "SETUSER", "ops", *rules]
+    assert shlex.split(problem.extra_lines[0]) == ["ACL", "SETUSER", "ops", *rules]
 
 
 def test_any_user_name_is_quoted_for_a_shell() -> None:
     name = """it's-"a"-$HOME-`id`-\\-ü"""
-    line = set_user(name, ["~*"])
+    [line] = allow(name, ["~*"])["extra_lines"]
     shown = subprocess.run(["sh", "-c", f"printf '%s\n' {line}"], capture_output=True, text=True, check=True)
     assert shown.stdout.splitlines() == ["ACL", "SETUSER", name, "~*"]
 
