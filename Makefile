@@ -40,7 +40,7 @@ containers: $(VENV)/.containers $(VENV)/.servers
 
 soak: $(VENV)/.all-servers
 	$(PYTEST) -m soak -n 4 --dist worksteal
-	CLUSTERBOOT_TEST_EXAMPLES=1000 $(PYTEST) -m "not soak and not server" -n 4 tests/nodes tests/plan tests/safety tests/goal tests/loop tests/rebalance
+	CLUSTERBOOT_TEST_EXAMPLES=1000 $(PYTEST) -m "not soak and not server" -n 4 tests/nodes tests/plan tests/safety tests/goal tests/loop tests/rebalance tests/test_slots.py
 	$(MAKE) mutants
 
 # The modules that decide or give back are changed, one thing at a time: a fast test has to fail.

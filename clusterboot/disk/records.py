@@ -70,7 +70,8 @@ def private_folder(*names: str, create: bool) -> Path:
     for name in names:
         path /= name
         if create:
-            _make(path)
+            with suppress(FileExistsError):  # not `_make`, which follows a link
+                path.mkdir(0o700)
         _check_inside(path)
     return path
 
@@ -164,7 +165,8 @@ class Record(NamedTuple):
                     os.fsync(descriptor)
                 new.replace(file)
             finally:
-                new.unlink(missing_ok=True)  # it is still there if it could not be written
+                with suppress(OSError):
+                    new.unlink()  # it is still there if it could not be written
 
     def delete(self) -> None:
         """Remove the record, if there is one."""

@@ -1,7 +1,7 @@
 """What forbids to bring a cluster from what it is to what its file wants: a list of rules. Pure.
 
 What the nodes themselves make impossible, whatever the file wants, is in `safety/preflight`. The rules here
-do not apply to fresh nodes, nor while a node is away; with `slots: none` only `_separate_clusters` does.
+do not apply to fresh nodes, nor while a node is away; with `slots: none` only those for a MEET do.
 """
 
 from __future__ import annotations
@@ -25,10 +25,9 @@ def topology_refusals(situation: Situation) -> tuple[tuple[Problem, ...], frozen
 
     A failover resembles that for a moment: nodes are not read at the same time, and may stall.
     """
-    if situation.topology.slots == "none":
-        return tuple(_separate_clusters(situation)), frozenset()
-    problems = {rule: tuple(rule(situation)) for rule in _RULES}
-    doubtful = frozenset(problem for rule in _DOUBTFUL for problem in problems[rule])
+    rules = _FOR_A_MEET if situation.topology.slots == "none" else _RULES
+    problems = {rule: tuple(rule(situation)) for rule in rules}
+    doubtful = frozenset(problem for rule in _DOUBTFUL for problem in problems.get(rule, ()))
     return tuple(problem for of_rule in problems.values() for problem in of_rule), doubtful
 
 
@@ -183,9 +182,9 @@ def _too_few_replicas_left(situation: Situation) -> Iterator[Problem]:
 
 
 Rule = Callable[[Situation], Iterator[Problem]]
+_FOR_A_MEET: tuple[Rule, ...] = (_separate_clusters, _outranked_owners)
 _RULES: tuple[Rule, ...] = (
-    _separate_clusters,
-    _outranked_owners,
+    *_FOR_A_MEET,
     _orphaned_replicas,
     _importing_replicas,
     _slots_held,
@@ -196,4 +195,5 @@ _RULES: tuple[Rule, ...] = (
     _too_many_leave,
     _too_few_replicas_left,
 )
+# What these rules find counts only if a second look finds it again.
 _DOUBTFUL: tuple[Rule, ...] = (_outranked_owners, _orphaned_replicas, _slots_held, _failing_members)

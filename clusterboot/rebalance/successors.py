@@ -135,7 +135,7 @@ class Successors:
         return any({name, other} <= {view.name for view in shard} for shard in self._shards.values())
 
     def _take_place(self, old: View, new: View) -> None:
-        self._shards[new.id] = self._shards[old.id]
+        self._shards[new.id] = self._shards.get(old.id, [])
         self.views.pop(old.name, None)  # a window from another source may have noticed this before
         self.views[new.name] = new
         self._successors.pop(new.name, None)  # it may have its old place again
@@ -164,10 +164,11 @@ class Successors:
     async def _successor(self, dead: View, *marks: Command, outdated: FindOutdated | None = None) -> View:
         """Wait until `dead` is back as a primary, or one of its replicas is one; returns its view.
 
-        The new primary gets `marks`, and loses the keys that are `outdated`, before clients can write.
+        The new primary gets `marks`. If its clients could be paused for that, it also loses the keys that are
+        `outdated` before they write again.
         """
-        replicas = self._shards[dead.id]
-        waiting = [asyncio.ensure_future(self._promoted(view, marks, outdated)) for view in replicas]
+        shard = self._shards[dead.id]
+        waiting = [asyncio.ensure_future(self._promoted(view, marks, outdated)) for view in shard]
         try:
             done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         finally:

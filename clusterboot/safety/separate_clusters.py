@@ -19,7 +19,7 @@ from clusterboot.plan.steps import DropSlots, connected_groups
 from clusterboot.safety.unlisted_nodes import backups
 from clusterboot.slots import COUNT, NONE, Slots, union
 from clusterboot.topology import Topology
-from clusterboot.wording import agree, clause, count, join_words, shortened
+from clusterboot.wording import agree, clause, count, it_or_them, join_words, shortened
 
 _ONE_EACH = "give each cluster a topology of its own"
 
@@ -129,7 +129,8 @@ def _left_over(topology: Topology, views: Views, fresh: Placement, groups: list[
     hint = f"{_ONE_EACH}; if this is left over from another attempt, '{DOWN} --reset --yes' empties the nodes"
     for cluster in groups if topology.slots == "auto" else ():
         for name in cluster.owners:
-            if extra := views[name].me.slots - fresh.spots[name].slots:
+            # A node that is to leave gets no slots.
+            if extra := views[name].me.slots - (fresh.spots[name].slots if name in fresh.spots else NONE):
                 others = [other.owners[0] for other in groups if other is not cluster]
                 message = (
                     f"{name} already owns the {extra.named}, which this topology does not give it, and it "
@@ -148,7 +149,7 @@ def _left_over(topology: Topology, views: Views, fresh: Placement, groups: list[
 def _strays(main: _Group, strays: Sequence[_Group], views: Views) -> Problem:
     names = [name for stray in strays for name in stray.names]
     holder = next((name for name in main.names if views[name].keys), main.owners[0])
-    hint = f"take {'it' if len(names) == 1 else 'them'} out of 'nodes'"
+    hint = f"take {it_or_them(names)} out of 'nodes'"
     # Nodes that know others outside the topology may belong to a cluster that serves.
     if all(peer.id in views.names for name in names for peer in views[name].peers):
         reset = f"run CLUSTER RESET HARD on {join_words(names)}, which {agree('has', names)} no keys"

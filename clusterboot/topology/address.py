@@ -37,7 +37,7 @@ _HOST_RANGE = re.compile(r"((?:[0-9]+\.){3})([0-9]+)-(?:[0-9]+\.){0,3}([0-9]+)")
 # Patterns that no name and no address matches, and the message; {} is the host. The first match counts.
 _NOT_IN_A_HOST = {
     "[@＠﹫]": "a host holds no '@'; user name and password go under 'auth'",
-    "^$": "the host is empty; a host is a name or an IP address",
+    r"^\Z": "the host is empty; a host is a name or an IP address",
     "/": "a host is a name or an IP address, without scheme or path, not {}",
     "[{}]": "{} is a range, which needs the short form, as in redis-{{0..5}}.svc:6379",
     r"[\[\]]": "a host comes without brackets and without a port, not {}",

@@ -122,6 +122,29 @@ def test_a_replica_is_refused_unless_it_lists_its_primary() -> None:
     assert refusal.commands[0].endswith("--node c -- CLUSTER RESET HARD")
 
 
+def test_only_refusals_that_a_failover_may_resemble_need_a_second_look() -> None:
+    adopted = adopt(SIX, build(SIX, f"{FORMED} d>e e>d", "abcdef").views())
+    assert codes_of(adopted.refusals) == ["replica-without-primary"]
+    assert adopted.doubtful == {*adopted.refusals}
+    adopted = adopt(THREE, build(THREE, "a:0-5460 b:0-10922").views())
+    assert adopted.refusals
+    assert not adopted.doubtful
+
+
+@pytest.mark.parametrize("layout", ["auto", "none"])
+def test_no_rebalance_joins_a_node_that_would_lose_its_keys_to_a_higher_epoch(layout: str) -> None:
+    world = restored_shard()
+    world["c"].epoch = 1
+    adopted = adopt(THREE._replace(slots=layout), world.views(), rebalance=True)
+    assert brief(adopted.refusals) == brief(adopted.doubtful) == ["slots-held a c"]
+
+
+def test_a_node_under_retire_that_owns_slots_apart_from_the_others_is_refused() -> None:
+    views = build(THREE, "a:0-99 c:200-299").views()
+    top = THREE._replace(leaving=frozenset("c"))
+    assert brief(adopt(top, views).refusals) == ["two-clusters c"]
+
+
 def test_of_replicas_that_follow_each_other_the_one_with_most_keys_is_to_be_promoted() -> None:
     views = build(SIX, f"{FORMED} d>e e>d f>e d*3 e*5", "abcdef").views()
     [refusal] = adopt(SIX, views).refusals
