@@ -14,7 +14,6 @@ from clusterboot.diagnosis.bus import BusView, Evidence, Gap, GapKind, bus_probl
 from clusterboot.errors import Lasting, Problem
 from clusterboot.wording import agree, count, it_or_them, join_words, shortened
 
-THEN_UP = f"then run '{UP}'"
 _ORDER: tuple[GapKind, ...] = ("handshake", "noaddr", "fail", "fail?", "down", "one-sided", "met")
 
 
@@ -29,14 +28,14 @@ def unreached(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
             f"{_places(ends)}: {seen}: most likely something else answers there."
         )
         way = f"check that {join_words([str(end) for end in ends])} leads to {join_words(peers)} itself"
-        hint = f"{way} and not to a proxy, and look at the logs of both; {THEN_UP}"
+        hint = f"{way} and not to a proxy, and look at the logs of both; {evidence.rerun}"
         return bus_problem("handshake-stuck", message, peers[0], node, hint)
     ports = "its bus port" if len(peers) == 1 else "their bus ports"
     message = (
         f"{cannot_reach(bus, gaps)} {shortened(peers)} on {ports} {_places(ends)}{_odd(bus, gaps)}: "
         f"{seen}{from_here(ends, evidence)}."
     )
-    hint = f"let the other nodes through to TCP port {_ports(ends)} of {join_words(peers)}; {THEN_UP}"
+    hint = f"let the other nodes through to TCP port {_ports(ends)} of {join_words(peers)}; {evidence.rerun}"
     return bus_problem("bus-unreachable", message, peers[0], node, hint)
 
 
@@ -47,7 +46,7 @@ def each_other(first: Gap, second: Gap, evidence: Evidence) -> Problem:
     seen = f"{observed([first], evidence, first.peer)}, {observed([second], evidence, second.peer)}"
     seen += from_here(ends, evidence)
     message = f"{both} cannot reach each other on their bus ports {_places(ends)}: {seen}."
-    hint = f"let TCP port {_ports(ends)} through between {both}, both ways; {THEN_UP}"
+    hint = f"let TCP port {_ports(ends)} through between {both}, both ways; {evidence.rerun}"
     return bus_problem("bus-unreachable", message, first.node, second.node, hint)
 
 
@@ -61,7 +60,7 @@ def cut_off(alone: Sequence[str], gaps: Sequence[Gap], evidence: Evidence) -> Pr
         f"{from_here(ends, evidence)}."
     )
     way = f"let TCP port {_ports(ends)} through between {join_words(alone)} and the other nodes"
-    return bus_problem("bus-cut-off", message, alone[0], hint=f"{way}, both ways; {THEN_UP}")
+    return bus_problem("bus-cut-off", message, alone[0], hint=f"{way}, both ways; {evidence.rerun}")
 
 
 def reaches_none(name: str, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
@@ -69,11 +68,11 @@ def reaches_none(name: str, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     ends = _ends(gaps)
     seen = f"{observed(gaps, evidence)}{from_here(ends, evidence)}"
     message = f"{name} can reach no other node on the cluster bus, {_places(ends)}: {seen}."
-    hint = f"allow {name} to connect to TCP port {_ports(ends)} of the other nodes; {THEN_UP}"
+    hint = f"allow {name} to connect to TCP port {_ports(ends)} of the other nodes; {evidence.rerun}"
     return bus_problem("bus-outgoing-blocked", message, name, hint=hint)
 
 
-def split(groups: Sequence[Sequence[str]]) -> Problem:
+def split(groups: Sequence[Sequence[str]], evidence: Evidence) -> Problem:
     """Groups of nodes that see each other, with nothing between the groups."""
     parts = "; ".join(f"{shortened(group)} see each other" for group in groups)
     message = (
@@ -81,16 +80,16 @@ def split(groups: Sequence[Sequence[str]]) -> Problem:
         "all)."
     )
     first, second = groups[0][0], groups[1][0]
-    hint = f"let the bus ports through between {first} and {second}, both ways; {THEN_UP}"
+    hint = f"let the bus ports through between {first} and {second}, both ways; {evidence.rerun}"
     return bus_problem("bus-split", message, first, second, hint)
 
 
-def many(gaps: Sequence[Gap]) -> Problem:
+def many(gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Too many gaps to name one by one."""
     pairs = [f"{gap.node} to {gap.peer} ({gap.at})" for gap in gaps]
     more = count(len(gaps), "more connection")
     message = f"{more} between nodes {agree('is', gaps)} blocked on the cluster bus: {shortened(pairs)}."
-    hint = f"let the bus ports through between all nodes, both ways; {THEN_UP}"
+    hint = f"let the bus ports through between all nodes, both ways; {evidence.rerun}"
     return bus_problem("bus-unreachable", message, gaps[0].peer, gaps[0].node, hint)
 
 
@@ -103,7 +102,7 @@ def tls_differs(gaps: Sequence[Gap], evidence: Evidence) -> Problem:
         f"{shortened(with_tls)} {agree('speaks', with_tls)} TLS on the cluster bus and {shortened(without)} "
         f"{agree('does', without)} not, so their handshake never completes (CONFIG GET tls-cluster of both)."
     )
-    hint = f"set tls-cluster alike on all nodes; {THEN_UP}"
+    hint = f"set tls-cluster alike on all nodes; {evidence.rerun}"
     return bus_problem("bus-tls-differs", message, with_tls[0], without[0], hint, lasting=Lasting.SETTING)
 
 
@@ -112,7 +111,7 @@ def announced(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     name, at = gaps[0].peer, gaps[0].at
     view, node = bus.views[name], bus.nodes[name]
     # Without the usual likely cause: here the address is wrong.
-    seen = f"{observed(gaps, evidence)}{from_here([at], evidence).partition(': most likely')[0]}"
+    seen = f"{observed(gaps, evidence)}{from_here([at], evidence, guess=False)}"
     by = "that the others have for it"
     if node.announce and node.announce.host == at.host:
         by = "that the topology announces"
@@ -123,7 +122,7 @@ def announced(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
         f"{Endpoint(view.ip, node.port)}: {seen}."
     )
     announce = f"set cluster-announce-ip (and -port, -bus-port) on {name} to what the other nodes can reach"
-    hint = f"{announce}, and 'announce' in the topology to the same; {THEN_UP}"
+    hint = f"{announce}, and 'announce' in the topology to the same; {evidence.rerun}"
     return bus_problem("announced-unreachable", message, name, hint=hint)
 
 
@@ -223,8 +222,8 @@ def observed(gaps: Sequence[Gap], evidence: Evidence, peer: str = "") -> str:
     return seen.get(kind, f"{names} {agree('lists', nodes)} {peer} as {kind} (CLUSTER NODES)")
 
 
-def from_here(ends: Sequence[Endpoint], evidence: Evidence) -> str:
-    """Return the outcome of a connection from this machine, and what that most likely means."""
+def from_here(ends: Sequence[Endpoint], evidence: Evidence, *, guess: bool = True) -> str:
+    """Return the outcome of a connection from this machine; with `guess` also what it most likely means."""
     outcomes = {evidence.ports.get(end) for end in ends}
     outcome = outcomes.pop() if len(outcomes) == 1 else None
     port = agree("it", ends)
@@ -241,7 +240,7 @@ def from_here(ends: Sequence[Endpoint], evidence: Evidence) -> str:
             seen, likely = f"there is no route to {port} either", "a wrong address or a missing route"
         case None:
             return ""
-    return f"; from here {seen}: most likely {likely}"
+    return f"; from here {seen}: most likely {likely}" if guess else f"; from here {seen}"
 
 
 def _places(ends: Sequence[Endpoint]) -> str:

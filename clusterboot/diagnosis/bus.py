@@ -60,8 +60,10 @@ class Evidence:
     could not save their data, and whether they try again now. `forgot`: nodes that have carried out a CLUSTER
     FORGET (since Redis 7). `dropped`: pairs of which the first listed the second by id and no longer does.
     `handshakes`: the client addresses with which a node had a handshake, also earlier in this run.
+    `rerun` ends hints: how the user continues once the cause is corrected.
     """
 
+    rerun: str = "then run the same command again"
     ports: dict[Endpoint, Outcome] = field(default_factory=dict)
     links: dict[str, dict[Endpoint, bool]] = field(default_factory=dict)
     closed: set[tuple[str, str]] = field(default_factory=set)

@@ -92,7 +92,7 @@ def _split(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Ex
     across = [gap for gap in inside if side[gap.node] != side[gap.peer]]
     ways = {(side[gap.node], side[gap.peer]) for gap in across}
     if across and all((there, here) in ways for here, there in ways):
-        yield blocked.split(groups), across
+        yield blocked.split(groups, evidence), across
 
 
 def _cut_off(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
@@ -143,7 +143,7 @@ def _unreached(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterato
     for missed in groups[:MAX_ALIKE]:
         yield blocked.unreached(bus, missed, evidence), missed
     if more := [gap for missed in groups[MAX_ALIKE:] for gap in missed]:
-        yield blocked.many(more), more
+        yield blocked.many(more, evidence), more
 
 
 _RULES: tuple[Rule, ...] = (

@@ -8,7 +8,6 @@ from typing import Any
 
 from clusterboot.addresses import Endpoint
 from clusterboot.command_lines import UP
-from clusterboot.diagnosis.blocked import THEN_UP
 from clusterboot.diagnosis.bus import Evidence
 from clusterboot.diagnosis.reasons import Findings
 from clusterboot.errors import Cause, Lasting, Problem, Urgency, not_ready
@@ -157,7 +156,7 @@ def _may_not_replicate(replica: _Replica) -> Iterator[Problem]:
             f"{replica.refused} commands of replicas with NOPERM (INFO errorstats): most likely "
             f"{replica.name} logs in as the user {user}, which may not replicate",
             f"run 'ACL SETUSER {user} +psync +replconf +ping' on {replica.primary}, and on every node that "
-            f"may become a primary; {THEN_UP}",
+            f"may become a primary; {replica.evidence.rerun}",
             lasting=Lasting.SETTING,
         )
 
@@ -167,7 +166,7 @@ def _cannot_log_in(replica: _Replica) -> Iterator[Problem]:
         # On all nodes: a primary with an old password could not replicate after a failover.
         way_out = give_masterauth()
         if replica.evidence.masteruser.get(replica.name):
-            way_out = {"hint": f"set masterauth and masteruser on {replica.name}; {THEN_UP}"}
+            way_out = {"hint": f"set masterauth and masteruser on {replica.name}; {replica.evidence.rerun}"}
         yield replica.because(
             "replica-turned-away",
             f"{replica.refused} logins with {replica.denied} (INFO errorstats): most likely masterauth or "

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from clusterboot.addresses import BUS_OFFSET, Endpoint, is_loopback_address
 from clusterboot.command_lines import UP, call, configure
-from clusterboot.diagnosis.blocked import THEN_UP, cannot_reach, observed, stuck
+from clusterboot.diagnosis.blocked import cannot_reach, observed, stuck
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, bus_problem
 from clusterboot.errors import Lasting, Problem
 from clusterboot.nodes.addressing import BUS_PORT, IP, PORT, PUBLISH
@@ -66,7 +66,7 @@ def from_elsewhere(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Pro
         f"{IP} is not set.",
         names[0],
         nodes[0],
-        f"{_OWN_ADDRESSES}; {THEN_UP}",
+        f"{_OWN_ADDRESSES}; {evidence.rerun}",
         commands=_set_own_addresses(bus),
         # A handshake is one of the node with itself, or with the address where nobody is.
         replaces=frozenset({"state-fail", "not-seen", "roles-disagree", "handshake"}),
@@ -95,7 +95,7 @@ def perhaps_from_elsewhere(bus: BusView, gaps: Sequence[Gap], evidence: Evidence
         f"{end.host}, or a firewall is between the nodes."
     )
     way = f"if it still says this, let the other nodes through to TCP port {end.port} of {name}"
-    hint = f"{_OWN_ADDRESSES}; {THEN_UP}; {way}"
+    hint = f"{_OWN_ADDRESSES}; {evidence.rerun}; {way}"
     return bus_problem("bus-unreachable", message, name, node, hint, commands=_set_own_addresses(bus))
 
 
@@ -136,7 +136,7 @@ def own_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
         f"{shortened([str(Endpoint(bus.views[name].ip, bus.nodes[name].port)) for name in names])}, as with "
         f"published ports of containers: {observed(gaps, evidence)}.",
         names[0],
-        hint=f"{_OWN_ADDRESSES} (before Redis 7.0 start it again after that); {THEN_UP}",
+        hint=f"{_OWN_ADDRESSES} (before Redis 7.0 start it again after that); {evidence.rerun}",
         unless=PUBLISH,
         commands=configure(outside),
         lasting=Lasting.SETTING,
@@ -195,7 +195,7 @@ def other_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem
         f"{cannot_reach(bus, gaps)} {name} at {at}, the bus port that it announces ({BUS_PORT} {at.port}): "
         f"its bus is at port {real.port}; {observed(gaps, evidence)}."
     )
-    hint = f"{how}; {THEN_UP}"
+    hint = f"{how}; {evidence.rerun}"
     return bus_problem(
         "announced-bus-port", message, name, hint=hint, commands=commands, lasting=Lasting.SETTING
     )

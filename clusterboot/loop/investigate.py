@@ -15,6 +15,7 @@ from types import MappingProxyType
 from typing import TypeVar
 
 from clusterboot.addresses import Endpoint, is_numeric
+from clusterboot.command_lines import UP
 from clusterboot.diagnosis.bus import BusView, Evidence, Handshakes
 from clusterboot.diagnosis.diagnose import diagnose
 from clusterboot.diagnosis.reasons import Findings
@@ -66,16 +67,16 @@ async def why(
     handshakes: Handshakes = MappingProxyType({}),
     *,
     seconds: float = SECONDS,
-    just_looked: bool = True,
+    in_run: bool = False,
 ) -> tuple[Problem, ...]:
     """Return every reason why the cluster is not Ready, the causes first.
 
     Takes `seconds` at most, and up to half a second more where a primary has refused replicas. `met` are the
-    pairs for which a MEET was accepted in this run, `handshakes` those that it has seen. Unless the
-    run has `just_looked`, nodes may have gone away since. Changes nothing and raises nothing.
+    pairs for which a MEET was accepted in this run, `handshakes` those that it has seen. `in_run`: they are
+    reasons of `up`, whose last look may be old. Changes nothing and raises nothing.
     """
     end = now() + seconds
-    if not just_looked:
+    if in_run:
         views = findings.views
         silent = await find_away(fleet, findings.there, seconds / 2)
         causes = (*(ended(problem, views) for problem in silent), *findings.causes)
@@ -87,14 +88,16 @@ async def why(
     lacking = {name for name, health in nodes if health.unseen or health.stale or health.handshakes}
     # The others come last: servers tell each other which nodes were forgotten.
     doubtful = sorted(here, key=lambda name: name not in lacking) if lacking & here.keys() else []
-    inquiry = _Inquiry(fleet, bus, max(0.1, end - now()))
+    # Another `status` repairs nothing: nodes that have lost each other need a MEET.
+    evidence = Evidence() if in_run else Evidence(rerun=f"then run '{UP}'")
+    inquiry = _Inquiry(fleet, bus, evidence, max(0.1, end - now()))
     for name, view in here.items():
-        inquiry.evidence.handshakes[name] = {*handshakes.get(name, ()), *handshake_addresses(view.peers)}
+        evidence.handshakes[name] = {*handshakes.get(name, ()), *handshake_addresses(view.peers)}
     limit = inquiry.seconds + (_REPLICA_SECONDS if unsynced else 0.0)
     with suppress(TimeoutError):
         async with asyncio.timeout(limit):
             await asyncio.gather(*inquiry.questions(unsynced, doubtful))
-    return diagnose(bus, findings, inquiry.evidence)
+    return diagnose(bus, findings, evidence)
 
 
 async def find_away(fleet: Asker, names: Iterable[str], seconds: float) -> list[Problem]:
@@ -119,13 +122,13 @@ async def find_away(fleet: Asker, names: Iterable[str], seconds: float) -> list[
 class _Inquiry:
     """Collects `evidence`: about the gaps of `bus`, about replicas, about forgotten nodes."""
 
-    def __init__(self, fleet: Asker, bus: BusView, seconds: float) -> None:
+    def __init__(self, fleet: Asker, bus: BusView, evidence: Evidence, seconds: float) -> None:
         self._fleet = fleet
         self._bus = bus
         self._views = bus.views
         self._names = {view.id: name for name, view in bus.views.items()}
         self.seconds = seconds
-        self.evidence = Evidence()
+        self.evidence = evidence
 
     def questions(self, unsynced: Iterable[str], doubtful: Sequence[str]) -> Iterator[Awaitable[None]]:
         """Yield what is to be asked, all at the same time; none of it raises NodeFailed."""

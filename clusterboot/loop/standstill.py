@@ -10,7 +10,7 @@ from clusterboot.diagnosis.lasting import all_stay_after
 from clusterboot.diagnosis.reasons import Findings
 from clusterboot.diagnosis.verdict import DEAF, answers, served_slots
 from clusterboot.errors import Cause, Exit, OutOfTime, Problem, not_ready
-from clusterboot.loop.investigate import SECONDS, why
+from clusterboot.loop.investigate import SECONDS, find_away, why
 from clusterboot.loop.run import Run
 from clusterboot.loop.watch import GAP
 from clusterboot.plan.steps import Meet
@@ -28,12 +28,11 @@ async def reasons(run: Run, seconds: float = SECONDS) -> tuple[Problem, ...]:
     """Return every reason why a run that has had a verdict is not Ready."""
     assert run.verdict is not None, "the first look ends with a verdict"
     if run.goal is None:  # replicas are taking over, and not all members agree yet
-        return tuple(run.away.values())
+        answering = (name for name in run.views if name not in run.away)
+        return (*await find_away(run.fleet, answering, seconds / 2), *run.away.values())
     findings = Findings(run.verdict, run.goal.judge, run.views, tuple(run.away.values()))
     met = [(done.step.node, done.step.peer) for done in run.actor.done if isinstance(done.step, Meet)]
-    return await why(
-        run.fleet, run.topology, findings, met, run.handshakes, seconds=seconds, just_looked=False
-    )
+    return await why(run.fleet, run.topology, findings, met, run.handshakes, seconds=seconds, in_run=True)
 
 
 def out_of_time(run: Run, problems: Sequence[Problem]) -> OutOfTime:

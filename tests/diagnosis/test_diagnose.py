@@ -275,7 +275,7 @@ def test_a_primary_lists_a_replica_elsewhere_or_not_at_all(lines: list[str], lin
     ("user", "hint"),
     [
         ("", 'clusterboot call TOPOLOGY -- CONFIG SET masterauth "${PASSWORD:?}"'),
-        ("x", "set masterauth and masteruser on b; then run 'clusterboot up TOPOLOGY'"),
+        ("x", "set masterauth and masteruser on b; then run the same command again"),
     ],
 )
 def test_the_hint_for_a_replica_with_a_wrong_login_is_the_command_to_run(user: str, hint: str) -> None:

@@ -30,6 +30,7 @@ def test_the_hint_helps_nodes_that_dial_from_another_address(kind: str, after: s
     outcome = three.up(file, "--timeout=3", "-o", "json", exit=None)
     assert outcome.codes() == ["out-of-time", "announce-ip-missing"], outcome
     assert "from 127.0.0.1" in outcome.json()["errors"][1]["message"]
+    assert "then run the same command again" in outcome.json()["errors"][1]["hint"], "with all its options"
     solved = ["CONFIG SET cluster-announce-ip 127.0.0.2"]
     if after == "status" and kind.startswith("redis"):
         # Some servers try a handshake only once, and have forgotten it and the address by then.
