@@ -123,7 +123,7 @@ class Urgency(IntEnum):
     """What is shown first: the first problem says what to do, and it must not cost a key."""
 
     KEYS_IN_DANGER = 0
-    # Whatever is done while two servers have one id may be undone by the other one.
+    # Two servers have one id, or a node has another id than before: whatever is done now may be undone.
     CLONE = 1
     REFUSAL = 2
     CAUSE = 3

@@ -6,8 +6,7 @@ from collections.abc import Iterable
 
 from clusterboot.command_lines import UP
 from clusterboot.errors import Exit, Problem, Urgency
-
-_FIRST = "correct what is named above first"
+from clusterboot.nodes.views import grouped
 
 
 def in_order(problems: Iterable[Problem]) -> tuple[Problem, ...]:
@@ -16,28 +15,28 @@ def in_order(problems: Iterable[Problem]) -> tuple[Problem, ...]:
     While keys are in danger, only the problems about that say what to do. While something is refused, `up`
     does nothing: a hint to run it says to correct that first.
     """
-    ranked = sorted(dict.fromkeys(problems), key=_rank)
-
-    def replaced(problem: Problem) -> bool:
-        names = problem.code, problem.exit, (problem.code, problem.node), (problem.code, problem.peer)
-        return any(_rank(other) < _rank(problem) and not other.replaces.isdisjoint(names) for other in ranked)
-
-    shown = [problem for problem in ranked if not replaced(problem)]
-    ranks = {_rank(problem) for problem in shown}
-    if Urgency.KEYS_IN_DANGER in ranks:
-        return tuple(map(_without_advice, shown))
-    if Urgency.REFUSAL in ranks or Urgency.CLONE in ranks:
-        shown = [
-            problem._replace(unless=_FIRST) if problem.commands == (UP,) else problem for problem in shown
+    by_rank = grouped((_rank(problem), problem) for problem in dict.fromkeys(problems))
+    shown: list[Problem] = []
+    replaced: set[object] = set()
+    for rank in sorted(by_rank):
+        shown += [
+            problem
+            for problem in by_rank[rank]
+            if replaced.isdisjoint((problem.code, problem.exit, (problem.code, problem.node)))
         ]
-    return tuple(shown)
+        replaced.update(*(problem.replaces for problem in by_rank[rank]))
+    first = _rank(shown[0]) if shown else Urgency.WARNING
+    return tuple(_after(first, problem) for problem in shown)
 
 
 def _rank(problem: Problem) -> Urgency:
     return Urgency.WARNING if problem.exit is Exit.DONE else problem.urgency
 
 
-def _without_advice(problem: Problem) -> Problem:
-    if _rank(problem) in (Urgency.KEYS_IN_DANGER, Urgency.WARNING):
-        return problem
-    return problem.with_hint(None)
+def _after(first: Urgency, problem: Problem) -> Problem:
+    """Return a problem as it is shown if the `first` one is this urgent."""
+    if first is Urgency.KEYS_IN_DANGER and _rank(problem) not in (first, Urgency.WARNING):
+        return problem.with_hint(None)
+    if first in (Urgency.CLONE, Urgency.REFUSAL) and problem.commands == (UP,):
+        return problem._replace(unless="correct what is named above first")
+    return problem

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from clusterboot.command_lines import REBALANCE, UP, call
 from clusterboot.diagnosis.priority import in_order
 from clusterboot.diagnosis.verdict import Judge, NodeHealth, Verdict
-from clusterboot.errors import Kind, Lasting, Problem, Urgency, not_ready
+from clusterboot.errors import Exit, Kind, Lasting, Problem, Urgency, not_ready
 from clusterboot.nodes.memory import is_full
 from clusterboot.nodes.views import Views
 from clusterboot.slots import NONE, Slots, union
@@ -42,7 +42,7 @@ class Findings(NamedTuple):
 
     @property
     def there(self) -> Views:
-        """The views without those of the causes: what a node said before it went away is no reason."""
+        """The views without the nodes of the causes: what these lack needs no other explanation."""
         return self.views.only(self.views.keys() - {problem.node for problem in self.causes})
 
     def out_of_sync(self) -> Iterator[tuple[str, str | None]]:
@@ -70,10 +70,13 @@ class Symptoms:
     def __init__(self, findings: Findings, explained: Explained | None) -> None:
         """Take what a look has found, and for which missing links more than the `causes` in it is known."""
         verdict, judge, views, causes = findings
-        self.judge, self.views = judge, findings.there
+        # What a node said before it went away is no reason. One that has a clone still answers.
+        away = {problem.node for problem in causes if problem.exit is Exit.NODE}
+        self.judge, self.views = judge, views.only(views.keys() - away)
         self.explained = explained or Explained({problem.node for problem in causes if problem.node})
         self.nodes = {name: health for name, health in verdict.nodes.items() if name in self.views}
         self.unserved = _unserved(verdict, judge, views)
+        self.before_redis_7 = any(0 < view.version.major < 7 for view in self.views.values())
         # Nodes that say of themselves that they are not as planned: others may only repeat it.
         self.off = {name: self.views[name].me for name, health in self.nodes.items() if name in health.stale}
         # Some are only not as far as planned: their reason is a primary that they do not replicate yet.
@@ -211,12 +214,13 @@ def _links_and_roles(facts: Symptoms) -> Iterator[Problem]:
 
 def _links(facts: Symptoms, name: str, health: NodeHealth) -> Iterator[Problem]:
     explained = facts.explained
-    unseen = [other for other in health.unseen if not explained(name, other)]
+    unseen: Sequence[str] = health.unseen
+    if explained.nodes or explained.pairs:  # 1,000 fresh nodes have a million links to go through
+        unseen = [other for other in unseen if not explained(name, other)]
     if unseen:
-        old = any(0 < view.version.major < 7 for view in facts.views.values())
         peer = unseen[0] if len(unseen) == 1 else None
         message = f"{name} does not see {shortened(unseen)}."
-        yield symptom("not-seen", message, name, peer, _OR_FORGOTTEN if old else _PATIENCE)
+        yield symptom("not-seen", message, name, peer, _OR_FORGOTTEN if facts.before_redis_7 else _PATIENCE)
     elif health.handshakes and not (health.unseen or any(name in pair for pair in explained.pairs)):
         # Only where no node is unseen: otherwise the handshake is most likely with that one.
         yield symptom("handshake", f"{name} still has an unfinished handshake.", name, hint=_PATIENCE)

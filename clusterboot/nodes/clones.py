@@ -70,7 +70,7 @@ def same_id(node: View, clones: Mapping[Endpoint, View], hidden: Collection[Endp
         "starts it again",
         commands=(stop,),
         urgency=Urgency.CLONE,
-        replaces=frozenset({"stranger", "state-fail"}),
+        replaces=frozenset({"state-fail"}),
     )
 
 

@@ -194,7 +194,7 @@ def _by_id(entry: Retire, views: Views, addresses: Mapping[str, str]) -> dict[st
 def _in_both_lists(entry: Retire, name: str) -> Problem:
     message = f"{entry.name} under retire is the node {name}, which is listed under nodes."
     hint = "take it out of one of the two lists"
-    return Problem("retire-listed", message, name, hint=hint, exit=Exit.USAGE)
+    return refusal("retire-listed", message, name, hint=hint, exit=Exit.USAGE)
 
 
 def _unknown(entry: Retire) -> Problem:

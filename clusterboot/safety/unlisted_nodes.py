@@ -22,7 +22,7 @@ from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.plan.steps import connected_groups
 from clusterboot.safety.rescue import all_lost, give_up
 from clusterboot.slots import Slots, union
-from clusterboot.wording import MAX_NAMES_SHOWN, agree, clause, count, join_words, shortened
+from clusterboot.wording import MAX_NAMES_SHOWN, agree, clause, count, it_or_them, join_words, shortened
 
 
 class Unlisted(str):
@@ -65,7 +65,7 @@ def backups(views: Views) -> dict[str, Backup]:
 def start_empty(names: Sequence[str]) -> str:
     """Return how to start nodes without their data, which is kept."""
     return (
-        f"run SAVE on {join_words(names)}, stop {'it' if len(names) == 1 else 'them'}, move dump.rdb, "
+        f"run SAVE on {join_words(names)}, stop {it_or_them(names)}, move dump.rdb, "
         "appendonlydir and nodes.conf there to another folder, start again"
     )
 
@@ -259,7 +259,11 @@ def _ghost(dead: _Outsider, views: Views, guess: str | None, leave: Remedy) -> P
     )
     backup = "start a node with a backup of its data, if there is one; if not"
     unless, remedy = backup if half_moved or lost else None, give_up(dead.id, views) if lost else leave
-    return refusal("ghost", message, names[0], successor or guess or address, unless=unless, **remedy)
+    # A replica of a node outside the topology cannot be in sync.
+    orphans = (name for name, view in views.items() if view.me.replica and view.me.primary not in views.names)
+    replaces = frozenset(("replica-out-of-sync", name) for name in orphans) | {"stranger"}
+    peer = successor or guess or address
+    return refusal("ghost", message, names[0], peer, unless=unless, replaces=replaces, **remedy)
 
 
 def _same_address(stranger: _Outsider, successor: str) -> Problem:
@@ -305,7 +309,7 @@ def _alive(
         unless, leave = None, {"hint": f"{wait}{add}"}
     else:
         why = f"{subject} {agree('belongs', members)} to the same cluster"
-        add = f"add {'it' if len(members) == 1 else 'them'} to 'nodes'"
+        add = f"add {it_or_them(members)} to 'nodes'"
         unless = f"{wait}{add} if {subject} {agree('is', members)} to stay; if not"
     message = f"{clause(names, 'knows')} {listed}, which {agree('is', members)} not in the topology: {why}."
     peer = members[0].address if len(members) == 1 else None

@@ -43,7 +43,7 @@ def test_a_problem_replaces_only_less_urgent_ones_that_it_names() -> None:
     for names, shown in (
         ({"not-seen"}, [STATE]),
         ({("not-seen", "c"), ("state-fail", "x")}, [STATE]),
-        ({("not-seen", "a")}, [STATE]),  # a is the node that c does not see
+        ({("not-seen", "a")}, [STATE, UNSEEN]),  # a is only its peer
         ({Exit.NOT_READY}, []),
         ({"connection-refused"}, [STATE, UNSEEN]),  # itself
     ):

@@ -8,9 +8,12 @@ from typing import Any
 
 import pytest
 
+from clusterboot.addresses import Endpoint
+from clusterboot.diagnosis.reasons import Findings, symptoms
 from clusterboot.diagnosis.verdict import Judge, NodeHealth, answers, served_slots
 from clusterboot.errors import Exit, Problem
 from clusterboot.goal.adopt import adopt
+from clusterboot.nodes.clones import same_id
 from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.plan.placement import Spot, place
 from clusterboot.plan.steps import AddSlots, Meet, Replicate, plan
@@ -142,6 +145,17 @@ def test_refused_writes_are_reported_along_with_other_problems_unless_only_a_mes
     views = ready().views()
     says("a", info={**views["a"].info, "min_slaves_good_slaves": "0"}, config={})(views)
     assert answers(served_slots(views, {}, {})) == "", "also if it lacks replicas"
+
+
+def test_a_node_with_a_clone_still_counts_as_a_replica_and_may_be_unable_to_save() -> None:
+    views = ready().views()
+    primary = TARGET.primary_of["f"]
+    says(primary, info={**views[primary].info, "min_slaves_good_slaves": "0"}, config={})(views)
+    says("f", info=DOWN, misconf=MISCONF)(views)
+    clone = same_id(views["f"], {Endpoint("10.0.0.9", 7009): views["f"]})
+    unsaved, too_few = symptoms(Findings(judge(views).verdict(views), judge(views), views, (clone,)))
+    assert (unsaved.code, unsaved.node) == ("writes-refused", "f")
+    assert (too_few.hint, too_few.commands) == ("wait until its replicas are in sync", ())
 
 
 def halfway(*undone: str) -> World:

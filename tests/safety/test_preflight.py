@@ -8,9 +8,12 @@ from typing import Any
 
 import pytest
 
-from clusterboot.errors import Exit, Kind, refusal
+from clusterboot.addresses import Endpoint
+from clusterboot.diagnosis.priority import in_order
+from clusterboot.errors import Exit, Kind, not_ready, refusal
 from clusterboot.goal.adopt import adopt
 from clusterboot.goal.examine import during_run
+from clusterboot.nodes.clones import same_id
 from clusterboot.nodes.masterauth import primary_of
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan import restart_order
@@ -27,7 +30,7 @@ from clusterboot.safety.preflight import (
 )
 from clusterboot.topology import Topology
 from clusterboot.topology.model import Retire
-from tests.harness.problem_cases import sections, shown
+from tests.harness.problem_cases import codes_of, sections, shown
 from tests.harness.world import Server, World, build, fresh, node, sketch, slots, stranger, topology
 
 THREE = topology("a", "b", "c")
@@ -110,6 +113,16 @@ def test_a_ghost_with_a_replica_among_us() -> None:
     views["c"] = replace(views["c"], peers=peers)
     expected = sections("preflight.txt")["a ghost with a replica among us"]
     assert shown(node_refusals(THREE, views)) == expected
+    of_b, of_c = (not_ready("replica-out-of-sync", "it lags.", name) for name in "bc")
+    assert in_order((of_b, of_c, *node_refusals(THREE, views)))[1:] == (of_b,), "the ghost explains c"
+
+
+def test_a_clone_does_not_hide_a_member_outside_the_topology() -> None:
+    world = build(THREE, "", "abc")
+    tell(world, "abc")
+    views = world.views()
+    clone = same_id(views["a"], {Endpoint("10.0.0.9", 7009): views["a"]})
+    assert codes_of(in_order((*node_refusals(THREE, views), clone))) == ["same-id", "stranger"]
 
 
 @pytest.mark.parametrize(
