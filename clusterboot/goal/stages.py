@@ -219,7 +219,8 @@ def _moves(owned: Mapping[str, Slots], wants: Wanted, contents: Contents | None)
 def _attaches(pins: Pins, to_be: Future) -> tuple[list[Replicate], list[Replicate]]:
     """Return the replicas that go to another primary, those of primaries that are drained first last.
 
-    The replica of the shard with the most replicas goes first: none is without longer than it has to be.
+    The replica of the shard with the most replicas goes first: none is without longer than it has to be. Of
+    these, the one that joins the shard with the fewest: else a run that is cut off may have improved nothing.
     """
     counts = Counter(pin.primary for pin in pins.values())
     first: list[Replicate] = []
@@ -228,7 +229,7 @@ def _attaches(pins: Pins, to_be: Future) -> tuple[list[Replicate], list[Replicat
         before = pins.get(name, NEW).primary
         if before is not None and primary != to_be.heirs.get(before, before):
             (later if before in to_be.emptied else first).append(Replicate(name, primary))
-    return sorted(first, key=lambda step: -counts[pins[step.node].primary]), later
+    return sorted(first, key=lambda step: (-counts[pins[step.node].primary], counts[step.primary])), later
 
 
 def owned_and_wanted(topology: Topology, pins: Pins, to_be: Future) -> tuple[dict[str, Slots], Wanted]:

@@ -389,7 +389,6 @@ def test_replicas_that_have_to_swap_primaries_in_a_ring_do_so(cut_off: bool) -> 
     assert all(zones[replica.name] != zones[replica.primary] for replica in replicas)
 
 
-@pytest.mark.xfail(reason="each run undoes the move of a replica that the run before it has made")
 def test_a_rebalance_ends_though_each_run_is_killed_after_one_step() -> None:
     world = running(4, 2)
     zones = zip(world.servers, "yxyzxzzyyxzx", strict=True)
