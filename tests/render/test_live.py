@@ -211,14 +211,14 @@ def test_the_clock_goes_on_while_no_event_comes() -> None:
             time.sleep(0.01)
 
 
-def test_a_narrower_window_erases_the_rows_that_it_wrapped() -> None:
+def test_a_narrower_window_erases_the_rows_that_it_wrapped(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(live, "FRAMES", 0.001)  # the thread of rich draws no frame in between
     to = console(80)
     clock = Clock()
     with live.Screen(to, clock) as reporter:
         for _, event in story()[: events_until(Note)]:
             reporter(event)
         assert reporter.live is not None
-        reporter.live.auto_refresh = False
         reporter.live.refresh()
         drawn = screen(written(to), 80)[0][2:]
         before = written(to)

@@ -128,8 +128,9 @@ def test_load_is_counted_for_a_short_time_and_shared_out(nodes: Take) -> None:
     cluster = FilledCluster(nodes(3), Data(300))
     cluster.form(cluster.primaries(0, 1, 2))
     word = "cpu" if cluster.nodes.kind in NEW_REDIS else "yes"
-    calls = {f"{{{tag(slot).decode()}}}{_OTHERS}": 2 for slot in range(0, 16384, 250)}
-    calls[hot := f"{{{tag(77).decode()}}}{_OTHERS}hot"] = 4 * sum(calls.values())
+    # Its neighbours get a fifth: on a busy machine, a smaller part can vanish in the noise of the CPU times.
+    calls = {f"{{{tag(slot).decode()}}}{_OTHERS}": 10 if slot < 5461 else 1 for slot in range(0, 16384, 250)}
+    calls[hot := f"{{{tag(77).decode()}}}{_OTHERS}hot"] = 3 * sum(calls.values())
     owner_of = owners(cluster.addresses[0])
     for key in calls:
         _send(owner_of[slot_of(key)], [("SET", key, 1)])
