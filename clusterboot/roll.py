@@ -83,46 +83,46 @@ class Request:
     lock: Lock | None = None
 
 
-async def roll(asked: Request) -> RollResult:
+async def roll(request: Request) -> RollResult:
     """Restart all nodes that are not done yet, and return what was done.
 
     Raises Refused before the first step unless the cluster is Ready and can spare each node. At the first
     doubt it raises NodeFailed or OutOfTime, and touches no other node; `outcome` of the error has the steps.
     """
-    result = RollResult(asked.topology, (), (), (), dry_run=asked.dry_run)
+    result = RollResult(request.topology, (), (), (), dry_run=request.dry_run)
     start = now()
     try:
-        asked.report(Phase("look", count(len(asked.topology.nodes), "node")))
-        result = _after(result, await _ready(asked))
-        views = await _views_now(asked)
-        finished = restart_order.restarted_nodes(views, asked.since, asked.time())
-        names = (node.name for node in asked.topology.nodes)
+        request.report(Phase("look", count(len(request.topology.nodes), "node")))
+        result = _after(result, await _ready(request))
+        views = await _views_now(request)
+        finished = restart_order.restarted_nodes(views, request.since, request.time())
+        names = (node.name for node in request.topology.nodes)
         result = result._replace(left=tuple(name for name in names if name in finished))
-        steps = restart_order.plan(asked.topology, views, finished)
-        await _refuse(asked, steps, views)
-        result = await _save_unserved(asked, result, views, dry_run=True)
-        if asked.dry_run:
+        steps = restart_order.plan(request.topology, views, finished)
+        await _refuse(request, steps, views)
+        result = await _save_unserved(request, result, views, dry_run=True)
+        if request.dry_run:
             restarted = (views[step.node] for step in steps if isinstance(step, Restart))
             if needed := next(filter(None, map(after_upgrade, restarted)), None):
-                asked.report(Note(needed))
+                request.report(Note(needed))
             return result._replace(steps=steps, seconds=now() - start)
-        async with hold(asked.fleet, views, partial(_warn, asked)) as lock:
-            asked = replace(asked, lock=lock)
+        async with hold(request.fleet, views, partial(_warn, request)) as lock:
+            request = replace(request, lock=lock)
             # Another run may have been at work since the first look, and may have been killed.
-            result = _after(result, await _ready(asked))
-            result = await _save_unserved(asked, result, await _views_now(asked))
-            views = await _views_now(asked)
-            while steps := restart_order.plan(asked.topology, views, finished):
+            result = _after(result, await _ready(request))
+            result = await _save_unserved(request, result, await _views_now(request))
+            views = await _views_now(request)
+            while steps := restart_order.plan(request.topology, views, finished):
                 step = steps[0]
-                asked.report(Phase("roll", restart_order.described(step)))
-                if (up := await _do(asked, step, views, finished)) is not None:
+                request.report(Phase("roll", restart_order.described(step)))
+                if (up := await _do(request, step, views, finished)) is not None:
                     result, finished = _after(result, up), finished | {step.node}
                 result = result._replace(steps=(*result.steps, step))
-                views = await _views_now(asked)
+                views = await _views_now(request)
             if any(isinstance(step, Restart) and step.emptied for step in result.steps):
-                asked.report(Phase("move", "slots to where the topology has them"))
-                own = restart_order.with_emptied_primary(asked.topology, views, None)
-                result = _after(result, await _up(asked, own, rebalance=True))
+                request.report(Phase("move", "slots to where the topology has them"))
+                own = restart_order.with_emptied_primary(request.topology, views, None)
+                result = _after(result, await _up(request, own, rebalance=True))
     except (ClusterbootError, asyncio.CancelledError) as ended:
         failed = ended if isinstance(ended, ClusterbootError) else Interrupted()
         if isinstance(failed.outcome, UpResult):
@@ -141,20 +141,20 @@ def _after(result: RollResult, up: UpResult) -> RollResult:
 
 
 async def _save_unserved(
-    asked: Request, result: RollResult, views: Views, *, dry_run: bool = False
+    request: Request, result: RollResult, views: Views, *, dry_run: bool = False
 ) -> RollResult:
     """Move keys from nodes that do not serve their slots to the owners of these, or keep them in a file.
 
     Newer servers delete such keys when they start. No served slot moves. Raises NodeFailed if a node does not
     say whether it has any, and Refused if some could not be saved.
     """
-    if not await unserved(asked.fleet, views.values()):
+    if not await unserved(request.fleet, views.values()):
         return result
-    own = restart_order.with_current_slots(asked.topology, views)
-    up = await _up(asked, own, rebalance=True, dry_run=dry_run)
+    own = restart_order.with_current_slots(request.topology, views)
+    up = await _up(request, own, rebalance=True, dry_run=dry_run)
     if not dry_run:
-        views = await _views_now(asked)
-        lost = await unserved(asked.fleet, views.values())
+        views = await _views_now(request)
+        lost = await unserved(request.fleet, views.values())
         if problems := [problem._replace(exit=Exit.REFUSED) for problem in unserved_warnings(views, lost)]:
             raise from_problems(problems)
     return _after(result, up)
@@ -168,7 +168,7 @@ def _can_roll(verdict: Verdict) -> bool:
     return verdict.ready or {reason.kind for reason in verdict.reasons} == {Kind.MEMORY_FULL}
 
 
-async def _refuse(asked: Request, steps: Sequence[Restart | Failover], views: Views) -> None:
+async def _refuse(request: Request, steps: Sequence[Restart | Failover], views: Views) -> None:
     """Raise what forbids `steps`; changes nothing."""
     # INFO counts good replicas only if some are needed. If CONFIG is refused, it is not known how many.
     needed = {
@@ -178,101 +178,105 @@ async def _refuse(asked: Request, steps: Sequence[Restart | Failover], views: Vi
     problems = list(restart_order.restart_refusals(steps, views, needed))
     failovers = ((step.node, ("CLUSTER", "FAILOVER")) for step in steps if isinstance(step, Failover))
     # INFO tells one process from the next.
-    problems += await missing_permissions(asked.fleet, failovers, ((name, ("INFO",)) for name in views))
+    problems += await missing_permissions(request.fleet, failovers, ((name, ("INFO",)) for name in views))
     if problems:
         raise from_problems(problems)
     if first := next((step for step in steps if isinstance(step, Restart) and step.emptied), None):
-        own = restart_order.with_emptied_primary(asked.topology, views, first.node)
-        await _up(asked, own, rebalance=True, dry_run=True)
+        own = restart_order.with_emptied_primary(request.topology, views, first.node)
+        await _up(request, own, rebalance=True, dry_run=True)
 
 
 async def _do(
-    asked: Request, step: Restart | Failover, views: Views, finished: Collection[str]
+    request: Request, step: Restart | Failover, views: Views, finished: Collection[str]
 ) -> UpResult | None:
     """Take one step; after a restart, returns the state of the cluster."""
     if isinstance(step, Failover):
-        actor = Actor(asked.fleet, lambda event: None)
-        await fail_over(asked.fleet, actor, step, views, lambda why: asked.report(Note(why)))
+        actor = Actor(request.fleet, lambda event: None)
+        await fail_over(request.fleet, actor, step, views, lambda why: request.report(Note(why)))
         return None
     if step.emptied:
-        await _up(asked, restart_order.with_emptied_primary(asked.topology, views, step.node), rebalance=True)
-    await _restart(asked, step.node, views, finished)
-    up = await _up(asked, asked.topology)
-    if others := restarted_since(views, await _views_now(asked)).keys() - {step.node}:
+        await _up(
+            request, restart_order.with_emptied_primary(request.topology, views, step.node), rebalance=True
+        )
+    await _restart(request, step.node, views, finished)
+    up = await _up(request, request.topology)
+    if others := restarted_since(views, await _views_now(request)).keys() - {step.node}:
         message = f"{shortened(sorted(others))} {agree('was', others)} restarted with {step.node}."
         hint = "let the command restart one server only: name its {port} too"
         raise NodeFailed.of("restarted-too", message, node=step.node, hint=hint)
     return up
 
 
-async def _ready(asked: Request) -> UpResult:
+async def _ready(request: Request) -> UpResult:
     """Wait until the cluster is Ready: a killed run may have left it otherwise. Refused if `up` has work."""
-    preview = await _up(asked, asked.topology, dry_run=True)
+    preview = await _up(request, request.topology, dry_run=True)
     moving = any(problem.kind is Kind.FOR_REBALANCE for problem in preview.warnings)
     if preview.plan.steps or moving:
         message = "the cluster is not what the topology says: no node is restarted before it is."
         hint = f"run '{REBALANCE if moving else UP}' first"
         raise Refused.of("not-as-written", message, hint=hint)
-    if asked.dry_run:
+    if request.dry_run:
         if not _can_roll(preview.verdict):
             raise from_problems(preview.verdict.reasons)
         return preview
     # `missing` includes settings that a killed run has left lowered.
-    return await _up(asked, asked.topology) if preview.missing or not _can_roll(preview.verdict) else preview
+    return (
+        await _up(request, request.topology) if preview.missing or not _can_roll(preview.verdict) else preview
+    )
 
 
 async def _up(
-    asked: Request, topology: Topology, *, rebalance: bool = False, dry_run: bool = False
+    request: Request, topology: Topology, *, rebalance: bool = False, dry_run: bool = False
 ) -> UpResult:
     """Run `up`: it waits for nodes that are away, until the cluster is Ready."""
 
     def report(event: Event) -> None:
         warned = isinstance(event, Warned) and event.problem.kind is Kind.KEYS_AT_RISK
         if warned or isinstance(event, Note | Moved):
-            asked.report(event)
+            request.report(event)
 
-    request = bootstrap.Request(
+    up_request = bootstrap.Request(
         topology,
-        asked.fleet,
+        request.fleet,
         report,
-        Deadline(asked.seconds, bounded=False),
-        wait=0.0 if asked.dry_run else asked.seconds,
+        Deadline(request.seconds, bounded=False),
+        wait=0.0 if request.dry_run else request.seconds,
         boost=False,
-        helper=asked.helper,
+        helper=request.helper,
         rebalance=rebalance,
-        keep=asked.keep,
-        lock=asked.lock,
+        keep=request.keep,
+        lock=request.lock,
     )
-    return await (bootstrap.dry_run if dry_run else bootstrap.up)(request)
+    return await (bootstrap.dry_run if dry_run else bootstrap.up)(up_request)
 
 
-async def _views_now(asked: Request) -> Views:
-    return (await look_at(asked.fleet, [node.name for node in asked.topology.nodes])).all
+async def _views_now(request: Request) -> Views:
+    return (await look_at(request.fleet, [node.name for node in request.topology.nodes])).all
 
 
-def _warn(asked: Request, problems: Iterable[Problem]) -> None:
+def _warn(request: Request, problems: Iterable[Problem]) -> None:
     for problem in problems:
-        asked.report(Warned(problem))
+        request.report(Warned(problem))
 
 
-async def _restart(asked: Request, name: str, views: Views, finished: Iterable[str]) -> None:
+async def _restart(request: Request, name: str, views: Views, finished: Iterable[str]) -> None:
     """Restart a node, and wait until it is back with the same id and the version of the `finished` nodes."""
     before = views[name]
-    if asked.lock is not None:
-        await asked.lock.keep()
-    if (await look_at(asked.fleet, [name])).all[name].me.slots:
+    if request.lock is not None:
+        await request.lock.keep()
+    if (await look_at(request.fleet, [name])).all[name].me.slots:
         message = f"{name} serves slots again, after a failover: it is not restarted."
         raise Refused.of("serves-again", message, node=name, hint="find out why its primary failed")
-    [node] = (node for node in asked.topology.nodes if node.name == name)
+    [node] = (node for node in request.topology.nodes if node.name == name)
     # The command continues if this run is killed: with these descriptors, no other run gives the node slots.
-    if status := await asked.restart(node, asked.lock.descriptors() if asked.lock is not None else ()):
+    if status := await request.restart(node, request.lock.descriptors() if request.lock is not None else ()):
         # The command of a service manager fails if the server exits at its start.
-        away = await _why_away(asked.fleet, before)
+        away = await _why_away(request.fleet, before)
         message = f"the command for {name} ended with exit status {status}."
         problem = node_problem("restart-failed", message, name, hint="look at what it has printed")
         raise NodeFailed(problem.with_remarks(_needed_to_start(before, away[0]) if away else ""))
-    await _until_back(asked, before)
-    after = (await look_at(asked.fleet, [name])).all[name]
+    await _until_back(request, before)
+    after = (await look_at(request.fleet, [name])).all[name]
     if doubt := next(_doubts(before, after, [views[other] for other in finished]), None):
         raise NodeFailed(doubt)
 
@@ -296,17 +300,17 @@ def _doubts(before: View, after: View, finished: Iterable[View]) -> Iterator[Pro
         yield node_problem("restarted-other-version", message, name, hint=hint)
 
 
-async def _until_back(asked: Request, before: View) -> None:
+async def _until_back(request: Request, before: View) -> None:
     """Wait until a server is another process and has loaded its data, as long as that makes progress."""
-    deadline, reported = Deadline(asked.seconds, bounded=False), set()
-    while (away := await _why_away(asked.fleet, before)) is not None:
+    deadline, reported = Deadline(request.seconds, bounded=False), set()
+    while (away := await _why_away(request.fleet, before)) is not None:
         problem, loaded = away
         waits_for = "restarts" if problem.kind is Kind.SAME_PROCESS else "is back"
         if problem.cause is Cause.LOADING:
             waits_for = "has loaded its data"
         if waits_for not in reported:
             reported.add(waits_for)
-            asked.report(Note(f"waiting until {before.name} {waits_for}"))
+            request.report(Note(f"waiting until {before.name} {waits_for}"))
         # Another problem than before is progress; a server that dies again and again makes none.
         deadline.progress(loaded, of=problem.code)
         if deadline.over or not (problem.kind is Kind.SAME_PROCESS or problem.cause in Cause.MAY_PASS):

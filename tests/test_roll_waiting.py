@@ -1,4 +1,4 @@
-"""How long `roll` waits for a server that restarts."""
+"""How long `roll` waits for a server that restarts, and how it says to continue."""
 
 from __future__ import annotations
 
@@ -8,12 +8,15 @@ from types import SimpleNamespace
 import pytest
 
 from clusterboot import roll
+from clusterboot.commands import roll as command
 from clusterboot.errors import Exit, NodeFailed, Problem
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View
-from clusterboot.results import Event, Note
+from clusterboot.render.words import advice
+from clusterboot.results import Event, Note, RollResult
 from clusterboot.wire.replies import Command, Reply
 from tests.harness import virtual
+from tests.harness.world import topology
 
 BEFORE = View("a", "192.0.2.1", parse_nodes(f"{1:040x} 192.0.2.1:6379@16379 myself,master - 0 0 1 connected"))
 
@@ -46,3 +49,19 @@ def test_another_problem_than_before_is_progress() -> None:
 def test_the_same_problem_again_is_none() -> None:
     with pytest.raises(NodeFailed):
         wait_for("connection-refused", "connection-lost", "connection-refused", "connection-lost")
+
+
+@pytest.mark.parametrize(
+    ("remedy", "shown"),
+    [
+        ({}, "this goes on from there:\nresume"),
+        ({"hint": "start it"}, "start it; then this goes on from there:\nresume"),
+        ({"hint": "hold the copy:", "commands": ("save keys",)}, "hold the copy:\nsave keys"),
+        ({"hint": "allow it:", "extra_lines": ("ACL SETUSER",)}, "allow it:\nACL SETUSER"),
+    ],
+)
+def test_the_command_that_continues_never_comes_between_a_hint_and_its_lines(remedy, shown):
+    failed = NodeFailed(Problem("fails", "It fails.", exit=Exit.NODE, **remedy))
+    failed.outcome = RollResult(topology("a"), (), (), ())
+    shell = SimpleNamespace(fail=lambda name, problems, document: advice(problems[0]))
+    assert command._fail(shell, failed, SimpleNamespace(begun=True, resume="resume")) == shown

@@ -19,6 +19,7 @@ from clusterboot.local.binary import find_server
 from clusterboot.throwaway import guardian_client
 from clusterboot.throwaway.cluster import Throwaway, new_topology, server_settings
 from clusterboot.topology import Topology
+from clusterboot.topology.excerpts import system_reason
 
 if TYPE_CHECKING:
     from clusterboot.results import UpResult
@@ -118,7 +119,7 @@ def _keep_logs(cluster: Throwaway, folder: Path) -> None:
         cluster.keep_logs(folder)
         outcome = f"the logs of the servers are in {folder}"
     except OSError as error:
-        outcome = f"the logs cannot be written to {folder}: {(error.strerror or str(error)).lower()}"
+        outcome = f"the logs cannot be written to {folder}: {system_reason(error)}"
     print(f"clusterboot: {outcome}", file=sys.stderr)
 
 
@@ -133,5 +134,5 @@ def _write_info(file: Path, result: UpResult, url: str) -> None:
     except OSError as error:
         with suppress(OSError):
             temporary.unlink()
-        reason = (error.strerror or str(error)).lower()
-        raise usage_error(f"--info {file} cannot be written: {reason}.", "name another file") from error
+        message = f"--info {file} cannot be written: {system_reason(error)}."
+        raise usage_error(message, "name another file") from error

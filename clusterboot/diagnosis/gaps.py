@@ -25,14 +25,14 @@ def explain_gaps(bus: BusView, gaps: Iterable[Gap], evidence: Evidence) -> list[
     place = {name: index for index, name in enumerate(bus.names)}
     unexplained = sorted(gaps, key=lambda gap: (place[gap.peer], place[gap.node]))
     problems: list[Problem] = []
-    for rule in (*_RULES, *_RULES_FOR_SINGLE_NODES):
-        if rule is _RULES_FOR_SINGLE_NODES[0]:
-            del unexplained[_MAX_GAPS:]  # the first ones show enough
-        explained: set[Gap] = set()
-        for problem, its_gaps in rule(bus, unexplained, evidence):
-            problems.append(problem)
-            explained.update(its_gaps)
-        unexplained = [gap for gap in unexplained if gap not in explained]
+    for rules in (_RULES, _RULES_FOR_SINGLE_NODES):
+        for rule in rules:
+            explained: set[Gap] = set()
+            for problem, its_gaps in rule(bus, unexplained, evidence):
+                problems.append(problem)
+                explained.update(its_gaps)
+            unexplained = [gap for gap in unexplained if gap not in explained]
+        del unexplained[_MAX_GAPS:]  # of the others, the first ones show enough
     return problems
 
 

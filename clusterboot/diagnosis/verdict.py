@@ -119,7 +119,7 @@ class _Line(NamedTuple):
 class Judge:
     """Compares views with a target, and caches the result for each `Peer`.
 
-    Equal lines share one `Peer` (see `views.parse_nodes`): in a mesh of N nodes about N peers are compared,
+    Equal lines share one `Peer` (see `parsing.parse_nodes`): in a mesh of N nodes about N peers are compared,
     and N² lines only looked up.
     """
 

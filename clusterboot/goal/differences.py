@@ -13,9 +13,9 @@ from clusterboot.addresses import is_loopback
 from clusterboot.command_lines import REBALANCE, UP
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.goal.situation import Situation
-from clusterboot.goal.stages import NEW, Pins, owned_and_wanted
+from clusterboot.goal.stages import NEW, owned_and_wanted
 from clusterboot.nodes.versions import Formats, failover_warnings, reads
-from clusterboot.plan.placement import Placement, called_primaries, place, spelled_role
+from clusterboot.plan.placement import Pins, Placement, called_primaries, place, spelled_role
 from clusterboot.plan.shares import Wanted, moves, shares
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.slots import Slots

@@ -118,8 +118,8 @@ def during_run(
     """Return what forbids going on in the middle of a run.
 
     `ids` are the nodes' first ids: a node with another id is a new, empty one, and the others still list the
-    old. `problems` is what a look finds now. Once something was changed (`acted`) the exit status of a
-    refusal, which says that nothing was, is replaced.
+    old. `problems` is what a look finds now. Once something was changed (`acted`) all of them are
+    failures of nodes: the exit status of a refusal would say that nothing was.
     """
     replaced = {name: view for name, view in views.items() if ids.get(name, view.id) != view.id}
     problems = in_order((*(_replaced(view, ids[name], views) for name, view in replaced.items()), *problems))

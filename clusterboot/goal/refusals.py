@@ -74,10 +74,12 @@ def _slots_held(situation: Situation) -> Iterator[Problem]:
     Nodes only say what they serve: others do not learn of a DELSLOTS on the owner, and refuse ADDSLOTS (`Slot
     N is already busy`) until they get a DELSLOTS too. With --rebalance, the node that has the keys gets them.
     """
+    if situation.rebalance:
+        return
     views = situation.views
     # Nodes are not read at the same moment: a slot on its way may have no owner for a moment.
     moving = union(view.me.marked for view in views.values())
-    for name, view in views.items() if not situation.rebalance else ():
+    for name, view in views.items():
         missing = situation.target.spots[name].slots - view.me.slots
         for peer in view.peers if missing else ():
             owner = views.names.get(peer.id)
@@ -137,10 +139,12 @@ def _role_out_of_reach(situation: Situation) -> Iterator[Problem]:
 
 
 def _failing_members(situation: Situation) -> Iterator[Problem]:
+    if not situation.stages:
+        return
     views = situation.views
     lines = ((view.name, peer) for view in views.values() for peer in view.peers if peer.id in views.names)
     failing = grouped((views.names[peer.id], name) for name, peer in lines if peer.flags & {"fail", "fail?"})
-    for name, tellers in failing.items() if situation.stages else ():
+    for name, tellers in failing.items():
         message = (
             f"{shortened(tellers)} {agree('finds', tellers)} {name} failing: nothing is moved while a member "
             "is in doubt."

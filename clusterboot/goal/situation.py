@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from clusterboot.goal.stages import Pins, by_contents, final_target, next_target, stages
+from clusterboot.goal.stages import by_contents, final_target, next_target, stages
 from clusterboot.nodes.lost_primaries import heir_of
 from clusterboot.nodes.versions import formats
 from clusterboot.nodes.views import Views
 from clusterboot.plan.contents import Contents
-from clusterboot.plan.placement import Placement, Spot, place
+from clusterboot.plan.placement import Pins, Placement, Spot, place
 from clusterboot.plan.steps import Step
 from clusterboot.safety.leaving import Leaver
 from clusterboot.safety.unlisted_nodes import backups

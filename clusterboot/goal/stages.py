@@ -16,15 +16,21 @@ from typing import NamedTuple
 from clusterboot.nodes.versions import Formats, reads
 from clusterboot.nodes.views import Views
 from clusterboot.plan.contents import Contents, moves_by_contents
-from clusterboot.plan.placement import Placement, Spot, called_primaries, place, primary_count, spelled_role
+from clusterboot.plan.placement import (
+    Pins,
+    Placement,
+    Spot,
+    called_primaries,
+    place,
+    primary_count,
+    spelled_role,
+)
 from clusterboot.plan.shares import Wanted, moves, wants_of
 from clusterboot.plan.spread import improved_pairs
 from clusterboot.plan.steps import Failover, Forget, Replicate, Reset, Step
 from clusterboot.safety.leaving import Leaver
 from clusterboot.slots import ALL, COUNT, NONE, Slots, union
 from clusterboot.topology import Topology
-
-Pins = Mapping[str, Spot]
 
 
 class Future(NamedTuple):

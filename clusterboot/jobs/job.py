@@ -16,7 +16,7 @@ from clusterboot.nodes.views import View
 from clusterboot.plan.copy_pace import first_with
 from clusterboot.slots import NONE, Slots
 from clusterboot.wire.ask import CLUSTER_NODES, Asker, now, text, until
-from clusterboot.wire.replies import Command, Rejected, Reply, explain, items
+from clusterboot.wire.replies import Command, Reply, items, raise_errors
 
 # Seconds without an answer of a node after which a job is given up; and between two requests for one.
 SILENT, _BACK_OFF = 10.0, 0.1
@@ -175,9 +175,7 @@ class Window(ABC):
 
         if failed := await until(silent, SILENT, _BACK_OFF):
             raise failed
-        for reply in replies:
-            if isinstance(reply, Rejected):
-                raise NodeFailed(explain(reply, node.name))
+        raise_errors(node.name, *replies)
         return replies
 
     async def by_owner(self) -> Job:

@@ -107,14 +107,14 @@ class Run:
     `members` has the topology, with those that are to leave.
     """
 
-    def __init__(self, asked: Request, *, dry_run: bool = False) -> None:
+    def __init__(self, request: Request, *, dry_run: bool = False) -> None:
         """Begin with what was asked; a `dry_run` only looks."""
-        self.request = asked
+        self.request = request
         self.dry_run = dry_run
-        self.members = Members(asked.topology, asked.topology)
-        self.deadline = asked.deadline
-        self.boost = Boost(asked.fleet, self.names, asked.helper)
-        self.actor = Actor(asked.fleet, self.report)
+        self.members = Members(request.topology, request.topology)
+        self.deadline = request.deadline
+        self.boost = Boost(request.fleet, self.names, request.helper)
+        self.actor = Actor(request.fleet, self.report)
         self.meets = SentMeets()
         self.handshakes: defaultdict[str, set[Endpoint]] = defaultdict(set)  # client addresses, by node
         self.views = Views()
@@ -123,11 +123,11 @@ class Run:
         self.goal: Goal | None = None
         self.missing = Plan((), 1)  # at first
         self.rebalance = NoRebalance(self)
-        self.lock = asked.lock  # once this run, or its caller, holds the cluster
+        self.lock = request.lock  # once this run, or its caller, holds the cluster
         self.at_end = AsyncExitStack()  # what is given back once the settings are restored
         self.last: Event | None = None  # that tells what the run does
         self.warned: dict[Problem, None] = {}
-        self.warn(asked.warnings)
+        self.warn(request.warnings)
 
     @property
     def fleet(self) -> Asker:

@@ -63,7 +63,7 @@ async def _hear(fleet: Asker, source: View, target: View, other: View) -> None:
         return any(peer.id == other.id and peer.epoch >= other_line.epoch for peer in seen)
 
     async def slot_returned() -> bool:
-        return slot in tuple(await _common_slots(fleet, source, target))
+        return slot in await _common_slots(fleet, source, target)
 
     await _claims(fleet, [other], source, epoch_known)
     await set_slots(fleet, target, [slot], "NODE", other.id)

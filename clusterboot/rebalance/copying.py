@@ -134,7 +134,7 @@ class Copy:
         if opened := self.slots & (self.source.me.marked | self.target.me.marked):
             keys = await count_keys(self.fleet, self.source, opened)
             for slot in keys:
-                only_slot = Slots.of([(slot, slot)])
+                only_slot = Slots.from_numbers([slot])
                 for problem in await too_big(self.fleet, self.source, only_slot, keys, self._node_timeout):
                     self.sent.stuck[slot] = problem
 
@@ -210,7 +210,7 @@ class Copy:
         took = 0.0
         for attempt in range(_TRIES):
             replaces = (database, key) in self.sent.ours
-            if (database, key) in self.sent.copies and await self._is_too_big(database, key, took):
+            if (database, key) in self.sent.copies and await self._give_up_if_too_big(database, key, took):
                 return
             start = now()
             [reply] = await self._ask(database, self._migrate(database, [key], self._patience, replaces))
@@ -233,8 +233,8 @@ class Copy:
                     self.sent.stuck[slot_of(key)] = refused.problems[0]
                     return
 
-    async def _is_too_big(self, database: int, key: str, took: float) -> bool:
-        """Return whether a key is too big to be sent once more; then its slot is stuck.
+    async def _give_up_if_too_big(self, database: int, key: str, took: float) -> bool:
+        """Return whether a key is too big to be sent again; then its slot is stuck, and its copy is deleted.
 
         It has grown since it was measured, or the source has become slow. `took` is for how many seconds a
         MIGRATE of this key alone got no answer: a key that needs a good part of that time is the reason.

@@ -26,7 +26,7 @@ from clusterboot.results import Transfer
 from clusterboot.slots import Slots, union
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.node_commands import probes
-from clusterboot.wire.replies import Command, Rejected, allow, explain, settings, words
+from clusterboot.wire.replies import Command, Rejected, allow, explain, items, settings, words
 from clusterboot.wording import shortened
 
 # The commands of each method, to the source and to the target.
@@ -135,7 +135,7 @@ async def _unknown_command(fleet: Asker, source: View, target: View) -> str:
     for view in (source, target):
         [reply] = await fleet.ask(view.name, ("COMMAND", "INFO", *names))
         # The entry of each name begins with the original name of the command, and is nil if there is none.
-        entries = zip(names, reply if isinstance(reply, list) else [], strict=False)
+        entries = zip(names, items(reply), strict=False)
         present = {name for name, entry in entries if words(entry)[:1] == [name]}
         if missing := [name.upper().replace("|", " ") for name in names if name not in present]:
             return f"{view.name} has no {shortened(missing)}, which atomic moves need"

@@ -202,8 +202,8 @@ async def _forget(
 async def _reset(fleet: Asker, actor: Actor, ids: Mapping[str, str], views: Views) -> dict[str, str]:
     """Reset the nodes that have these `ids`, by name, and return the new ids of those that did it.
 
-    Replicas first: their shard has no slots, so they have no data to delete. A node that does not answer is
-    tried again after the next look. Raises NodeFailed when one refuses.
+    Replicas go first. A node that does not answer is tried again after the next look. Raises NodeFailed when
+    one refuses.
     """
     new_ids: dict[str, str] = {}
 

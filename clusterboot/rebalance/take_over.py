@@ -54,7 +54,7 @@ class TakingOver:
         self._latest = Look(Views(), {})
 
     async def goal(self) -> Goal | None:
-        """Return the goal that replicas take the place of gone primaries; None if all slots are served.
+        """Return the goal that replicas take the place of gone primaries; None if there is no such step.
 
         Raises UsageError for names that no member knows, and Refused for nodes that may be alive.
         """

@@ -156,9 +156,9 @@ def _moves(transfers: Sequence[Transfer], rows: int) -> list[str]:
     if not transfers:
         return []
     lines = ["", "| from | to | slots | keys | by |", "|---|---|--:|--:|---|"]
-    for step, move in ((transfer.step, transfer) for transfer in transfers[:rows]):
-        ends = f"{_cell(step.node)} | {_cell(step.peer)}"
-        lines.append(f"| {ends} | {len(step.slots):,} | {move.keys:,} | {move.method} |")
+    for move in transfers[:rows]:
+        ends = f"{_cell(move.step.node)} | {_cell(move.step.peer)}"
+        lines.append(f"| {ends} | {len(move.step.slots):,} | {move.keys:,} | {move.method} |")
     return lines + _left_out(transfers, rows, "move")
 
 

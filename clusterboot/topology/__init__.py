@@ -1,6 +1,6 @@
 """Topology files: `load` returns a frozen `Topology`, or raises every problem of the file.
 
-    bytes ─ document ─▶ values + places ─ reader ─▶ entries ─ nodes ─▶ drafts ─ rules ─▶ Topology
+    bytes ─ document ─▶ values + places ─ reader ─▶ entries ─ node_list ─▶ drafts ─ rules ─▶ Topology
 
 `loader` has these stages in order, and `writer` makes the text of new files.
 """

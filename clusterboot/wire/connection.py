@@ -363,7 +363,7 @@ async def exchange(
         try:
             received = await connection.receive(awaited - len(replies), wanted)
         except (OSError, ValueError) as error:
-            if problem := _explain(error, node, command, replies[:1]):
+            if problem := _explain(error, node, command, replies):
                 raise NodeFailed(problem) from error
             raise
         if isinstance(received[0], Rejected):
@@ -377,9 +377,9 @@ async def exchange(
     return replies
 
 
-def _explain(error: Exception, node: str, command: Command, first: list[Reply]) -> Problem | None:
+def _explain(error: Exception, node: str, command: Command, replies: list[Reply]) -> Problem | None:
     """Return why there is no reply to `command`, if the node or the reply reader has said so."""
-    if first and isinstance(first[0], Rejected):
+    if replies and isinstance(replies[0], Rejected):
         # The server gave the reason and hung up: too many clients, or protected mode.
-        return explain(first[0], node)
+        return explain(replies[0], node)
     return too_long(node, name_of(command), str(error)) if isinstance(error, TooLong) else None

@@ -1,6 +1,6 @@
 """clusterboot is killed at its k-th changing command and run again: Ready, and nothing is lost or done twice.
 
-`test_deaths` kills servers.
+`test_killed_servers` kills servers.
 """
 
 from __future__ import annotations
