@@ -210,6 +210,8 @@ def test_half_of_the_primaries_or_needed_replicas_must_not_leave() -> None:
     assert shown(assess(world, top)[0].refusals) == REFUSALS["a needed replica leaves"]
     assert assess(world, top, rebalance=False)[0].refusals == ()
     world = running(4, 0)
+    too_many = assess(world, file(world, ["p4"], leave="p1 p2 p3")._replace(replicas=0))[0].refusals[0]
+    assert too_many.hint.startswith("for this run list p3 under 'nodes'")
     top = file(world, world.servers, p1=R, p2=R, p3=R)
     assert shown(assess(world, top)[0].refusals) == REFUSALS["most primaries become replicas"]
     world = running(4, 1)
