@@ -78,7 +78,8 @@ class FilledCluster:
     def change(self, entries: Sequence[Entry], weights: Mapping[int, float], **keys: object) -> Outcome:
         """Change the file, rebalance, and check everything; `weights` as in `settled`."""
         file = self.file(entries, **keys)
-        outcome = self.rebalance(file)
+        # A rebalance has a low priority: beside other tests it may take many times as long.
+        outcome = self.rebalance(file, timeout=900)
         self.settled(file, entries, weights, outcome)
         return outcome
 

@@ -68,6 +68,7 @@ def test_the_hint_restores_a_leftover_key_that_no_other_node_has(trio: Nodes, st
     keys = fill(trio, 0, _SLOTS, 10)
     odd = [f'{keys[0]}"\\ \x01ü{number}' for number in range(2)]
     trio.ok(0, "SET", odd[0], "newer")
+    trio.ok(2, "CLUSTER", "BUMPEPOCH")  # a node without an epoch counts as new, and its keys are served
     left_over(trio, 2, _SLOTS, *copies([*keys, *odd]))
     outcome = trio.ready_up(layout(trio, *_HALVES), "--rebalance", "-o", "json", module=QUICK)
     assert [trio.ok(index, "DBSIZE") for index in range(3)] == [11, 0, 0]

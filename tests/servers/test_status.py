@@ -99,6 +99,8 @@ def test_a_node_that_refuses_writes_is_not_ready_until_it_has_saved(start: Start
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="there is no /dev/full")
 def test_a_full_disk_stops_writes_only_while_the_aof_is_on(server_kind: str, start: Start) -> None:
     """INFO reports an error in both cases."""
+    if server_kind == "redis62":
+        pytest.skip("no appendonlydir before Redis 7.0")
     node = start(1, kind=server_kind)
     file = node.file()
     node.ready_up(file)
