@@ -158,7 +158,7 @@ class Pods(Containers):
     def __init__(self, kind: str, tools: Path, redis_cli: str, count: int = NODES["replicas"]) -> None:
         (self._container,) = NODES["template"]["spec"]["containers"]
         self._started_with: dict[int, str] = {}
-        self.secret = "old"
+        self.secret = "pw-before-the-change"
         entrypoint = [expand(word, {}) for word in self._container["command"]]
         super().__init__(kind, count, entrypoint, self._arguments, tools)
         self.password = self.secret
@@ -255,7 +255,7 @@ def test_the_password_changes_while_clients_write_and_pods_leave(pods: Pods, red
         for index in reversed(range(len(pods))):
             pods.replace(index)
     assert (writer.finish() > 100, writer.problems) == (True, [])
-    assert "WRONGPASS" in pods.call(0, "AUTH", "old")
+    assert "WRONGPASS" in pods.call(0, "AUTH", "pw-before-the-change")
 
     # Now 3 to 5 are the primaries. The replicas that leave are of two shards, so a primary becomes a replica.
     nodes = [pods.addresses[2], {"host": "127.0.0.1", "port": pods.ports[3], "role": "replica"}]
