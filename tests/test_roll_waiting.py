@@ -54,8 +54,8 @@ def test_the_same_problem_again_is_none() -> None:
 @pytest.mark.parametrize(
     ("remedy", "shown"),
     [
-        ({}, "this goes on from there:\nresume"),
-        ({"hint": "start it"}, "start it; then this goes on from there:\nresume"),
+        ({}, "continue with:\nresume"),
+        ({"hint": "start it"}, "start it; then continue with:\nresume"),
         ({"hint": "hold the copy:", "commands": ("save keys",)}, "hold the copy:\nsave keys"),
         ({"hint": "allow it:", "extra_lines": ("ACL SETUSER",)}, "allow it:\nACL SETUSER"),
     ],

@@ -27,7 +27,7 @@ from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import until
 from clusterboot.wording import count
 
-_RESUME = "this goes on from there:"
+_RESUME = "continue with:"
 _FIELDS = ("host", "port", "name", "zone")
 # Runs a command and exits with its status; after a signal with the number that shells use.
 _RUN = """
@@ -111,7 +111,7 @@ def _fail(shell: Shell, failed: ClusterbootError, restarts: _Restarts) -> Exit:
 
 
 class _Restarts:
-    """Runs the user's command for one node after the other. With the line `resume` another run continues."""
+    """Runs the user's command for one node at a time. `resume` is the command line that continues the run."""
 
     def __init__(self, shell: Shell, command: Sequence[str], since: float) -> None:
         self._shell = shell

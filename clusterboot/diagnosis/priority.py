@@ -34,7 +34,7 @@ def _rank(problem: Problem) -> Urgency:
 
 
 def _after(first: Urgency, problem: Problem) -> Problem:
-    """Return a problem as it is shown if the `first` one is this urgent."""
+    """Return a problem as it is shown below the first one, whose urgency is `first`."""
     if first is Urgency.KEYS_IN_DANGER and _rank(problem) not in (first, Urgency.WARNING):
         return problem.with_hint(None)
     if first in (Urgency.CLONE, Urgency.REFUSAL) and problem.commands == (UP,):

@@ -1,4 +1,4 @@
-"""What forbids to bring a cluster from what it is to what its file wants: a list of rules. Pure.
+"""Why a cluster cannot be changed into what its file describes: a list of rules. Pure.
 
 What the nodes themselves make impossible, whatever the file wants, is in `safety/preflight`. The rules here
 do not apply to fresh nodes, nor while a node is away; with `slots: none` only those for a MEET do.

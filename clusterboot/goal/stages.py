@@ -226,7 +226,7 @@ def _attaches(pins: Pins, to_be: Future) -> tuple[list[Replicate], list[Replicat
     """Return the replicas that go to another primary, those of primaries that are drained first last.
 
     The replica of the shard with the most replicas goes first: none is without longer than it has to be. Of
-    these, the one that joins the shard with the fewest: else a run that is cut off may have improved nothing.
+    these, the one that joins the shard with the fewest: otherwise an interrupted run may gain nothing.
     """
     counts = Counter(pin.primary for pin in pins.values())
     first: list[Replicate] = []

@@ -198,7 +198,7 @@ def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[P
 
 
 def version_problem(replica: View, primary: View | None) -> Problem | None:
-    """Return that a replica is out of sync because of its version; None if the versions allow a sync."""
+    """Return the problem of a replica whose version keeps it out of sync, or None."""
     if primary is None or can_replicate(primary, replica):
         return None
     if can_replicate_for_now(primary, replica) and replica.info.get("master_sync_in_progress") == "1":

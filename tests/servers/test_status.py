@@ -100,7 +100,7 @@ def test_a_node_that_refuses_writes_is_not_ready_until_it_has_saved(start: Start
 def test_a_full_disk_stops_writes_only_while_the_aof_is_on(server_kind: str, start: Start) -> None:
     """INFO reports an error in both cases."""
     if server_kind == "redis62":
-        pytest.skip("no appendonlydir before Redis 7.0")
+        pytest.skip("the test puts /dev/full into appendonlydir, which came with Redis 7.0")
     node = start(1, kind=server_kind)
     file = node.file()
     node.ready_up(file)
