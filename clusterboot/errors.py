@@ -5,6 +5,7 @@ An exception ends a command; the worst of its problems decides the exit status (
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from enum import Enum, Flag, IntEnum, auto
 from functools import partial
@@ -112,6 +113,8 @@ class Kind(Enum):
     CANNOT_ATTACH = auto()
     # A member that the topology does not list, living or lost.
     STRANGER = auto()
+    # Its commands let held copies begin.
+    ENDS_HOLD = auto()
     SETSLOT_REFUSED = auto()
     SETSLOT_AT_REPLICA = auto()
     NOT_RESTORED = auto()
@@ -125,11 +128,13 @@ class Urgency(IntEnum):
     KEYS_IN_DANGER = 0
     # Two servers have one id, or a node has another id than before: whatever is done now may be undone.
     CLONE = 1
-    REFUSAL = 2
-    CAUSE = 3
+    # `up` gets nowhere until a person has started a server, or let its copies begin.
+    SERVER_STEP = 2
+    REFUSAL = 3
+    CAUSE = 4
     # It may only follow from another problem, which then replaces it.
-    SYMPTOM = 4
-    WARNING = 5
+    SYMPTOM = 5
+    WARNING = 6
 
 
 class Lasting(Enum):
@@ -150,6 +155,7 @@ class Remedy(TypedDict, total=False):
     """What to do about a problem, as fields of `Problem`."""
 
     hint: str | None
+    unless: str | None
     extra_lines: tuple[str, ...]
     commands: tuple[str, ...]
     retire: tuple[str, ...]
@@ -164,7 +170,8 @@ class Problem(NamedTuple):
     long it stays, unless this one is known to end on its own (`passes`).
 
     `commands` are lines for a shell that do what the hint says, in order; with TOPOLOGY for the file. What a
-    person has to make sure of before them is `unless`: it is shown before the hint, and is no part of it.
+    person has to do on a server or make sure of before them is `unless`, one step per line (`steps`): it is
+    shown before the hint, and is no part of it.
     `retire` are ids to write under that key of the file. `extra_lines` are shown below the hint, but are not
     for scripts: a line for redis-cli, or more steps. A hint is never edited: a caller that knows more adds
     `remarks`, which are shown after it, or gives the problem another one (`with_hint`).
@@ -203,14 +210,21 @@ class Problem(NamedTuple):
     def remedy(self) -> Remedy:
         """What to do about it, for a problem that follows from this one."""
         return Remedy(
-            hint=self.hint, extra_lines=self.extra_lines, commands=self.commands, retire=self.retire
+            hint=self.hint,
+            unless=self.unless,
+            extra_lines=self.extra_lines,
+            commands=self.commands,
+            retire=self.retire,
         )
 
     @property
     def advice(self) -> str:
         """What a person has to do, as text; `render` adds the commands and fills in the file."""
         hint = "; ".join(filter(None, (self.hint, *self.remarks)))
-        return "\n".join((", then ".join(filter(None, (self.unless, hint))), *self.extra_lines))
+        todo = [step for step in (*re.split(r"\n(?! )", self.unless or ""), hint) if step]
+        if len(todo) > 1:
+            todo = [f"{number}. {step}".replace("\n", "\n ") for number, step in enumerate(todo, 1)]
+        return "\n".join((*todo, *self.extra_lines))
 
     @property
     def commands_below(self) -> tuple[str, ...]:
@@ -219,7 +233,7 @@ class Problem(NamedTuple):
 
     def with_hint(
         self,
-        hint: str | None,
+        hint: str | None = None,
         *,
         unless: str | None = None,
         commands: tuple[str, ...] = (),
@@ -231,9 +245,18 @@ class Problem(NamedTuple):
             hint=hint, unless=unless, commands=commands, retire=retire, extra_lines=extra_lines, remarks=()
         )
 
+    def with_other_case(self, unless: str, otherwise: str) -> Problem:
+        """Return the problem with steps for another case first; its hint applies `otherwise`."""
+        return self._replace(unless=unless, hint=f"{otherwise}, {self.hint}")
+
     def with_remarks(self, *remarks: str) -> Problem:
         """Return the problem with more to say after its hint."""
         return self._replace(remarks=(*self.remarks, *filter(None, remarks)))
+
+
+def steps(*lines: str) -> str:
+    """Return the lines that are not empty as `unless`. A step may have an indented line to paste below it."""
+    return "\n".join(filter(None, lines))
 
 
 warning = partial(Problem, exit=Exit.DONE)

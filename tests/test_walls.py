@@ -61,10 +61,12 @@ MODULES: dict[str, str] = {
     ),
     "nodes": (
         "views ports memory parsing borrowed versions addressing clones masterauth "
-        "leftover_settings lost_primaries"
+        "leftover_settings lost_primaries waiting_replicas"
     ),
     "plan": "spread placement copy_pace steps shares contents open_slots restart_order",
-    "safety": "held_copies rescue unlisted_nodes leaving preflight separate_clusters",
+    "safety": (
+        "held_copies newer_replicas absent_nodes rescue unlisted_nodes leaving preflight separate_clusters"
+    ),
     "diagnosis": ("verdict bus blocked wrong_address lasting gaps priority reasons replicas diagnose"),
     "goal": "stages situation refusals standalone differences adopt examine describe",
     "wire": "node_commands replies ask traffic connection resolve failures client",
@@ -73,12 +75,13 @@ MODULES: dict[str, str] = {
     "settings": "restore boost grace helper helper_client",
     "jobs": "arrival job valkey redis running",
     "loop": (
-        "extra_meets key_copies standalone_server unserved_keys survey look discovery clone_search "
+        "extra_meets key_copies node_keys compare_values compare_replicas "
+        "standalone_server unserved_keys survey look discovery clone_search "
         "closer_look members watch act meets lock request run new_primaries refuse first_goal investigate "
         "standstill follow form final_result status call reset"
     ),
     "rebalance": (
-        "node_keys big_keys compare_values schedule slot_owners conflicting_values role_changes slot_survey "
+        "big_keys schedule slot_owners conflicting_values role_changes slot_survey "
         "target_memory claims successors modules functions measure copying resurrected_keys balance atomic "
         "move half_moved_slots retire take_over rebalance"
     ),

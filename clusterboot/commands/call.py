@@ -14,7 +14,9 @@ from clusterboot.commands.shell import Shell
 from clusterboot.errors import Exit, Problem, usage_error, worst
 from clusterboot.loop.call import ENDING, UNANSWERED, begins, with_role
 from clusterboot.loop.call import call as send
+from clusterboot.loop.look import look_at
 from clusterboot.results import CallResult
+from clusterboot.safety.leaving import nodes_to_ask
 from clusterboot.topology import Topology
 from clusterboot.wire.replies import hide
 from clusterboot.wording import join_words
@@ -43,7 +45,15 @@ def call(
     access = read_access(file, options, check=partial(_chosen, nodes))
 
     async def work(fleet: Fleet) -> CallResult:
-        names = _chosen(nodes, access.topology)
+        topology = access.topology
+        names = _chosen(nodes, topology)
+        if {*names} - {node.name for node in topology.nodes}:
+            # Members that are to leave are still members, and hints name them.
+            look = await look_at(fleet, [node.name for node in topology.nodes])
+            leaving = {node.name: node for node in nodes_to_ask(topology, look.views)}
+            for node in leaving.values():
+                fleet.add(node)
+            _chosen(nodes, topology._replace(nodes=(*topology.nodes, *leaving.values()), retire=()))
         silent: list[Problem] = []
         if role is not None:
             names, silent = await with_role(fleet, names, role)
@@ -79,6 +89,7 @@ def _check(command: Sequence[str]) -> None:
 def _chosen(nodes: Sequence[str], topology: Topology) -> list[str]:
     """Return the names of `nodes`, by name or address, or of all; raises UsageError for unknown ones."""
     names = {key: node.name for node in topology.nodes for key in (node.name, node.address)}
+    names |= {entry.name: entry.name for entry in topology.retire if nodes}
     if unknown := [node for node in nodes if node not in names]:
         message = f"the topology has no node {join_words(unknown)}."
         raise usage_error(message, "use names or addresses as they are in the file")

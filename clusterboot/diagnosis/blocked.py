@@ -156,7 +156,16 @@ def moved(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
             f"{observed(tried, evidence)}."
         )
     hint = f"run '{UP}': it tells the nodes each other's new addresses"
-    return bus_problem("node-moved", message, names[0], hint=hint, commands=(UP,), lasting=Lasting.FOR_UP)
+    unless = None
+    # A node that has moved has restarted, so its MEETs were an attempt to correct this.
+    if told := [gap for gap in tried if gap.node in names and evidence.met & {gap.node, gap.peer}]:
+        message = (
+            f"{message.removesuffix('.')}; a MEET has not helped, so most likely the network is cut too."
+        )
+        unless = f"repair the network between {told[0].node} and {told[0].peer}: the bus ports, both ways"
+    return bus_problem(
+        "node-moved", message, names[0], hint=hint, unless=unless, commands=(UP,), lasting=Lasting.FOR_UP
+    )
 
 
 def just_back(gaps: Sequence[Gap]) -> Problem:

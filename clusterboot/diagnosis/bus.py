@@ -58,7 +58,8 @@ class Evidence:
     logs in. Of these primaries, `denied`: the error with which they refuse replicas now; `sync_delay`:
     repl-diskless-sync-delay in seconds; `syncs`: full syncs asked of them meanwhile; `unsaved`: those that
     could not save their data, and whether they try again now. `forgot`: nodes that have carried out a CLUSTER
-    FORGET (since Redis 7). `dropped`: pairs of which the first listed the second by id and no longer does.
+    FORGET (since Redis 7); `met`: the same for CLUSTER MEET.
+    `dropped`: pairs of which the first listed the second by id and no longer does.
     `handshakes`: the client addresses with which a node had a handshake, also earlier in this run.
     `rerun` ends hints: how the user continues once the cause is corrected.
     """
@@ -74,6 +75,7 @@ class Evidence:
     sync_delay: dict[str, int] = field(default_factory=dict)
     syncs: dict[str, int] = field(default_factory=dict)
     unsaved: dict[str, bool] = field(default_factory=dict)
+    met: set[str] = field(default_factory=set)
     forgot: set[str] = field(default_factory=set)
     dropped: set[tuple[str, str]] = field(default_factory=set)
     handshakes: dict[str, set[Endpoint]] = field(default_factory=dict)

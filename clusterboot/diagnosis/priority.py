@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from clusterboot.command_lines import UP
-from clusterboot.errors import Exit, Problem, Urgency
+from clusterboot.errors import Exit, Kind, Problem, Urgency
 from clusterboot.nodes.views import grouped
 
 
 def in_order(problems: Iterable[Problem]) -> tuple[Problem, ...]:
     """Return the problems, the most urgent first, without those that a more urgent one replaces.
 
-    While keys are in danger, only the problems about that say what to do. While something is refused, `up`
+    While keys are in danger, only the problems about that say what to do. While a server is off, no
+    other problem has commands to paste, except for `up`. While something is refused, `up`
     does nothing: a hint to run it says to correct that first.
     """
     by_rank = grouped((_rank(problem), problem) for problem in dict.fromkeys(problems))
@@ -26,7 +27,15 @@ def in_order(problems: Iterable[Problem]) -> tuple[Problem, ...]:
         ]
         replaced.update(*(problem.replaces for problem in by_rank[rank]))
     first = _rank(shown[0]) if shown else Urgency.WARNING
+    if any(problem.exit is Exit.NODE for problem in shown):
+        shown = [*map(_keep_holding, shown)]
     return tuple(_after(first, problem) for problem in shown)
+
+
+def _keep_holding(problem: Problem) -> Problem:
+    """Return a problem without its advice to let copies begin: a node that is away may have newer data."""
+    releases = problem.kind is Kind.ENDS_HOLD
+    return problem.with_hint("keep the copies held until all nodes answer") if releases else problem
 
 
 def _rank(problem: Problem) -> Urgency:
@@ -35,7 +44,10 @@ def _rank(problem: Problem) -> Urgency:
 
 def _after(first: Urgency, problem: Problem) -> Problem:
     """Return a problem as it is shown below the first one, whose urgency is `first`."""
-    if first is Urgency.KEYS_IN_DANGER and _rank(problem) not in (first, Urgency.WARNING):
+    harmless = _rank(problem) is Urgency.WARNING and not problem.commands
+    in_danger = first is Urgency.KEYS_IN_DANGER and not harmless
+    too_early = first is Urgency.SERVER_STEP and {*problem.commands} - {UP}
+    if (in_danger or too_early) and _rank(problem) is not first:
         return problem.with_hint(None)
     if first in (Urgency.CLONE, Urgency.REFUSAL) and problem.commands == (UP,):
         return problem._replace(unless="correct what is named above first")

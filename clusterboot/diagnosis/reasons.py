@@ -266,7 +266,7 @@ def _too_few_replicas(facts: Symptoms) -> Iterator[Problem]:
             yield problem._replace(lasting=Lasting.SETTING).with_hint(
                 f"lower min-replicas-to-write to {has}, also in the configuration file",
                 commands=(call([view.name], f"CONFIG SET min-replicas-to-write {has}"),),
-                unless="start or add replicas instead, if none of its writes may be lost with it",
+                unless="if no write may ever be lost with it, start or add replicas instead, and stop here",
             )
 
 

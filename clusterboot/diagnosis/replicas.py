@@ -15,7 +15,8 @@ from clusterboot.nodes.masterauth import give_masterauth
 from clusterboot.nodes.ports import dials_old_address, port_for
 from clusterboot.nodes.versions import missing_modules, version_problem
 from clusterboot.nodes.views import View, Views, number
-from clusterboot.safety.held_copies import LONG_DELAY, copies_held
+from clusterboot.nodes.waiting_replicas import LONG_DELAY
+from clusterboot.safety.held_copies import copies_held
 from clusterboot.wording import duration
 
 _LOAD = "load it on {0} as on the other nodes (loadmodule in its configuration), and start {0} again"
@@ -46,11 +47,11 @@ def ended(problem: Problem, views: Views) -> Problem:
     message = f"{problem.message.removesuffix('.')}; most likely it has ended at its first sync"
     if modules := missing_modules(view, views.values()):
         message += f", since it lacks the {modules}."
-        return problem._replace(message=message).with_hint(_LOAD.format(name))
+        return problem._replace(message=message).with_hint(unless=_LOAD.format(name))
     if not view.me.replica:
         return problem
     cause = f"correct the cause that the log of {name} gives, such as too little memory"
-    return problem._replace(message=f"{message}.").with_hint(f"{cause}, and start {name} again")
+    return problem._replace(message=f"{message}.").with_hint(unless=f"{cause}, and start {name} again")
 
 
 class _Replica:
@@ -81,7 +82,7 @@ class _Replica:
         message = f"{self.name} is not in sync with {self.primary}{why}."
         return self.problem(code, message, hint, **fields)
 
-    def lags(self, why: str, hint: str, **fields: Any) -> Problem:
+    def lags(self, why: str, hint: str | None, **fields: Any) -> Problem:
         return self.because("replica-out-of-sync", why, hint, lasting=Lasting.NETWORK, **fields)
 
 
@@ -126,7 +127,7 @@ def _lacks_module(replica: _Replica) -> Iterator[Problem]:
     syncs = replica.link == "down" and not replica.denied and primary not in evidence.unsaved
     if modules and young and syncs:
         why = f": it lacks the {modules}, and a sync with data of such a module ends its server"
-        yield replica.lags(why, _LOAD.format(replica.name))
+        yield replica.lags(why, None, unless=_LOAD.format(replica.name))
 
 
 def _primary_cannot_save(replica: _Replica) -> Iterator[Problem]:
@@ -203,7 +204,7 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
     # A delay of an hour is there on purpose.
     for held in copies_held(replica.views) if delay > LONG_DELAY else ():
         problem = replica.because(
-            "replica-waits", why, **held.remedy, unless=held.unless, lasting=Lasting.SETTING
+            "replica-waits", why, **held.remedy, kind=held.kind, lasting=Lasting.SETTING
         )
     yield problem
 

@@ -17,9 +17,12 @@ from clusterboot.addresses import BUS_OFFSET, Endpoint, is_loopback_address
 from clusterboot.command_lines import UP, call, configure
 from clusterboot.diagnosis.blocked import cannot_reach, observed, stuck
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, bus_problem
-from clusterboot.errors import Lasting, Problem
+from clusterboot.errors import Lasting, Problem, Remedy, Urgency
 from clusterboot.nodes.addressing import BUS_PORT, IP, PORT, PUBLISH
 from clusterboot.nodes.views import View, grouped, number
+from clusterboot.safety.held_copies import not_held
+from clusterboot.safety.newer_replicas import promote
+from clusterboot.slots import COUNT
 from clusterboot.wording import agree, it_or_them, join_words, shortened
 
 # Fields of CLUSTER INFO.
@@ -244,9 +247,30 @@ def forgotten(bus: BusView, evidence: Evidence, peer: str, nodes: Sequence[str])
         told = [name for name in bus.names if name in evidence.forgot]
     cause = f"{shortened(told)} {agree('was', told)} told to forget a node (INFO commandstats)"
     message = f"{how}; {cause}: most likely {peer}, which is then refused for 60 s{news}."
-    wait = f"wait a minute and run '{UP}' again: it goes on from here"
+    if remedy := _replica_takes_over(bus, peer):
+        return bus_problem("forgotten", message, nodes[0], peer, **remedy, lasting=Lasting.MAY_PASS)
+    wait = f"wait a minute and run '{UP}' again: it continues from here"
     way = f"if it still says this, let TCP port {end.port} of {peer} through for {join_words(nodes)}"
-    return bus_problem("forgotten", message, nodes[0], peer, f"{wait}; {way}", lasting=Lasting.MAY_PASS)
+    # Clients do not miss a node without slots, so slots that nobody serves come first.
+    served = len(bus.views.served) in (0, COUNT) or bus.views[peer].me.slots
+    urgency = Urgency.CAUSE if served else Urgency.SYMPTOM
+    hint = f"{wait}; {way}"
+    return bus_problem("forgotten", message, nodes[0], peer, hint, lasting=Lasting.MAY_PASS, urgency=urgency)
+
+
+def _replica_takes_over(bus: BusView, name: str) -> Remedy | None:
+    """Return how the slots of a forgotten primary are served at once, if all nodes know a replica of it."""
+    primary, views = bus.views[name], bus.views.values()
+    for replica in views if primary.me.slots else ():
+        if (
+            replica.me.primary == primary.id
+            and replica.in_sync
+            and all(view.knows(replica.id) for view in views)
+        ):
+            # Clients may still write to the forgotten node, which then copies its successor.
+            what = f"promote {replica.name}, which all nodes still know, so that its slots are served now"
+            return promote([replica.name], not_held([replica]), what)
+    return None
 
 
 def forgetful(bus: BusView) -> dict[str, list[str]]:

@@ -108,13 +108,21 @@ def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
         if not view.keys or view.me.slots or view.me.replica or view.me.moving:
             continue
         hint = f"run '{REBALANCE}' with this topology: it keeps all keys, and deletes copies"
+        unless = None
         if not served:
             # It claims them when it loads the keys (verifyClusterConfigWithData).
-            hint = f"run SAVE on {name} and start it again: it serves the slots of its keys then; or take it "
-            hint += "out of 'nodes'"
+            unless = f"run SAVE on {name} and start it again, so that it serves the slots of its keys"
+            hint = "run this again; or take it out of 'nodes' instead"
         keys = count(view.keys, "key")
         message = f"{name} holds {keys} but owns no slots: its keys would be lost or unreachable."
-        yield refusal("keys-without-slots", message, name, hint=hint, commands=(REBALANCE,) if served else ())
+        yield refusal(
+            "keys-without-slots",
+            message,
+            name,
+            hint=hint,
+            unless=unless,
+            commands=(REBALANCE,) if served else (),
+        )
 
 
 def _load_not_told(situation: Situation) -> Iterator[Problem]:

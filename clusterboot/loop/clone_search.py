@@ -61,6 +61,7 @@ class _Search:
         self._views = views
         self._by_id = {view.id: view for view in views.values()}
         nodes = {node.name: node for node in topology.nodes}
+        self._logins = {name: node.auth for name, node in nodes.items()}
         self._own = {view.id: {*listed_addresses(nodes[name], view)} for name, view in views.items()}
         # The cluster node at each address that was asked; None if there is none.
         self._answers: dict[Endpoint, View | None] = {
@@ -159,7 +160,7 @@ class _Search:
         for view in current.values():
             copies = {at: clone for at, clone in clones[view.id].items() if clone.run_id != view.run_id}
             if copies or hidden[view.id]:
-                problems.append(same_id(view, copies, hidden[view.id]))
+                problems.append(same_id(view, copies, hidden[view.id], self._logins[view.name]))
         return tuple(problems)
 
     def stop(self) -> None:

@@ -22,14 +22,19 @@ RECHECK_SECONDS = 0.5
 
 
 async def find_urgent(
-    fleet: Asker, topology: Topology, views: Views, away: Mapping[str, str], *, until: float
+    fleet: Asker,
+    topology: Topology,
+    views: Views,
+    ids: Mapping[str, str],
+    away: Mapping[str, Problem],
+    *,
+    until: float,
 ) -> tuple[Problem, ...]:
     """Return what comes before everything else: in seconds it may be too late to save keys.
 
-    `away` has the ids of nodes without a view, by name.
+    `ids` are those of the nodes that are `away`, by name.
     """
-    names = {node_id: name for name, node_id in away.items()}
-    return (*await _merged(fleet, topology, views, until=until), *rescue.urgent_problems(views, names))
+    return await _merged(fleet, topology, views, until=until) or rescue.urgent_problems(views, ids, away)
 
 
 async def examine_closely(
@@ -80,7 +85,7 @@ async def _merged(fleet: Asker, topology: Topology, views: Views, *, until: floa
     away = any(node.name not in views for node in topology.nodes)
     try:
         lost = await losing(fleet, views, strangers)
-        if problems := tuple(rescue.merged_clusters(views, strangers, lost, away=away)):
+        if problems := tuple(rescue.merged_clusters(views, strangers, lost, away=away, auth=auth)):
             return problems
         hidden = [problem for id_, problem in silent.items() if id_ in copied]
     except NodeFailed as failed:

@@ -11,6 +11,7 @@ from clusterboot.errors import Cause, NodeFailed, from_problems, warning
 from clusterboot.goal.examine import Goal
 from clusterboot.loop.clone_search import find_clones
 from clusterboot.loop.closer_look import examine_closely, find_urgent
+from clusterboot.loop.compare_replicas import with_differences
 from clusterboot.loop.extra_meets import moved_meets
 from clusterboot.loop.look import Look, look_at, waiting_for
 from clusterboot.loop.members import find_members
@@ -21,6 +22,7 @@ from clusterboot.nodes.borrowed import with_marks
 from clusterboot.nodes.views import Views
 from clusterboot.results import Phase
 from clusterboot.safety import preflight, rescue
+from clusterboot.safety.absent_nodes import with_way_out
 from clusterboot.safety.preflight import ids_of_away, know_only_members
 from clusterboot.topology import Topology
 from clusterboot.wire.resolve import resolve_announced
@@ -76,7 +78,8 @@ async def _examine_all(run: Run) -> Goal:
     run.looked(with_marks(views, asked.recorded), {})
     if run.views.fresh:
         return examined(run, run.views)
-    urgent = await find_urgent(fleet, run.topology, run.views, {}, until=until)
+    compared = await with_differences(fleet, run.views, until)
+    urgent = await find_urgent(fleet, run.topology, compared, {}, {}, until=until)
     if lasting := [problem for problem in urgent if not problem.passes]:
         raise from_problems(lasting)
     find, until = partial(examined, run), run.deadline.end
@@ -91,9 +94,8 @@ def _check_away(run: Run, look: Look) -> None:
     run.looked(look.views, look.away)
     if any(problem.cause is not Cause.LOADING for problem in look.away.values()):
         ids = ids_of_away(run.members.own, look.views, look.away, run.fleet.ip)
-        names = {node_id: name for name, node_id in ids.items()}
-        away = rescue.with_way_out(look.away, ids, look.views).values()
-        raise NodeFailed(*in_order((*rescue.urgent_problems(look.views, names), *away)))
+        away = with_way_out(look.away, ids, look.views).values()
+        raise NodeFailed(*in_order((*rescue.urgent_problems(look.views, ids, look.away), *away)))
 
 
 async def _rejoin(run: Run, views: Views) -> None:

@@ -3,7 +3,7 @@
 - CLUSTER LINKS: whether a node ever made a connection to a bus port. A TCP connection from here: whether the
   port takes connections from this machine. tls-cluster: whether the bus of a node speaks TLS.
 - errorstats and commandstats of a primary: whether it refuses replicas. INFO replication: what they wait for.
-- commandstats: whether a node has run CLUSTER FORGET.
+- commandstats: whether a node has run CLUSTER FORGET or CLUSTER MEET.
 """
 
 from __future__ import annotations
@@ -242,10 +242,11 @@ class _Inquiry:
     async def _forgot(self, name: str) -> None:
         with suppress(NodeFailed):
             (stats,) = await self._fleet.ask(name, ("INFO", "commandstats"))
-            forget = parse_fields(text(stats)).get("cmdstat_cluster|forget", "")
-            counts = dict(field.split("=", 1) for field in forget.split(",") if "=" in field)
-            if number(counts.get("calls", "")) > number(counts.get("failed_calls", "")):
-                self.evidence.forgot.add(name)
+            for command, nodes in (("forget", self.evidence.forgot), ("meet", self.evidence.met)):
+                fields = parse_fields(text(stats)).get(f"cmdstat_cluster|{command}", "")
+                counts = dict(field.split("=", 1) for field in fields.split(",") if "=" in field)
+                if number(counts.get("calls", "")) > number(counts.get("failed_calls", "")):
+                    nodes.add(name)
 
     async def _dropped(self, name: str, listed: set[str]) -> None:
         """Note which nodes a node has dropped since the last look; `listed` becomes what it lists now."""

@@ -9,9 +9,9 @@ from dataclasses import replace
 from itertools import starmap
 
 from clusterboot.errors import NodeFailed
-from clusterboot.nodes.lost_primaries import silent_seconds
 from clusterboot.nodes.ports import dials
 from clusterboot.nodes.views import Peer, View, Views, number
+from clusterboot.nodes.waiting_replicas import ran_on
 from clusterboot.wire.ask import Asker, ask_or_raise
 from clusterboot.wire.replies import Command, words
 
@@ -73,8 +73,8 @@ async def _compared(fleet: Asker, view: View, source: View, slots: list[int]) ->
     missing = sum(max(0, replica - primary) for replica, primary in pairs)
     others = sum(max(0, primary - replica) for replica, primary in pairs)
     # While a replica is away, clients delete keys and write others.
-    ran_on = others >= missing or _ran_on(source, view)
-    if ran_on and (await _share(fleet, view, source, slots) or 0) > _FEW:
+    routine = others >= missing or ran_on(source, view)
+    if routine and (await _share(fleet, view, source, slots) or 0) > _FEW:
         return view
     if others > missing / 10:
         return replace(view, given_away=missing)
@@ -97,14 +97,6 @@ async def key_counts(fleet: Asker, view: View, slots: Iterable[int]) -> list[int
 def in_database(database: int, *commands: Command) -> tuple[Command, ...]:
     """Return `commands` so that they run in one database; afterwards the connection uses 0 again."""
     return (("SELECT", str(database)), *commands, ("SELECT", "0")) if database else commands
-
-
-def _ran_on(primary: View, replica: View) -> bool:
-    """Return whether a primary has kept its data since its replica lost it."""
-    away = silent_seconds(replica)
-    if away is None:  # it has restarted, so its replication id may be new
-        return primary.uptime > replica.uptime + 1
-    return replica.continues(primary) and primary.uptime > away + 1
 
 
 async def with_copies(fleet: Asker, views: Views) -> Views:

@@ -86,7 +86,14 @@ async def keys_elsewhere(
 
 def _stranded(node: str, new_owner: str, keys: str, consequence: str, remedy: str) -> Problem:
     hint = f"run '{REBALANCE}' with this topology: {remedy}"
-    return refusal("keys-elsewhere", f"{node} holds {keys}: clients {consequence}.", node, new_owner, hint)
+    return refusal(
+        "keys-elsewhere",
+        f"{node} holds {keys}: clients {consequence}.",
+        node,
+        new_owner,
+        hint,
+        commands=(REBALANCE,),
+    )
 
 
 async def refuse(run: Run, goal: Goal) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 
 from clusterboot.deadline import Deadline
@@ -13,11 +14,13 @@ from clusterboot.diagnosis.priority import in_order
 from clusterboot.diagnosis.reasons import Findings, memory_full, slots_missing
 from clusterboot.diagnosis.verdict import DEAF, Judge, lost_slots, served_slots
 from clusterboot.errors import Cause, ClusterbootError, Exit, Kind, NodeFailed, Problem, Urgency
-from clusterboot.goal.examine import examine
+from clusterboot.goal.examine import Goal, examine
 from clusterboot.loop.closer_look import RECHECK_SECONDS, examine_closely, find_urgent
+from clusterboot.loop.compare_replicas import with_differences
 from clusterboot.loop.investigate import why
 from clusterboot.loop.look import Look, end_of_waiting, look_at
 from clusterboot.loop.members import find_members
+from clusterboot.loop.refuse import keys_elsewhere
 from clusterboot.loop.run import RETRY_SECONDS
 from clusterboot.loop.unserved_keys import unchecked_warnings, unserved, unserved_warnings
 from clusterboot.loop.watch import GAP
@@ -27,8 +30,11 @@ from clusterboot.nodes.memory import uneven_memory
 from clusterboot.nodes.views import Views
 from clusterboot.plan.open_slots import lasting_marks, stale_marks
 from clusterboot.plan.placement import place
+from clusterboot.plan.steps import AddSlots
 from clusterboot.results import Note, Phase, Reporter, StatusResult, rows
-from clusterboot.safety import preflight, rescue
+from clusterboot.safety import preflight
+from clusterboot.safety.absent_nodes import with_way_out
+from clusterboot.safety.held_copies import release_first
 from clusterboot.safety.preflight import ids_of_away
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker, now
@@ -79,7 +85,8 @@ async def _result_of_look(
     away_ids = ids_of_away(topology, look.views, look.away, fleet.ip)
     topology, views = members.topology, with_marks(views, recorded)
     deaf = {away_ids[name]: problem.cause in DEAF for name, problem in look.away.items()}
-    urgent = await find_urgent(fleet, topology, views, away_ids, until=until)
+    views = await with_differences(fleet, views, until)
+    urgent = await find_urgent(fleet, topology, views, away_ids, look.away, until=until)
     if any(not problem.passes for problem in urgent):
         # In seconds it may be too late, and the rest would only hide it.
         judge = Judge(place(topology), views.ids | away_ids, mesh_only=True, gone=topology.gone)
@@ -90,13 +97,15 @@ async def _result_of_look(
     find = partial(examine, topology, leaving=members.leaving, away=away_ids)
     goal = await examine_closely(fleet, topology, views, find, recorded, until=until)
     views, judge = goal.views, goal.judge
-    away = rescue.with_way_out(look.away, judge.ids, views)
+    away = with_way_out(look.away, judge.ids, views)
     verdict = judge.verdict(views, away)
     if not (verdict.ready or goal.clones):
         verdict = verdict._replace(served=served_slots(views, verdict.nodes, deaf))
     findings = Findings(verdict, judge, views, (*goal.clones, *away.values()))
     problems = (
         *urgent,
+        *(() if look.away or urgent or verdict.ready else release_first(views)),
+        *await _stranded_keys(fleet, goal),
         *_without_attached(goal.refusals, views),
         *(await why(fleet, topology, findings) if goal.clones or not verdict.ready else ()),
         *memory_full(judge, views),
@@ -137,6 +146,16 @@ def _without_attached(refusals: Iterable[Problem], views: Views) -> Iterator[Pro
                 yield refusal._replace(exit=Exit.DONE)
         else:
             yield refusal
+
+
+async def _stranded_keys(fleet: Asker, goal: Goal) -> Iterable[Problem]:
+    """Return why `up` would refuse to assign the slots that no node serves: another node has their keys."""
+    if any(isinstance(step, AddSlots) for step in goal.plan.steps):
+        holders = [view for view in goal.views.primaries if view.keys]
+        with suppress(NodeFailed):  # `up` asks again
+            lost = await unserved(fleet, holders)
+            return await keys_elsewhere(fleet, goal.plan.steps, [view.name for view in holders], lost)
+    return ()
 
 
 def _slots_down(views: Views) -> Iterator[Problem]:

@@ -66,7 +66,8 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
     async with gate:
         nodes, *more = await fleet.ask(name, *_SURVEY, *min_replicas, *ping)
     view = replace(view, config=_config(more), misconf=misconf(more[-1]) if ping else "")
-    return await with_links(fleet, with_peers(fleet, view, replies[1], nodes), nodes)
+    view = await with_links(fleet, with_peers(fleet, view, replies[1], nodes), nodes)
+    return replace(view, last_heard=heard) if (heard := parsing.last_heard(text(nodes), view)) else view
 
 
 def _no_cluster(name: str, info: Reply, refused: Rejected) -> Problem:
@@ -84,7 +85,7 @@ def _no_cluster(name: str, info: Reply, refused: Rejected) -> Problem:
         else:
             move = f"move these keys ('SELECT {max(databases)}', 'MOVE key 0') or delete them"
             hint = f"a cluster node has no other database: first {move}; then {ENABLE_CLUSTER}"
-    return problem._replace(message=f"{message}.").with_hint(hint)
+    return problem._replace(message=f"{message}.").with_hint(unless=hint)
 
 
 def _without_info(

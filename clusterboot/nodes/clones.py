@@ -14,9 +14,9 @@ from clusterboot.command_lines import call
 from clusterboot.errors import Problem, Urgency, refusal
 from clusterboot.nodes.addressing import meeting_point
 from clusterboot.nodes.parsing import own_links
-from clusterboot.nodes.ports import port
+from clusterboot.nodes.ports import port, redis_cli
 from clusterboot.nodes.views import View, number
-from clusterboot.topology import Node
+from clusterboot.topology import Auth, Node
 from clusterboot.wording import count, join_words
 
 # A link that is this many milliseconds old will last: no two servers share its id.
@@ -43,7 +43,9 @@ def listed_addresses(node: Node, view: View) -> Iterator[Endpoint]:
         yield Endpoint(view.me.ip, view.me.port)
 
 
-def same_id(node: View, clones: Mapping[Endpoint, View], hidden: Collection[Endpoint] = ()) -> Problem:
+def same_id(
+    node: View, clones: Mapping[Endpoint, View], hidden: Collection[Endpoint] = (), auth: Auth | None = None
+) -> Problem:
     """Return the problem of a node whose id `clones` have too, by their addresses.
 
     Those at `hidden` addresses do not answer clusterboot, or not with a run_id.
@@ -57,7 +59,7 @@ def same_id(node: View, clones: Mapping[Endpoint, View], hidden: Collection[Endp
     stop, where = call([node.name], "SHUTDOWN SAVE"), f"list {copies[0]} in its place, "
     if other is not None:
         plain = port(clones[other], tls=False) if other in clones else other.port
-        stop, where = f"redis-cli -h {other.host} -p {plain} SHUTDOWN SAVE", ""
+        stop, where = f"{redis_cli(other.host, plain, auth)} SHUTDOWN SAVE", ""
     return refusal(
         "same-id",
         f"{join_words(servers)} have the same node id {node.id}, as after copying nodes.conf or a whole data "

@@ -16,6 +16,13 @@ from clusterboot.slots import Slots, union
 # What the servers add to the age from which a replica is too old for an election: the default of
 # repl-ping-replica-period.
 _PING_SECONDS = 10
+# How others list a node that they have lost; a minority never agrees on 'fail'.
+LOST = frozenset({"fail", "fail?", "noaddr"})
+
+
+def all_lost(lines: Collection[Peer]) -> bool:
+    """Whether all nodes that list a node have found out that it does not answer."""
+    return bool(lines) and all(line.flags & LOST for line in lines)
 
 
 class LostPrimary(NamedTuple):

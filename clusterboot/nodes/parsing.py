@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
-from clusterboot.nodes.views import Peer, number
+from clusterboot.nodes.views import Peer, View, number
 from clusterboot.slots import Slots, union
 
 _ID = re.compile(r"[0-9a-f]{40}", re.ASCII)
@@ -31,7 +31,9 @@ _INFO_FIELDS = {
     *("maxmemory", "maxmemory_policy", "errorstat_OOM", "lazyfree_pending_objects"),
     *("mem_replication_backlog", "mem_aof_buffer", "mem_clients_normal", "mem_clients_slaves"),
     *("mem_not_counted_for_evict", "mem_cluster_slot_export"),
-    *("rdb_last_bgsave_status", "aof_last_write_status"),
+    *("rdb_last_bgsave_status", "aof_last_write_status", "aof_enabled", "aof_base_size"),
+    *("master_repl_offset", "connected_slaves", "server_time_usec"),
+    *("rdb_changes_since_last_save", "rdb_last_save_time", "total_net_repl_input_bytes"),
 }
 
 # Lines kept for reuse, by all their fields except the ping and pong times, which differ in every reply.
@@ -108,6 +110,19 @@ def silent_ids(nodes: str) -> set[str]:
     # The server's clock: it pings some node every second.
     latest = max((int(time) for times in _TIMES.findall(nodes) for time in times[1:]), default=0)
     return {id_ for id_, sent, _ in _TIMES.findall(nodes) if 0 < int(sent) < latest - _MAX_WAIT}
+
+
+def last_heard(nodes: str, view: View) -> dict[str, float]:
+    """Return for how many seconds after its own start a node has heard from each node that it has lost.
+
+    `nodes` is its reply to CLUSTER NODES. A server begins with its start as the time of every last answer.
+    """
+    lost = {peer.id for peer in view.peers if not peer.seen}
+    clock = number(view.info.get("server_time_usec", "")) / 10**6
+    if not (lost and clock):
+        return {}
+    answers = ((id_, int(pong) / 1000) for id_, _, pong in _TIMES.findall(nodes) if id_ in lost)
+    return {id_: time - (clock - view.uptime) for id_, time in answers}
 
 
 def mark_disconnected(peers: tuple[Peer, ...], lost: Collection[str]) -> tuple[Peer, ...]:

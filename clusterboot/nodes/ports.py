@@ -6,9 +6,11 @@ the nodes do not, and with cluster-announce-client-port.
 
 from __future__ import annotations
 
+from shlex import quote
 from typing import Literal
 
 from clusterboot.nodes.views import Peer, View, number
+from clusterboot.topology import Auth
 
 
 def port(node: View, *, tls: bool) -> int:
@@ -31,6 +33,16 @@ def port_for(caller: View, node: View, link: Literal["cluster", "replication"]) 
     if caller.kind == "redis" and caller.version[:2] < (7, 2):
         link = "cluster"
     return port(node, tls=caller.config.get(f"tls-{link}") == "yes")
+
+
+def redis_cli(host: str, port: int, auth: Auth | None) -> str:
+    """Return how a line for a shell begins that reaches a node outside the topology."""
+    client = f"redis-cli -h {host} -p {port}"
+    if auth is None:
+        return client
+    password = f"${{{auth.password_env or 'PASSWORD'}:?}}"
+    password = f"$(cat {quote(str(auth.password_file))})" if auth.password_file else password
+    return f'REDISCLI_AUTH="{password}" {client}{f" --user {quote(auth.username)}" if auth.username else ""}'
 
 
 def dials(replica: View, node: View) -> bool:

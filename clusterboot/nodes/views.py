@@ -99,6 +99,30 @@ class Version(NamedTuple):
         return f"{self.major}.{self.minor}.{self.patch}"
 
 
+class Difference(NamedTuple):
+    """How the keys of a waiting replica differ from those of the server that it will copy.
+
+    Of the keys `compared`, that server lacks the `missing` and has other values for the `changed`. It has
+    `others` besides, which is known once the comparison is `complete`. `refused` is why a node has ended the
+    comparison; `down` if only because the cluster is down. `in_newest`: the newest waiting replica of the
+    shard has all that this one has.
+    """
+
+    compared: int = 0
+    missing: int = 0
+    changed: int = 0
+    others: int = 0
+    complete: bool = False
+    refused: str = ""
+    down: bool = False
+    in_newest: bool = True
+
+    @property
+    def harmless(self) -> bool:
+        """Whether it is certain that the replica loses nothing."""
+        return self.complete and not (self.missing or self.changed)
+
+
 @dataclass(frozen=True)
 class View:
     """What one node said at one time.
@@ -108,7 +132,8 @@ class View:
     `config` is empty where the node refuses CONFIG. `databases` has the number of keys by database. Of a
     replica, `shard_keys` is how many keys of its shard its primary lacks, which is gone or came back without.
     `given_away` is the same where the primary has other keys: it got these slots without theirs. `unchecked`
-    is why the keys of the two could not be compared.
+    is why the keys of the two could not be compared. The first look of a command also finds their
+    `difference`, key by key. `last_heard` is explained at `parsing.last_heard`.
     `copy_of` is set for a node that knows no other, and names the node whose keys it has, or most of them.
     `misconf` is the error with which a node that cannot save its data answers each write of a client, and
     PING too; where PING is forbidden, that error. It is empty where writes work.
@@ -126,6 +151,8 @@ class View:
     unchecked: str = ""
     copy_of: str = ""
     misconf: str = ""
+    difference: Difference | None = None
+    last_heard: Mapping[str, float] = field(default_factory=dict)
 
     @property
     def keys(self) -> int:
@@ -199,8 +226,17 @@ class View:
 
     @property
     def promoted(self) -> bool:
-        """Whether it is a primary that was a replica before."""
-        return self.info.get("role") == "master" and number(self.info.get("second_repl_offset", "")) > 0
+        """Whether it is a primary that was a replica before.
+
+        A server that starts from an RDB file has a second replication id too, but has received nothing.
+        """
+        second_id = number(self.info.get("second_repl_offset", "")) > 0
+        return self.info.get("role") == "master" and second_id and self.has_replicated
+
+    @property
+    def has_replicated(self) -> bool:
+        """Whether it may have received data from a primary since its start."""
+        return self.info.get("total_net_repl_input_bytes") != "0"
 
     @property
     def source(self) -> Endpoint:
@@ -223,6 +259,11 @@ class View:
             info.get("master_replid"): number(info.get("master_repl_offset", "")),
         }
         return self.received - ends.get(self.info.get("master_replid", ""), -inf) if self.keys else 0
+
+    def ahead_of_replica(self, other: View) -> float:
+        """Return the same as `ahead_of` for two replicas."""
+        common = self.info.get("master_replid") == other.info.get("master_replid")
+        return self.received - other.received if common else inf
 
     @property
     def sync_bytes(self) -> int:

@@ -13,13 +13,13 @@ from clusterboot.jobs.job import Job, JobPace, Window
 from clusterboot.jobs.running import running_jobs
 from clusterboot.jobs.running import window as window_of
 from clusterboot.jobs.valkey import max_ranges
+from clusterboot.loop.node_keys import count_keys, databases
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.copy_pace import Pace
 from clusterboot.rebalance.conflicting_values import ConflictingValues
 from clusterboot.rebalance.copying import CopyMover, ReportArriving, WindowState
 from clusterboot.rebalance.functions import conflicts, libraries
 from clusterboot.rebalance.measure import cannot_copy, cannot_log_in
-from clusterboot.rebalance.node_keys import count_keys, databases
 from clusterboot.rebalance.successors import Successors
 from clusterboot.slots import Slots
 from clusterboot.wire.ask import Asker, now, until

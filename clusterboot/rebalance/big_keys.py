@@ -7,8 +7,8 @@ from math import ceil
 from typing import NamedTuple
 
 from clusterboot.errors import Problem, refusal
+from clusterboot.loop.node_keys import ask_each, ask_in, keys_in, used_databases
 from clusterboot.nodes.views import View, number
-from clusterboot.rebalance.node_keys import ask_each, ask_in, keys_in, used_databases
 from clusterboot.slots import Slots, slot_of
 from clusterboot.wire.ask import Asker, now, text
 

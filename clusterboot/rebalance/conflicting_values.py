@@ -8,20 +8,21 @@ other node stays.
 from __future__ import annotations
 
 from base64 import b64encode
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Sequence
 from shlex import quote
 
 from clusterboot.errors import Cause, ClusterbootError, Kind, NodeFailed, Problem, Refused, refusal, warning
+from clusterboot.loop.compare_values import MAX_DUMPED, same_value
+from clusterboot.loop.node_keys import ASKING, ask_each, ask_in, batches, counts, keys_in, restored
 from clusterboot.loop.request import Keep
 from clusterboot.nodes.ports import port
 from clusterboot.nodes.views import View, number
-from clusterboot.rebalance.compare_values import MAX_DUMPED, same_value
-from clusterboot.rebalance.node_keys import ASKING, ask_each, ask_in, batches, counts, keys_in, restored
 from clusterboot.rebalance.slot_owners import replication
 from clusterboot.slots import Slots, slot_of
 from clusterboot.wire.ask import Asker, text
 from clusterboot.wire.replies import Command
+from clusterboot.wording import count
 
 # By how much up to three PINGs to replicas raise the offset; a first write is longer, with its SELECT.
 _PINGS = (0, 14, 28, 42)
@@ -75,6 +76,7 @@ class ConflictingValues:
         self._keep = keep
         self._warn = warn
         self._warned = False
+        self._brought: Counter[str] = Counter()
         self.loaded: frozenset[str] = frozenset()
         self.progress: Callable[[], object] = lambda: None
 
@@ -136,7 +138,19 @@ class ConflictingValues:
             reading: list[Command] = [(command, key) for key in light for command in ("PTTL", "DUMP")]
             values = await ask_in(self._fleet, view.name, database, *reading, asking=True)
             brought |= await restored(self._fleet, owner.name, database, light, values)
+        self._brought[view.name] += len(brought)
         return frozenset(brought)
+
+    def report_brought(self) -> None:
+        """Warn of the keys that only the data of a loaded node had."""
+        for name, keys in (+self._brought).items():
+            message = (
+                f"{count(keys, 'key')} came only from the data of {name}: writes that no other node had, "
+                "but also keys that clients have deleted since it left the cluster."
+            )
+            hint = "if your application deletes keys, check whether any of them have come back"
+            self._warn(warning("keys-brought-back", message, name, hint=hint, kind=Kind.KEYS_AT_RISK))
+        self._brought.clear()
 
 
 def _value_kept(view: View, file: str) -> Problem:

@@ -13,14 +13,14 @@ from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
 from clusterboot.errors import Cause, NodeFailed, Problem, Refused, node_problem
+from clusterboot.loop.compare_values import same_value
+from clusterboot.loop.node_keys import ASKING, ask_in, batches, count_keys, counts, databases, listings
 from clusterboot.nodes.ports import port_for
 from clusterboot.nodes.versions import misreads
 from clusterboot.nodes.views import View, number
 from clusterboot.plan.copy_pace import Pace
 from clusterboot.rebalance.big_keys import blocks_too_long, exceeds_protocol, measure_key, too_big
-from clusterboot.rebalance.compare_values import same_value
 from clusterboot.rebalance.conflicting_values import ConflictingValues
-from clusterboot.rebalance.node_keys import ASKING, ask_in, batches, count_keys, counts, databases, listings
 from clusterboot.rebalance.slot_owners import set_slots, take
 from clusterboot.rebalance.successors import Successors
 from clusterboot.rebalance.target_memory import no_evictions

@@ -15,7 +15,9 @@ from dataclasses import replace
 
 from clusterboot.errors import Problem, Refused, from_problems
 from clusterboot.jobs.running import cancel, cancelled_job_warnings, foreign_job_refusals, running_jobs
+from clusterboot.loop.compare_values import alike, same_value
 from clusterboot.loop.look import look_at
+from clusterboot.loop.node_keys import ask_each, ask_in, count_keys, databases, listings
 from clusterboot.loop.unserved_keys import unserved
 from clusterboot.nodes.views import View, Views, grouped, number
 from clusterboot.plan.open_slots import (
@@ -27,10 +29,8 @@ from clusterboot.plan.open_slots import (
     open_slots,
 )
 from clusterboot.plan.open_slots import settle as decide
-from clusterboot.rebalance.compare_values import alike, same_value
 from clusterboot.rebalance.conflicting_values import ConflictingValues
 from clusterboot.rebalance.move import Mover
-from clusterboot.rebalance.node_keys import ask_each, ask_in, count_keys, databases, listings
 from clusterboot.rebalance.slot_owners import replication, set_slots, times_run, until_ok
 from clusterboot.results import Done, Transfer
 from clusterboot.slots import ALL, Slots
@@ -108,7 +108,10 @@ async def _drop_all(fleet: Asker, views: Views, leftovers: Sequence[Leftover], m
             mover.stuck |= await drop(fleet, views, leftover, mover.doubles)
 
     by_node = grouped((leftover.node, leftover) for leftover in leftovers)
-    await asyncio.gather(*map(drop_in_order, by_node.values()))
+    try:
+        await asyncio.gather(*map(drop_in_order, by_node.values()))
+    finally:
+        mover.doubles.report_brought()
 
 
 async def _give(fleet: Asker, views: Views, view: View, slots: Slots) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from itertools import chain
 
 from clusterboot.errors import NodeFailed, Problem, from_problems, node_problem, refusal
+from clusterboot.loop.node_keys import count_keys, used_databases
 from clusterboot.loop.refuse import missing_permissions
 from clusterboot.nodes.versions import Method, cannot_move, why_copied
 from clusterboot.nodes.views import View, Views
@@ -20,7 +21,6 @@ from clusterboot.plan.steps import MoveSlots
 from clusterboot.rebalance.big_keys import too_big
 from clusterboot.rebalance.functions import cannot_copy_functions
 from clusterboot.rebalance.modules import unreadable
-from clusterboot.rebalance.node_keys import count_keys, used_databases
 from clusterboot.rebalance.target_memory import too_little_memory
 from clusterboot.results import Transfer
 from clusterboot.slots import Slots, union

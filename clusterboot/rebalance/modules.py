@@ -9,10 +9,10 @@ from __future__ import annotations
 import re
 
 from clusterboot.errors import Cause, NodeFailed, Problem, refusal
+from clusterboot.loop.node_keys import ask_each, scan, used_databases
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.versions import missing_modules
 from clusterboot.nodes.views import View, number
-from clusterboot.rebalance.node_keys import ask_each, scan, used_databases
 from clusterboot.slots import Slots, slot_of
 from clusterboot.wire.ask import Asker, text
 from clusterboot.wire.replies import Command

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from clusterboot.errors import Kind, NodeFailed, Problem, warning
+from clusterboot.loop.node_keys import ask_each, batches
 from clusterboot.nodes.views import View, grouped
 from clusterboot.rebalance.copying import WindowState
-from clusterboot.rebalance.node_keys import ask_each, batches
 from clusterboot.rebalance.slot_owners import times_run
 from clusterboot.wire.ask import Asker, until
 from clusterboot.wording import count, shortened

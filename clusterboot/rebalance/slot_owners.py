@@ -14,9 +14,9 @@ from math import inf
 from clusterboot.command_lines import STATUS
 from clusterboot.deadline import Deadline
 from clusterboot.errors import Cause, Kind, NodeFailed, Problem, node_problem
+from clusterboot.loop.node_keys import setslot
 from clusterboot.nodes.parsing import parse_fields, parse_nodes
 from clusterboot.nodes.views import TROUBLE, Peer, View, Views, number
-from clusterboot.rebalance.node_keys import setslot
 from clusterboot.slots import Slots
 from clusterboot.wire.ask import (
     CLUSTER_INFO,

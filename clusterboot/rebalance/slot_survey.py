@@ -14,12 +14,12 @@ from dataclasses import dataclass
 from statistics import median
 
 from clusterboot.errors import Refused
+from clusterboot.loop.node_keys import ask_each, ask_in, batches, by_database, listings
 from clusterboot.nodes.memory import data_size
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import View, grouped
 from clusterboot.plan.contents import Contents, load_not_counted
 from clusterboot.rebalance.big_keys import sizes_in
-from clusterboot.rebalance.node_keys import ask_each, ask_in, batches, by_database, listings
 from clusterboot.slots import Slots, slot_of
 from clusterboot.topology.model import Balance
 from clusterboot.wire.ask import Asker, text

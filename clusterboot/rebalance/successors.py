@@ -18,10 +18,10 @@ from itertools import compress
 
 from clusterboot.errors import Cause, NodeFailed
 from clusterboot.loop.look import look_at
+from clusterboot.loop.node_keys import setslot
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, Views, grouped
 from clusterboot.rebalance.conflicting_values import outdated_keys
-from clusterboot.rebalance.node_keys import setslot
 from clusterboot.rebalance.slot_owners import Tell, agreed, caught_up, changed, listed, set_slots
 from clusterboot.results import Note, Reporter
 from clusterboot.slots import Slots

@@ -29,8 +29,9 @@ from clusterboot.plan.placement import Placement, Spot
 from clusterboot.plan.steps import Plan, Replicate, TakeOver
 from clusterboot.rebalance.role_changes import attach, not_rebalanced
 from clusterboot.results import Done, Note, Phase
+from clusterboot.safety.absent_nodes import with_way_out
+from clusterboot.safety.newer_replicas import replicas_in_danger
 from clusterboot.safety.preflight import ids_of_away
-from clusterboot.safety.rescue import emptied_primaries, with_way_out
 from clusterboot.slots import NONE
 from clusterboot.topology import Node, Retire
 from clusterboot.wire.ask import now, until
@@ -75,7 +76,7 @@ class TakingOver:
         run.rebalance.gone = frozenset(self._gone)
         if steps:
             if run.dry_run:
-                emptied = emptied_primaries(self._latest.views)
+                emptied = replicas_in_danger(self._latest.views)
                 run.warn(problem._replace(exit=Exit.DONE) for problem in emptied)
             return self._goal(steps)
         if not self._lost_primaries():
@@ -329,13 +330,14 @@ def _name(gone: LostPrimary) -> str:
 
 def _alive(name: str, why: str, teller: str | None = None) -> Refused:
     message = f"{name} {why}, so it is not off for good: nobody takes its place."
-    hint = "power it off, stop its service or block its ports, if it is to be replaced; then run this again"
-    return Refused(refusal("not-dead", message, name, teller, hint))
+    unless = "if it is to be replaced, power it off, stop its service or block its ports"
+    return Refused(refusal("not-dead", message, name, teller, "run this again", unless=unless))
 
 
 def _unnamed(others: Sequence[str]) -> Refused:
     message = f"{shortened(others)} {agree('does', others)} not answer either, and --take-over does not name "
     message += f"{it_or_them(others)}: if a majority still lives elsewhere, this would make a second cluster."
     flags = " ".join(f"--take-over {name}" for name in others)
-    hint = f"start them again; or make sure that they are off for good, and name them too: {flags}"
-    return Refused(refusal("others-missing", message, others[0], hint=hint))
+    hint = f"name them too: {flags}"
+    unless = "make sure that they are off, and not only cut off"
+    return Refused(refusal("others-missing", message, others[0], hint=hint, unless=unless))

@@ -181,7 +181,8 @@ def explained(entries: Sequence[Entry]) -> Document:
 def problem(reported: Problem) -> Document:
     """Return an error, a warning or a reason; `file`, `line` and `column` are null outside of a file."""
     hint, commands = words.advice(reported) or None, list(map(words.with_file, reported.commands))
-    return {**_fields(reported, *_OF_PROBLEM.split()), "hint": hint, "commands": commands}
+    unless = reported.unless and words.with_file(reported.unless)
+    return {**_fields(reported, *_OF_PROBLEM.split()), "hint": hint, "commands": commands, "unless": unless}
 
 
 def step(planned: Step | Restart) -> Document:

@@ -25,6 +25,7 @@ _MAX_LINES = 30  # of one message
 _COLUMNS = 80
 # Their entries say no more than their messages.
 _PLAIN = ("out-of-time", "call-refused", "other-databases")
+_STEP = re.compile(r"\d\. ")
 
 ERROR: Part = ("error:", BAD)
 WARNING: Part = ("warning:", WARN)
@@ -74,10 +75,12 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
         if hint and hint != advice(following):
             # Hints are never cut: a command that lacks a node is useless.
             text, *commands = hint.split("\n")
-            page.line((f"{margin}→ ", DIM), clean(text, MAX_HINT), hang=len(margin) + 2)
+            number = 5 if _STEP.match(text) else 2
+            page.line((f"{margin}→ ", DIM), clean(text, MAX_HINT), hang=len(margin) + number)
             for line in commands:
-                # To be pasted, so it is one line at any width.
-                page.line(f"{margin}  ", clean(line, MAX_HINT), hang=None)
+                # A command is to be pasted, so it is one line at any width.
+                hang = len(margin) + 5 if _STEP.match(line) else None
+                page.line(f"{margin}  ", clean(line, MAX_HINT), hang=hang)
     if label == REASON:
         _add_way_to_explain(page, problems)
 

@@ -153,7 +153,7 @@ def standalone(page: Page, result: results.StandaloneResult) -> None:
     server = f"{row.version}, {words.large(row.keys or 0, 'key')}"
     page.line(("✗ ", BAD), (head.message.removesuffix("."), BAD), f" ({server})")
     problems.add(page, obstacles, problems.REASON)
-    first, *others = (clean(step, MAX_MESSAGE) for step in (head.hint or "", *head.extra_lines))
+    first, *others = (clean(step, MAX_MESSAGE) for step in head.advice.split("\n"))
     if not others:
         page.line(("  → ", DIM), first, hang=4)
         return

@@ -12,11 +12,11 @@ from typing import NamedTuple
 from clusterboot.command_lines import DOWN, REBALANCE
 from clusterboot.errors import Cause, Exit, Kind, Problem, Remedy, refusal, warning
 from clusterboot.nodes.addressing import listed_at
-from clusterboot.nodes.lost_primaries import heir_of
+from clusterboot.nodes.lost_primaries import LOST, all_lost, heir_of
 from clusterboot.nodes.versions import can_replicate
 from clusterboot.nodes.views import Peer, View, Views
-from clusterboot.safety.rescue import LOST, all_lost, give_up
-from clusterboot.safety.unlisted_nodes import backups
+from clusterboot.safety.rescue import give_up
+from clusterboot.safety.unlisted_nodes import BACKUP, backups
 from clusterboot.slots import union
 from clusterboot.topology import Node, Retire, Topology
 from clusterboot.wording import agree, clause
@@ -231,8 +231,9 @@ def _maybe_alive(
             f"{entry.name} is to leave and does not answer, but {clause(doubtful, 'does')} not find it "
             f"failing: it may still be alive (id {node_id})."
         )
-        hint = "start it again; or stop it for good, and run this again once cluster-node-timeout has passed"
-        yield refusal("retire-not-answering", message, doubtful[0], entry.name, hint)
+        hint = "run this again once cluster-node-timeout has passed"
+        unless = f"make sure that {entry.name} is off, or that clusterboot can reach it"
+        yield refusal("retire-not-answering", message, doubtful[0], entry.name, hint, unless=unless)
 
 
 def _slots_lost(entry: Retire, node_id: str, lines: Mapping[str, Peer], views: Views) -> Iterator[Problem]:
@@ -246,7 +247,11 @@ def _slots_lost(entry: Retire, node_id: str, lines: Mapping[str, Peer], views: V
         name for name, view in views.items() if view.keys and node_id in dict(view.me.importing).values()
     )
     replica = heir_of(node_id, views)
-    unless = None if replica else f"start {entry.name} again with its data; if that is impossible"
+    unless = (
+        None
+        if replica
+        else f"if you can start {entry.name} with its data, list it under 'nodes' instead, and stop here"
+    )
     if replica:
         copies = f"{replica.name}, its replica, has their keys and takes over by itself"
         remedy: Remedy = {"hint": "run this again in half a minute"}
@@ -260,8 +265,9 @@ def _slots_lost(entry: Retire, node_id: str, lines: Mapping[str, Peer], views: V
     else:
         copies = "no living node has their keys"
         remedy = give_up(node_id, views)
-        unless = f"{unless}, list a new node that was started with a backup of it; without any backup"
+        unless = f"{unless}\n{BACKUP}"
     member = entry.name if entry.name == node_id else f"{entry.name} (id {node_id})"
     message = f"{member} is gone and still owns the slots {slots.short}: {copies}."
     teller = next(iter(lines))
-    yield refusal("slots-lost", message, teller, entry.name, unless=unless, passes=bool(replica), **remedy)
+    remedy["unless"] = unless
+    yield refusal("slots-lost", message, teller, entry.name, passes=bool(replica), **remedy)

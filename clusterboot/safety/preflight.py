@@ -65,7 +65,7 @@ def too_few_databases(primary_of: Mapping[str, str], views: Views) -> Iterator[P
                 "mixes them up with others.",
                 names[0],
                 holder,
-                hint=f"set 'cluster-databases {last + 1}' in the configuration of {join_words(names)}, "
+                unless=f"set 'cluster-databases {last + 1}' in the configuration of {join_words(names)}, "
                 f"{first}and start each again",
             )
 
@@ -226,8 +226,9 @@ def _one_id_twice(views: Views) -> Iterator[Problem]:
                 f"{shortened(processes)} have the same node id {node_id}, as after copying nodes.conf or a "
                 "whole data folder."
             )
-            hint = f"{renew}, then run this again"
-            yield _listed_twice("same-id", message, processes[0], processes[1], hint)
+            yield _listed_twice(
+                "same-id", message, processes[0], processes[1], "run this again", unless=renew
+            )
 
 
 def _old(topology: Topology, views: Views) -> Iterator[Problem]:

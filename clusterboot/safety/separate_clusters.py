@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from clusterboot.command_lines import DOWN, REBALANCE, call
 from clusterboot.errors import Problem, Remedy, refusal
-from clusterboot.nodes.views import Views
+from clusterboot.nodes.views import View, Views
 from clusterboot.plan.placement import Placement
 from clusterboot.plan.steps import DropSlots, connected_groups
 from clusterboot.safety.unlisted_nodes import backups
@@ -64,8 +64,10 @@ def split_refusals(
         return
     if strays := [stray for stray in groups if not stray.keys and stray is not main]:
         yield _strays(main, strays, views)
-    if pair := next(_overlapping(with_keys), None):
-        yield _copies(views) or _both_have_keys(*pair, views)
+    if pairs := [*_overlapping(with_keys)]:
+        # `up --rebalance` joins copies only once no other groups overlap.
+        distinct = [pair for pair in pairs if not any(views[group.names[0]].copy_of for group in pair)]
+        yield (None if distinct else _copies(views)) or _both_have_keys(distinct or pairs, views)
     elif len(parts := [part for part in with_keys if part.names[0] not in heirs]) > 1:
         yield _served_outside(parts, views) or _parts(parts, views)
 
@@ -192,29 +194,39 @@ def _owners(first: _Group, second: _Group, views: Views) -> tuple[str, str, Slot
     return owner, peer, shared
 
 
-def _both_have_keys(first: _Group, second: _Group, views: Views) -> Problem:
-    smaller = first if len(first.names) < len(second.names) else second
-    owner, peer, shared = _owners(first, second, views)
-    name = smaller.names[0]
-    if len(views[name].peers) > 1:
-        return _one_loses(owner, peer, shared, _take_out(smaller.names))
+def _both_have_keys(pairs: Sequence[tuple[_Group, _Group]], views: Views) -> Problem:
+    smaller = [first if len(first.names) < len(second.names) else second for first, second in pairs]
+    owner, peer, shared = _owners(*pairs[0], views)
+    if len(views[smaller[0].names[0]].peers) > 1:
+        return _one_loses(owner, peer, shared, _take_out(smaller[0].names))
+    lone = {
+        group.names[0]: views[group.names[0]] for group in smaller if len(views[group.names[0]].peers) == 1
+    }
     # Only a person knows whose keys they are.
-    keys = count(smaller.keys, "key")
-    unless = f"make sure that the {keys} of {name} belong to this cluster; if not, take it out of 'nodes'"
-    hint = f"let {name} give up its slots and join: each key stays, and of two values that of the others:"
-    give_up = f"CLUSTER DELSLOTSRANGE {' '.join(f'{low} {high}' for low, high in smaller.slots.ranges)}"
-    if views[name].kind == "redis" and views[name].version.major < 7:
-        give_up = f"CLUSTER DELSLOTS {' '.join(map(str, smaller.slots))}"
-    remedy: Remedy = {"hint": hint, "commands": (call([name], give_up), REBALANCE)}
-    return _one_loses(owner, peer, shared, remedy, unless)
+    names, keys = [*lone], count(sum(view.keys for view in lone.values()), "key")
+    nodes = join_words(names)
+    remedy: Remedy = {
+        "unless": f"if the {keys} of {nodes} belong to another cluster, take {it_or_them(names)} out of "
+        "'nodes' and stop here",
+        "hint": f"let {nodes} give up {agree('its', names)} slots and join: every key is kept, and where two "
+        "values differ, the cluster's stays and the other goes into a file:",
+        "commands": (*(call([name], _give_up_slots(view)) for name, view in lone.items()), REBALANCE),
+    }
+    return _one_loses(owner, peer, shared, remedy)
 
 
-def _one_loses(owner: str, peer: str, shared: Slots, remedy: Remedy, unless: str | None = None) -> Problem:
+def _give_up_slots(view: View) -> str:
+    if view.kind == "redis" and view.version.major < 7:
+        return f"CLUSTER DELSLOTS {' '.join(map(str, view.me.slots))}"
+    return f"CLUSTER DELSLOTSRANGE {' '.join(f'{low} {high}' for low, high in view.me.slots.ranges)}"
+
+
+def _one_loses(owner: str, peer: str, shared: Slots, remedy: Remedy) -> Problem:
     message = (
         f"{owner} and {peer} do not know each other, and both have keys and own the {shared.named}: one of "
         "them would lose its keys."
     )
-    return refusal("slots-overlap", message, owner, peer, unless=unless, **remedy)
+    return refusal("slots-overlap", message, owner, peer, **remedy)
 
 
 def _take_out(names: Sequence[str]) -> Remedy:

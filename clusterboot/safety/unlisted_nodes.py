@@ -18,11 +18,14 @@ from typing import NamedTuple
 from clusterboot.addresses import Endpoint, is_loopback_address
 from clusterboot.command_lines import REBALANCE
 from clusterboot.errors import Kind, Problem, Remedy, refusal
+from clusterboot.nodes.lost_primaries import all_lost
 from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.plan.steps import connected_groups
-from clusterboot.safety.rescue import all_lost, give_up
+from clusterboot.safety.rescue import give_up
 from clusterboot.slots import Slots, union
 from clusterboot.wording import MAX_NAMES_SHOWN, agree, clause, count, it_or_them, join_words, shortened
+
+BACKUP = "if there is a backup of its data, start a node with it and without nodes.conf, and stop here"
 
 
 class Unlisted(str):
@@ -191,11 +194,12 @@ def strangers(views: Views, away: Iterable[str], *, retiring: bool) -> Iterator[
     nodes.sort(key=lambda node: (node.id not in last, node.peer.ip, node.peer.port, node.id))
     # A file has one list of the members that are to leave. Living ones are only in the hint about them.
     bury = retire([node.id for node in nodes if node.id in gone - last - followers], more=retiring)
-    # A node that is away and that nobody lists at its address may be one of them, and have moved.
-    moved = any(isinstance(node_id, Unlisted) for node_id in away)
+    # A node that is away and that nobody lists at its address may be one of them: it may have moved, or
+    # its name does not resolve.
+    moved = sum(isinstance(node_id, Unlisted) for node_id in away)
     alive: dict[tuple[str, ...], list[Peer]] = defaultdict(list)
     for node in nodes:
-        if (moved and node.id in gone) or node.id in followers:
+        if (moved and node.id in gone) or len(nodes) <= moved or node.id in followers:
             continue
         if node.id in heirs:
             yield _has_backup(node, views[heirs[node.id].name], bury)
@@ -221,6 +225,11 @@ _stranger = partial(
 )
 
 
+def _list_again(lost: _Outsider) -> str:
+    """Return the step for a lost member whose disk may have keys; `status` then says how to start it."""
+    return f"if {lost.peer.address} still has its data, add it to 'nodes' before you start it, and stop here"
+
+
 def _has_backup(lost: _Outsider, heir: View, leave: Remedy) -> Problem:
     """Return the problem that a member is lost, and that `heir` has keys of its slots.
 
@@ -232,9 +241,8 @@ def _has_backup(lost: _Outsider, heir: View, leave: Remedy) -> Problem:
         f"{clause(names, 'has')} lost {lost.place}, which is not in the topology, and {heir.name} has "
         f"{count(heir.keys, 'key')} in its slots, as after restoring a backup."
     )
-    newer = f"start {lost.peer.address} again if it still has its data, which may be newer; if not"
-    unless = None if lost.successor or not lost.peer.ip else newer
-    problem = refusal("data-lost", message, names[0], heir.name, unless=unless, **leave)
+    unless = None if lost.successor or not lost.peer.ip else _list_again(lost)
+    problem = refusal("data-lost", message, names[0], heir.name, **leave)._replace(unless=unless)
     return problem.with_remarks(f"{heir.name} takes its place with all its keys")
 
 
@@ -257,13 +265,12 @@ def _ghost(dead: _Outsider, views: Views, guess: str | None, leave: Remedy) -> P
         f"{shortened(names)} still {agree('knows', names)} a node that is gone: "
         f"{address or 'at no known address'} (id {dead.id}){why}."
     )
-    backup = "start a node with a backup of its data, if there is one; if not"
-    unless, remedy = backup if half_moved or lost else None, give_up(dead.id, views) if lost else leave
+    unless, remedy = BACKUP if half_moved or lost else None, give_up(dead.id, views) if lost else leave
     # A replica of a node outside the topology cannot be in sync.
     orphans = (name for name, view in views.items() if view.me.replica and view.me.primary not in views.names)
     replaces = frozenset(("replica-out-of-sync", name) for name in orphans) | {"stranger"}
     peer = successor or guess or address
-    return refusal("ghost", message, names[0], peer, unless=unless, replaces=replaces, **remedy)
+    return refusal("ghost", message, names[0], peer, replaces=replaces, **remedy)._replace(unless=unless)
 
 
 def _same_address(stranger: _Outsider, successor: str) -> Problem:
@@ -286,10 +293,10 @@ def _lost_data(lost: _Outsider, guess: str | None, leave: Remedy) -> Problem:
     names = tuple(lost.lines)
     maybe = f". Maybe that was {guess}, which is empty and knows no other node" if guess else ""
     message = f"{clause(names, 'has')} lost {lost.place}, which is not in the topology{maybe}."
-    unless = f"start {lost.peer.address} again if it still has its data, and add it to 'nodes'; if not"
+    leave = {**leave, "unless": _list_again(lost)}
     if guess:
-        return refusal("data-lost", message, names[0], guess, unless=unless, **leave)
-    return _stranger("stranger", message, names[0], lost.peer.address, unless=unless, **leave)
+        return refusal("data-lost", message, names[0], guess, **leave)
+    return _stranger("stranger", message, names[0], lost.peer.address, **leave)
 
 
 def _alive(
@@ -306,11 +313,11 @@ def _alive(
     if leave is None:
         why = "it lists only a part of the cluster, or two clusters would be merged"
         add = "add what belongs to this cluster to 'nodes', and give any other cluster a topology of its own"
-        unless, leave = None, {"hint": f"{wait}{add}"}
+        leave = {"hint": f"{wait}{add}"}
     else:
         why = f"{subject} {agree('belongs', members)} to the same cluster"
         add = f"add {it_or_them(members)} to 'nodes'"
-        unless = f"{wait}{add} if {subject} {agree('is', members)} to stay; if not"
+        leave = {**leave, "unless": f"{wait}{add} if {subject} should stay, and stop here"}
     message = f"{clause(names, 'knows')} {listed}, which {agree('is', members)} not in the topology: {why}."
     peer = members[0].address if len(members) == 1 else None
-    return _stranger("stranger", message, names[0], peer, unless=unless, **leave)
+    return _stranger("stranger", message, names[0], peer, **leave)

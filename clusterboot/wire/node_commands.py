@@ -36,7 +36,7 @@ _ALL, _READ = Row("all"), ("+@read",)
 _TABLE = {
     "CONNECT": _ALL,  # stands for opening a connection
     "PING, INFO, ROLE, DBSIZE, SELECT, FLUSHALL, CLIENT GETNAME, CLIENT KILL": _ALL,
-    "ASKING, MULTI, CLUSTER MYID, CLUSTER GETSLOTMIGRATIONS": Row("all", ""),
+    "ASKING, READONLY, MULTI, CLUSTER MYID, CLUSTER GETSLOTMIGRATIONS": Row("all", ""),
     "EXEC": Row("command", ""),
     "CLUSTER INFO, CLUSTER NODES, CLUSTER LINKS, CLUSTER COUNTKEYSINSLOT": _ALL,
     "CLUSTER MEET": Row("all", "x 0"),

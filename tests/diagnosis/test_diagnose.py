@@ -309,10 +309,11 @@ def test_no_command_speeds_up_the_sync_of_a_replica_with_more_keys_than_its_prim
         nodes["b"] = replace(with_own_line(nodes["b"], primary=nodes["a"].id), databases={0: keys})
         assert ("CONFIG SET repl-diskless-sync-delay 0" in (behind(nodes, {}, evidence).hint or "")) == hurry
         # A delay of an hour is intended.
+        replica = with_own_line(nodes["b"], flags=frozenset({"myself", "slave"}))
+        nodes["b"] = replace(replica, info={"role": "slave", "master_link_status": "down"})
         nodes["a"] = replace(nodes["a"], config={"repl-diskless-sync-delay": "3600"})
         problem = behind(nodes, {}, replace(evidence, sync_delay={"a": 3600}))
-        [command] = problem.commands
-        assert ("SHUTDOWN" in command) != hurry
+        assert bool(problem.commands) == hurry
         assert one_stays_after([problem]) == 2
 
 

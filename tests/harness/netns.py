@@ -69,6 +69,7 @@ class Hosts(Servers):
         *,
         node_timeout: int = 15000,
         extra: Mapping[int, Sequence[str]] | None = None,
+        password: str | None = None,
     ) -> None:
         self.options = dict(extra or {})
         super().__init__(
@@ -78,6 +79,7 @@ class Hosts(Servers):
             ports=[6379] * count,
             extra=lambda index: self.options.get(index, ()),
             host="0.0.0.0",
+            password=password,
         )
         # Unique to this process and this object. The limit of 15 characters is for devices only.
         self._prefix = f"clusterboot-{os.getpid()}-{next(_number)}"
@@ -160,7 +162,7 @@ class Hosts(Servers):
     def call(self, index: int, *command: object, timeout: float = 5.0) -> Any:
         """Send one command to the server of host `index`, on that host, where no rule applies."""
         with self.inside(index):
-            return resp.call("127.0.0.1:6379", *command, timeout=timeout)
+            return resp.call("127.0.0.1:6379", *command, timeout=timeout, password=self.password)
 
     def drop(self, index: int, match: str, *, verdict: str = "drop", out: bool = False) -> None:
         """Let host `index` drop incoming packets (`out`: outgoing ones) that fit the nftables `match`.

@@ -13,6 +13,7 @@ import pytest
 from clusterboot import topology
 from clusterboot.errors import NodeFailed, Refused, UsageError
 from clusterboot.loop.look import Look
+from clusterboot.loop.node_keys import count_keys, restored
 from clusterboot.loop.unserved_keys import unserved
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View, Views
@@ -21,7 +22,6 @@ from clusterboot.rebalance import half_moved_slots as module
 from clusterboot.rebalance import retire
 from clusterboot.rebalance.conflicting_values import ConflictingValues
 from clusterboot.rebalance.half_moved_slots import drop
-from clusterboot.rebalance.node_keys import count_keys, restored
 from clusterboot.safety.leaving import Leaver
 from clusterboot.slots import ALL, NONE, Slots, split
 from clusterboot.wire.replies import Command, Rejected, Reply

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from clusterboot.loop.compare_values import same_value
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View
-from clusterboot.rebalance.compare_values import same_value
 from clusterboot.wire.replies import Command, Reply
 
 LINE = f"{1:040x} 192.0.2.1:6379@16379 myself,master - 0 0 1 connected 0-9"

@@ -135,7 +135,7 @@ def test_slots_of_a_dead_member_whose_replica_has_keys_are_not_given_up() -> Non
     world = gone(flags=frozenset({"master", "fail?"}))
     world["c"].slots, world["c"].primary = NONE, "x"
     (lost,) = leaving_of(world, at()).refusals
-    assert str(lost.unless).startswith("start old again with its data; if that is impossible, list a new")
+    assert "if you can start old with its data" in str(lost.unless).partition("\nif there is a backup")[0]
     assert lost.commands[0] == "clusterboot call TOPOLOGY --node c -- CLUSTER FAILOVER TAKEOVER"
     views = world.views("abc")
     views["c"] = replace(views["c"], databases={0: 1}, shard_keys=1)
@@ -148,7 +148,7 @@ def test_slots_of_a_dead_member_are_named_as_lost() -> None:
     (lost,) = leaving_of(gone(slots=Slots.parse("16000-16099")), at()).refusals
     assert lost.code == "slots-lost"
     assert "16000-16099: no living node has their keys" in lost.message
-    assert str(lost.unless).startswith("start old again with its data; if that is impossible, list a new")
+    assert "if you can start old with its data" in str(lost.unless).partition("\nif there is a backup")[0]
     assert lost.commands[0].endswith(f" --node a --node b --node c -- CLUSTER FORGET {running()['x'].id}")
 
 
@@ -161,7 +161,9 @@ def test_a_node_with_keys_of_lost_slots_may_not_have_all_of_them() -> None:
     top = topology(*(node(name)._replace(port=world[name].port) for name in "abc"), retire=(at(),))
     (problem,) = find_leaving(top, views, Views(), {}).refusals
     assert problem.message.endswith("the slots 16000-16099: a has keys of them, maybe not all.")
-    assert problem.unless == "start old again with its data; if that is impossible"
+    assert (
+        problem.unless == "if you can start old with its data, list it under 'nodes' instead, and stop here"
+    )
     assert problem.hint == "give a these slots, without the keys that it lacks:"
 
 

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
+import pytest
+
+from clusterboot.command_lines import REBALANCE
 from clusterboot.errors import Problem
+from clusterboot.safety.absent_nodes import with_way_out
 from clusterboot.safety.preflight import ids_of_away, know_only_members
-from clusterboot.safety.rescue import with_way_out
 from clusterboot.safety.unlisted_nodes import Unlisted
+from clusterboot.slots import NONE
 from clusterboot.topology import Announce
-from tests.harness.world import World, fresh, slots, stranger, topology
+from tests.harness.world import World, fresh, stranger, topology
+from tests.safety.test_rescue import HOLD, held, ids, living, on, shards
 
 FOUR = topology(*"abcd")
 _AWAY = Problem("name-not-resolved", "d cannot be reached.", node="d", hint="start it")
@@ -28,20 +35,20 @@ def test_the_only_id_that_is_left_belongs_to_the_only_node_that_is_away() -> Non
     for name in "abc":
         world[name].cut = {"d"}
     assert ids_of_away(FOUR, world.views("abc"), {"d"}, lambda name: "") == {"d": world["d"].id}
-    ids = ids_of_away(FOUR, world.views("ab"), "cd", lambda name: "")
-    assert ids == {"c": "?c", "d": "?d"}, "either could be the other"
+    by_name = ids_of_away(FOUR, world.views("ab"), "cd", lambda name: "")
+    assert by_name == {"c": "?c", "d": "?d"}, "either could be the other"
 
 
 def test_the_others_list_a_node_at_the_address_that_it_announces() -> None:
     views, nodes = _world().views("ab"), FOUR.nodes
     announced = [node._replace(announce=Announce("10.8.8.8")) for node in nodes]
-    ids = ids_of_away(FOUR._replace(nodes=tuple(announced)), views, "cd", lambda name: "")
-    assert ids == {name: _world()[name].id for name in "cd"}
+    by_name = ids_of_away(FOUR._replace(nodes=tuple(announced)), views, "cd", lambda name: "")
+    assert by_name == {name: _world()[name].id for name in "cd"}
 
 
 def test_a_node_is_listed_at_the_address_of_its_name() -> None:
-    ids = ids_of_away(FOUR, _world().views("ab"), "cd", lambda name: "10.8.8.8")
-    assert ids == {name: _world()[name].id for name in "cd"}
+    by_name = ids_of_away(FOUR, _world().views("ab"), "cd", lambda name: "10.8.8.8")
+    assert by_name == {name: _world()[name].id for name in "cd"}
 
 
 def test_an_id_that_a_node_is_connected_to_does_not_belong_to_a_silent_node() -> None:
@@ -63,30 +70,90 @@ def test_members_are_among_themselves_unless_they_know_a_node_that_is_not_listed
     assert not know_only_members(world.views("abc"), {"d": Unlisted("?d")}), "two ids, and one node is away"
 
 
-def test_where_nothing_listens_the_modules_of_the_other_nodes_are_named() -> None:
-    world = _world()
-    world["a"].info["module"] = "module:name=lua,ver=1\nmodule:name=ft,ver=2\nmodule:name=bf,ver=1"
-    refused, ids = _AWAY._replace(code="connection-refused"), {"d": world["d"].id}
-    again = "start the server again, with its data"
-    problem = with_way_out({"d": refused}, ids, world.views("abc"))["d"]
-    assert problem.advice == f"{again}; it needs the modules bf and ft of the other nodes (loadmodule)"
-    assert with_way_out({"d": _AWAY}, ids, world.views("abc")) == {"d": _AWAY}
-    assert with_way_out({"d": refused}, {"d": "?d"}, world.views("abc")) == {"d": refused}, "never a member"
-    world["d"].slots = slots("0-5")
-    assert with_way_out({"d": refused}, ids, world.views("abc"))["d"].advice == again, "no replica"
+_DOWN = Problem("connection-refused", "it does not run.", hint="start it")
+OPTIONS = "--repl-diskless-sync yes --repl-diskless-sync-delay 3600 --repl-diskless-sync-max-replicas 0"
 
 
-def test_a_node_that_all_others_have_lost_has_a_way_out() -> None:
-    world = _world()
-    ids = {"d": world["d"].id}
-    assert with_way_out({"d": _AWAY}, ids, world.views("abc")) == {"d": _AWAY}
-    world["d"].flags = frozenset({"fail"})
-    problem = with_way_out({"d": _AWAY}, ids, world.views("abc"))["d"]
-    # It was a primary: with nodes.conf it would copy its successor.
-    assert problem.unless == (
-        "start d again with its data, without nodes.conf if it may have late writes; if the data is lost, "
-        "start an empty server in its place"
+def way_out(world, dead, views=None, why=_DOWN):
+    return with_way_out(dict.fromkeys(dead, why), ids(world, dead), living(world) if views is None else views)
+
+
+def failed_over(dead):
+    """The shards after A has taken over from a."""
+    world = shards(dead)
+    world["A"].slots, world["A"].primary, world["a"].slots = world["a"].slots, None, NONE
+    world["A"].info = {}
+    return world
+
+
+@pytest.mark.parametrize("dead", ["A", "aA"])
+def test_a_server_starts_only_once_all_copies_are_held_and_its_log_comes_before_an_empty_one(dead) -> None:
+    world = shards(dead)
+    for problem in way_out(world, dead).values():
+        assert (problem.unless, problem.commands) == (None, (on("".join(living(world)), HOLD),))
+    for problem in way_out(world, dead, held(living(world))).values():
+        start, options, log, empty = str(problem.unless).splitlines()
+        assert (start[:6], options.strip()) == ("start ", OPTIONS)
+        assert "its log says why" in log
+        assert empty.startswith("only if the data of")
+        assert not problem.commands, "nothing gives up keys while a disk may have them"
+
+
+def test_a_primary_without_a_living_copy_says_so() -> None:
+    assert "no living node has the keys of its slots 0-5460" in way_out(shards("aA"), "aA")["a"].message
+
+
+@pytest.mark.parametrize(("heard", "safe"), [(600, True), (8, False)])
+def test_a_replica_just_starts_if_its_primary_has_not_restarted_since(heard, safe) -> None:
+    world = shards("A")
+    views = living(world)
+    views["a"] = replace(views["a"], last_heard={world["A"].id: heard})
+    assert str(way_out(world, "A", views)["A"].unless).startswith("start A with its data\n") == safe
+
+
+def test_no_empty_server_starts_at_an_address_that_a_replica_with_keys_follows() -> None:
+    world = shards("a")
+    assert "empty server" not in str(way_out(world, "a", held(living(world)))["a"].unless)
+
+
+def test_a_former_primary_starts_last_and_without_nodes_conf() -> None:
+    world = failed_over("aB")
+    problems = way_out(world, "aB")
+    assert [*problems] == ["B", "a"]
+    assert problems["a"].advice == "leave it as it is for now: the steps above come first"
+    problem = way_out(failed_over("a"), "a")["a"]
+    assert str(problem.unless).startswith("delete nodes.conf")
+    assert (problem.retire, problem.commands) == ((world["a"].id,), (REBALANCE,))
+
+
+def test_a_former_primary_stays_off_while_a_replica_follows_its_address() -> None:
+    world = failed_over("a")
+    world["B"].info |= {"master_link_status": "down", "master_host": "10.0.0.1", "master_port": "7001"}
+    assert "start a " not in way_out(world, "a")["a"].advice
+
+
+def test_a_member_without_cluster_support_is_restarted_and_not_given_up() -> None:
+    world, standalone = shards("aA"), Problem("cluster-disabled", "it is not a cluster node.")
+    problem = way_out(world, "aA", held(living(world)), standalone)["a"]
+    assert str(problem.unless).startswith("set 'cluster-enabled yes' in the configuration of a and A")
+    assert "empty" not in problem.advice
+
+
+def test_after_a_power_failure_all_start_with_their_copies_held() -> None:
+    advice = way_out(shards("aAbBcC"), "aAbBcC")["a"].advice
+    assert (
+        f"(on Redis 6.2 without the last one), which keep replicas from copying them:\n   {OPTIONS}" in advice
     )
-    assert (problem.retire, problem.commands) == ((ids["d"],), ("clusterboot up TOPOLOGY --rebalance",))
-    world["c"].primary, world["c"].keys = "d", 1
-    assert with_way_out({"d": _AWAY}, ids, world.views("abc")) == {"d": _AWAY}, "c would copy an empty server"
+    assert advice.endswith("4. if they have no data, start it")
+
+
+def test_a_server_is_told_of_the_modules_of_the_others() -> None:
+    world = shards("A")
+    world["a"].info["module"] = "module:name=lua,ver=1\nmodule:name=ft,ver=2\nmodule:name=bf,ver=1"
+    unless = way_out(world, "A", held(living(world)))["A"].unless
+    assert str(unless).startswith("load the modules bf and ft of the other nodes (loadmodule) on A too")
+
+
+def test_a_node_that_the_others_see_keeps_its_own_hint() -> None:
+    world = shards()
+    assert way_out(world, "A", living(world).only("abBcC"), _AWAY) == {"A": _AWAY}

@@ -100,7 +100,7 @@ def test_a_ghost_that_may_have_keys_of_a_half_moved_slot_is_not_to_be_forgotten(
     assert problem.code == "ghost"
     assert "retire: [" in (problem.hint or "")
     assert not any("FORGET" in command for command in problem.commands)
-    assert str(problem.unless).startswith("start a node with a backup of its data")
+    assert str(problem.unless).startswith("if there is a backup of its data")
 
 
 def test_a_ghost_with_a_replica_among_us() -> None:
@@ -178,7 +178,7 @@ def test_only_the_hint_about_living_members_lets_them_leave() -> None:
     assert (gone.code, alive.code) == ("ghost", "stranger")
     assert f"""write 'retire: ["{stranger(1).id}"]' into""" in str(gone.hint)
     assert f"""write 'retire: ["{stranger(1).id}", "10.9.9.9:6380"]' into""" in str(alive.hint)
-    assert alive.unless == "add it to 'nodes' if it is to stay; if not"
+    assert alive.unless == "add it to 'nodes' if it should stay, and stop here"
     others = THREE._replace(retire=(Retire(stranger(9).id),))
     assert not {gone.hint, alive.hint} & {problem.hint for problem in node_refusals(others, world.views())}, (
         "add them there"
@@ -369,7 +369,7 @@ def test_of_two_nodes_with_one_id_the_newly_started_node_is_the_copy() -> None:
     for name, uptime in {"a": "900", "c": "3"}.items():
         world[name].keys, world[name].info["uptime_in_seconds"] = 5, uptime
     (same_id,) = node_refusals(THREE, world.views())
-    assert str(same_id.hint).startswith("run SAVE on c, stop it")
+    assert str(same_id.unless).startswith("run SAVE on c, stop it")
 
 
 @pytest.mark.parametrize(("version", "refused"), [("3.2.13", "a"), ("4.0.0", ""), ("", "")])
@@ -419,8 +419,8 @@ def test_no_replica_lacks_a_database_in_which_there_are_keys() -> None:
         where = "set 'cluster-databases 2' in the configuration of "
         empty = "run 'SHUTDOWN NOSAVE', delete dump.rdb and appendonlydir, "
         hints = {"d": f"{where}d and e, and start each again", "c": f"{where}c, {empty}and start each again"}
-        assert all(problem.hint == hints[str(problem.node)] for problem in problems)
-        return [(problem.code, problem.node, "delete dump.rdb" in str(problem.hint)) for problem in problems]
+        assert all(problem.unless == hints[str(problem.node)] for problem in problems)
+        return [(problem.code, problem.node, "dump.rdb" in str(problem.unless)) for problem in problems]
 
     [differ] = warnings(views, {})
     assert (differ.code, differ.node) == ("databases-differ", "b")

@@ -48,5 +48,5 @@ def test_keys_that_are_not_a_copy_may_belong_to_another_cluster() -> None:
     for version, command in (("7.0.15", "DELSLOTSRANGE 0 5 9 9"), ("6.2.14", "DELSLOTS 0 1 2 3 4 5 9")):
         world["c"].info["redis_version"] = version
         [overlap] = adopt(FOUR, world.views(), rebalance=True).refusals
-        assert str(overlap.unless).startswith("make sure that the 8 keys of c belong to this cluster")
+        assert str(overlap.unless).startswith("if the 8 keys of c belong to another cluster")
         assert overlap.commands[0] == f"clusterboot call TOPOLOGY --node c -- CLUSTER {command}"

@@ -1,327 +1,367 @@
-"""Random disasters for a cluster of real servers, and which of its keys survive them.
+"""Disasters for a cluster of real servers: random ones by their seed, and cases that have cost keys before.
 
-`World(kind, seed)` is a cluster of six nodes in sync; `strike()` lets one to three disasters happen to it.
 They hit nodes by number, in whatever state these are, so a seed always leads to the same disasters.
 """
 
 from __future__ import annotations
 
 import random
-import re
 import shutil
-from collections import defaultdict
-from collections.abc import Callable, Collection, Sequence
-from contextlib import ExitStack, suppress
-from pathlib import Path
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import NamedTuple
 
-from redis.crc import key_slot
-
-from tests.harness import netns, shards
-from tests.harness.cli import run
 from tests.harness.marked import wait_until
 from tests.harness.netns import Hosts
-from tests.harness.resp import Connection, Error
-from tests.harness.servers import Servers
+from tests.harness.resp import Error
+from tests.harness.servers import binary
+from tests.servers.stricken_cluster import SLOW_COPY, Setup, World
 
-SIZE = 6
-_OPTIONS = ("--appendonly", "yes", "--appendfsync", "always")
-# A copy of some gigabytes takes this long. Without the delay, the few keys here would be replaced before a
-# busy machine has started Python.
-_SLOW = ("--repl-diskless-sync-delay", "20")
-_PARTITION, _CLONE, _MEET, _MOVED = "partition", "clone", "wrong MEET", "changed addresses"
-_EMPTY, _OLD = "empty restart", "old nodes.conf"
-# How many more servers a disaster needs.
-_MORE = {_CLONE: 1, _MEET: 3}
+Disaster = Callable[[World], str]
 
 
-class Cluster(NamedTuple):
-    """A cluster with a topology file: its servers by their numbers, and its keys."""
+class Scenario(NamedTuple):
+    """A cluster, what happens to it at first and `later` during the repair, and how the advice is read.
 
-    file: Path
-    members: range
-    replicas: int
-    keys: tuple[str, ...]
+    Where two copies are merged, one of two values goes into a file. `exact`: the newest has to be served.
+    """
 
-
-class World:
-    """The servers, the keys that each server or its disk has, and a journal."""
-
-    def __init__(self, kind: str, seed: int, binary: str = "") -> None:
-        self.kind, self.binary = kind, binary
-        self.random = random.Random(seed)
-        # Servers of Redis 8 may hang forever when two of them replicate each other.
-        possible = [name for name in DISASTERS if name != _OLD or "redis8" not in f"{kind} {binary}"]
-        names = self.random.sample(possible, self.random.choice((1, 1, 2, 2, 3)))
-        self.names = sorted(names, key=list(DISASTERS).index)
-        if _PARTITION in self.names and _MOVED in self.names:
-            self.names.remove(_MOVED)  # the hosts of a partition have one port each
-        self.journal: list[str] = []
-        self.cut: list[int] = []  # the nodes on the other side of a partition
-
-    def __enter__(self) -> World:
-        with ExitStack() as stack:
-            self.servers = self._start(stack)
-            self.env = {"CLUSTERBOOT_STATE": str(self.servers.folder / "state")}
-            everyone, folder = range(len(self.servers)), self.servers.folder
-            self.keys: list[Collection[str]] = [()] * len(everyone)
-            self.numbers = {address: index for index, address in enumerate(self.servers.addresses)}
-            self.clusters = [Cluster(folder / "a.yaml", everyone[:SIZE], 1, _keys("key", 400))]
-            self.clone = everyone[SIZE:][:1]
-            if _MEET in self.names:
-                self.clusters.append(Cluster(folder / "b.yaml", everyone[-3:], 0, _keys("other", 150)))
-            for cluster in self.clusters:
-                self._form(cluster)
-            self._stack = stack.pop_all()
-        return self
-
-    def __exit__(self, *exc: object) -> None:
-        self._stack.close()
-
-    def _start(self, stack: ExitStack) -> Servers:
-        count = SIZE + sum(_MORE.get(name, 0) for name in self.names)
-        timeout = self.random.choice((2000, 2500, 3000))
-        options = (*_OPTIONS, *_SLOW) if _MEET in self.names or _EMPTY in self.names else _OPTIONS
-        servers: Servers
-        if _PARTITION in self.names:
-            netns.check()
-            servers = Hosts(
-                self.kind, count, node_timeout=timeout, extra=dict.fromkeys(range(count), options)
-            )
-        else:
-            ports = None
-            # Root can have a separate loopback, where nobody takes the port of a server that is down.
-            with suppress(netns.Unavailable):
-                netns.check()
-                stack.enter_context(stack.enter_context(Hosts("", 0)).inside())
-                ports = range(7001, 7001 + count)
-            servers = Servers(self.kind, count, node_timeout=timeout, ports=ports, extra=options)
-        servers.binary = self.binary or servers.binary
-        stack.enter_context(servers)
-        if isinstance(servers, Hosts):
-            stack.enter_context(servers.inside())
-        return servers
-
-    def write(self, cluster: Cluster, retire: Sequence[str] = ()) -> None:
-        """Write the file of a cluster, with these ids to retire."""
-        nodes = [self.servers.addresses[index] for index in cluster.members]
-        keys = {"retire": list(retire)} if retire else {}
-        cluster.file.write_text(self.servers.topology(nodes=nodes, replicas=cluster.replicas, **keys))
-
-    def _form(self, cluster: Cluster) -> None:
-        self.write(cluster)
-        run("up", cluster.file, env=self.env)
-        by_owner = defaultdict(list)
-        owners = shards.owners(self.servers.addresses[cluster.members[0]])
-        for key in cluster.keys:
-            by_owner[owners[key_slot(key.encode())]].append(key)
-        for shard in shards.shards(self.servers.addresses[cluster.members[0]]):
-            keys = by_owner[shard.address]
-            with Connection(shard.address, timeout=20.0) as connection:
-                for key in keys:
-                    assert connection.call("SET", key, f"value of {key}") == "OK"
-                assert connection.call("WAIT", cluster.replicas, 10_000) == cluster.replicas
-            for address in (shard.address, *shard.replicas):
-                self.keys[self.numbers[address]] = keys
-        # Data from a full sync is on disk once the append-only file has been rewritten.
-        wait_until(
-            lambda: all(
-                "aof_rewrite_in_progress:0" in info and "aof_rewrite_scheduled:0" in info
-                for info in (self.servers.call(index, "INFO", "persistence") for index in cluster.members)
-            ),
-            "the append-only files are complete",
-        )
-
-    def strike(self) -> None:
-        """Let the disasters happen, and note which keys survive on living servers and on disks."""
-        for name in self.names:
-            self.journal.append(f"{name}: {DISASTERS[name](self)}")
-        self.surviving = self.look_at()
-
-    def look_at(self) -> set[str]:
-        """Return the keys that are on a living server or a disk right now."""
-        for index in filter(self.runs, range(len(self.keys))):
-            with suppress(OSError):  # it hangs, or has just died
-                keys = self.servers.call(index, "KEYS", "*", timeout=2.0)
-                count = re.search(r"keys=(\d+)", self.servers.call(index, "INFO", "keyspace"))
-                # A server that loads a copy lists no keys, and Redis 8.4 hides keys of slots of others.
-                if not isinstance(keys, Error) and len(keys) == int(count[1] if count else 0):
-                    self.keys[index] = keys
-        return {key for keys in self.keys for key in keys}
-
-    def runs(self, index: int) -> bool:
-        """Whether the server runs."""
-        return self.servers.processes[index].poll() is None
-
-    def answers(self, index: int) -> bool:
-        """Whether the server answers on its own host; Redis 8.10 can hang with an old nodes.conf."""
-        with suppress(OSError):
-            return bool(self.servers.call(index, "PING", timeout=3.0))
-        return False
-
-    def lose(self, index: int, *, configuration: bool = True, data: bool = True) -> None:
-        """Kill a server, and delete its nodes.conf, its data or both."""
-        self.servers.kill(index)
-        for path in self.servers.home(index).iterdir():
-            if path.name != "log" and (configuration if path.name == "nodes.conf" else data):
-                shutil.rmtree(path) if path.is_dir() else path.unlink()
-        if data:
-            self.keys[index] = ()
-
-    def heal(self) -> None:
-        """End the partition."""
-        assert isinstance(self.servers, Hosts)
-        for index in range(len(self.servers)):
-            self.servers.mend(index)
-        self.cut = []
-
-    def split(self) -> bool:
-        """Return whether both sides of a partition serve: clients write to two clusters."""
-        serving = [
-            index
-            for index in range(SIZE)
-            if self.runs(index) and "cluster_state:ok" in self.servers.call(index, "CLUSTER", "INFO")
-        ]
-        return len({index in self.cut for index in serving}) == 2
-
-    def choose(self, low: int = 1, high: int = 1) -> list[int]:
-        """Return a random choice of nodes, between `low` and `high` of them."""
-        return sorted(self.random.sample(range(SIZE), self.random.randint(low, high)))
-
-    def addresses_of(self, indexes: Collection[int]) -> str:
-        """Return the addresses of nodes, for the journal."""
-        return ", ".join(self.servers.addresses[index] for index in indexes) or "nobody"
+    setup: Setup
+    disasters: Sequence[Disaster]
+    later: Disaster | None = None
+    from_screen: bool = False
+    exact: bool = False
 
 
-def _keys(name: str, count: int) -> tuple[str, ...]:
-    return tuple(f"{name}:{number}" for number in range(count))
+def _restart(world: World, indexes: Iterable[int], *options: str) -> None:
+    """Kill servers and start them again, as a supervisor does; those without a disk stay off."""
+    for index in (indexes := [*indexes]):
+        world.servers.kill(index)
+    for index in indexes:
+        if index not in world.lost_disks:
+            world.start(index, (*SLOW_COPY, *options))
+
+
+def _kill(world: World, indexes: Iterable[int]) -> str:
+    for index in (indexes := [*indexes]):
+        world.servers.kill(index)
+    return f"{world.addresses_of(indexes)} died"
 
 
 def _old_configuration(world: World) -> str:
-    [index] = world.choose()
-    servers, address = world.servers, world.servers.addresses[index]
+    shard = world.random.choice(world.shards())
+    index, servers = world.random.choice(shard[:2]), world.servers
     old = (servers.home(index) / "nodes.conf").read_bytes()
-    shard = next(shard for shard in shards.shards(address) if address in (shard.address, *shard.replicas))
-    replica = servers.addresses.index(shard.replicas[0])
-    assert servers.call(replica, "CLUSTER", "FAILOVER") == "OK"
-    wait_until(lambda: servers.call(replica, "ROLE")[0] == "master", "the failover is done")
+    assert servers.call(shard[1], "CLUSTER", "FAILOVER") == "OK"
+    wait_until(lambda: servers.call(shard[1], "ROLE")[0] == "master", "the failover is done")
     servers.kill(index)
     (servers.home(index) / "nodes.conf").write_bytes(old)
-    servers.restart(index)
-    return f"{address} came back with the nodes.conf of before the failover of {shard.address}"
+    _restart(world, [index])
+    return f"{world.addresses_of([index])} came back with the nodes.conf of before a failover"
 
 
-def _moved(world: World) -> str:
-    moved = world.choose(1, SIZE)
+def _moved(world: World, *, everyone: bool = False) -> str:
+    servers, size = world.servers, world.setup.size
+    moved = world.choose(size if everyone else 1, size)
     before = world.addresses_of(moved)
     for index in moved:
-        home = world.servers.home(index)
-        world.servers.kill(index)
-        world.servers.ports[index] += 100
-        home.rename(world.servers.home(index))
-        # The person who has moved the servers knows which server an old address means.
-        world.numbers[world.servers.addresses[index]] = index
-    for index in moved:
-        world.servers.restart(index)
-    world.write(world.clusters[0])
+        home = servers.home(index)
+        servers.kill(index)
+        if isinstance(servers, Hosts):
+            servers.ips[index] = f"10.213.0.{index + 101}"
+            servers.move(index, servers.ips[index])
+        else:
+            servers.ports[index] += 100
+            home.rename(servers.home(index))
+    # The person who has moved the servers knows which server an old address means.
+    world.resolve()
+    _restart(world, moved)
+    world.write_file(world.clusters[0])
     return f"{before} came back as {world.addresses_of(moved)}, and the file says so"
 
 
-def _met(world: World) -> str:
-    [index], other = world.choose(), world.clusters[1].members[0]
+def _meet(world: World, index: int, other: int) -> str:
     host, _, port = world.servers.addresses[other].rpartition(":")
     assert world.servers.call(index, "CLUSTER", "MEET", host, port) == "OK"
     id_ = world.servers.call(other, "CLUSTER", "MYID")
     wait_until(lambda: id_ in world.servers.call(index, "CLUSTER", "NODES"), "they have met")
-    return f"{world.addresses_of([index])} met {world.addresses_of([other])} of another cluster"
+    return f"{world.addresses_of([index])} met {world.addresses_of([other])}, which is not in the file"
+
+
+def _wrong_meet(world: World) -> str:
+    return _meet(world, world.choose()[0], world.clusters[1].members[0])
 
 
 def _reset(world: World) -> str:
     mode = world.random.choice(("HARD", "SOFT"))
-    for index in world.random.sample(range(SIZE), SIZE):
+    for index in world.random.sample(range(world.setup.size), world.setup.size):
         # A primary with keys refuses it.
         if not isinstance(world.servers.call(index, "CLUSTER", "RESET", mode), Error):
             return f"CLUSTER RESET {mode} on {world.addresses_of([index])}"
-    return "refused by all"
+    return "CLUSTER RESET was refused by all"
 
 
 def _lost_configuration(world: World) -> str:
     [index] = world.choose()
     world.lose(index, data=False)
-    world.servers.restart(index)
+    _restart(world, [index])
     return f"{world.addresses_of([index])} came back without nodes.conf"
 
 
 def _cloned(world: World) -> str:
-    [index], clone = world.choose(), world.clone[0]
+    [index], clone = world.choose(), world.setup.size
     world.lose(clone)
-    for path in world.servers.home(index).iterdir():
-        if path.name != "log":
-            copy = world.servers.home(clone) / path.name
-            shutil.copytree(path, copy) if path.is_dir() else shutil.copy(path, copy)
-    world.keys[clone] = world.keys[index]
-    world.servers.restart(clone)
-    addresses = world.servers.addresses
-    return f"{addresses[clone]} was started with a copy of the folder of {addresses[index]}"
+    shutil.copytree(world.servers.home(index), world.servers.home(clone), dirs_exist_ok=True)
+    world.start(clone)
+    return f"{world.addresses_of([clone])} has started as a clone of {world.addresses_of([index])}"
 
 
-def _partition(world: World) -> str:
+def _cut(world: World, side: Sequence[int], *, console: bool) -> str:
+    """Cut nodes off from the others, and with `console` from clusterboot too."""
     servers = world.servers
     assert isinstance(servers, Hosts)
-    side = world.choose(1, 4)
-    # clusterboot runs on the other side.
-    others = ", ".join({ip for index, ip in enumerate(servers.ips) if index not in side} | {"10.213.0.254"})
-    for index in side:
-        servers.drop(index, f"ip saddr {{ {others} }}")
-        servers.drop(index, f"ip daddr {{ {others} }}", out=True)
-    world.cut = side
-    observer = next(index for index in range(SIZE) if index not in side)
-    wait_until(lambda: "fail" in servers.call(observer, "CLUSTER", "NODES"), "the others notice it")
+    others = {ip for index, ip in enumerate(servers.ips) if index not in side}
+    ips = ", ".join(others | ({"10.213.0.254"} if console else set()))
+    rest = [index for index in range(world.setup.size) if index not in side]
+    # What a minority takes until it notices the cut is lost by design, whatever anybody does.
+    with world.writing:
+        for index in side:
+            servers.drop(index, f"ip saddr {{ {ips} }}")
+            servers.drop(index, f"ip daddr {{ {ips} }}", out=True)
+        world.cut = [*side]
+        for index in rest:
+            wait_until(lambda: "fail" in servers.call(index, "CLUSTER", "NODES"), "it notices")  # noqa: B023
     return f"{world.addresses_of(side)} are cut off from all others"
 
 
+def _partition(world: World) -> str:
+    return _cut(world, world.choose(1, 4), console=True)
+
+
 def _killed(world: World) -> str:
-    victims = world.choose(1, 4)
-    for index in victims:
-        world.servers.kill(index)
-    return f"{world.addresses_of(victims)} died"
+    return _kill(world, world.choose(1, 4))
 
 
-def _lost_disk(world: World) -> str:
-    victims = world.choose(1, 2)
-    for index in victims:
+def _lost_disks(world: World, victims: Sequence[int] = ()) -> str:
+    for index in (victims := victims or world.choose(1, 2)):
         world.lose(index)
     return f"{world.addresses_of(victims)} died, with their disks"
 
 
 def _power_loss(world: World) -> str:
-    for index in range(SIZE):
-        world.servers.kill(index)
-    back = world.choose(2, SIZE)
-    for index in back:
-        world.servers.restart(index)
+    _kill(world, range(world.setup.size))
+    back = world.choose(0, world.setup.size)
+    _restart(world, back)
     return f"all died, back are {world.addresses_of(back)}"
+
+
+def _quick_restart(world: World) -> str:
+    victims = world.choose(1, 2)
+    _restart(world, victims)
+    return f"{world.addresses_of(victims)} died, and were started again at once"
 
 
 def _empty_restart(world: World) -> str:
     [index] = world.choose()
     configuration = world.random.random() < 0.3
     world.lose(index, configuration=configuration)
-    world.servers.restart(index)
+    world.start(index, SLOW_COPY)
     return f"{world.addresses_of([index])} came back without data{' and nodes.conf' if configuration else ''}"
 
 
-# In this order they happen: first those that need a working cluster, and the most urgent one last.
-DISASTERS: dict[str, Callable[[World], str]] = {
-    _OLD: _old_configuration,
-    _MOVED: _moved,
-    _CLONE: _cloned,
-    _MEET: _met,
-    "RESET": _reset,
-    "lost nodes.conf": _lost_configuration,
-    _PARTITION: _partition,
-    "killed": _killed,
-    "lost disk": _lost_disk,
-    "power loss": _power_loss,
-    _EMPTY: _empty_restart,
+def _one_more_dies(world: World) -> str:
+    return _kill(world, world.choose())
+
+
+def _switched_to_aof(world: World) -> str:
+    everyone = range(world.setup.size)
+    world.save(everyone)
+    _kill(world, everyone)
+    world.overlooked = world.existing()
+    _restart(world, everyone, "--appendonly", "yes")
+    return "all were restarted with appendonly yes"
+
+
+def _shard_lost_beside_a_leaver(world: World) -> str:
+    shard, stranger = world.shards()[1], world.setup.size
+    _meet(world, 0, stranger)
+    known = world.setup.size + 1
+    for index in range(known):
+        wait_until(lambda: f"known_nodes:{known}" in world.servers.call(index, "CLUSTER", "INFO"), "met")  # noqa: B023
+    world.retire[world.clusters[0]].append(world.name(stranger))
+    world.write_file(world.clusters[0])
+    return _lost_disks(world, shard)
+
+
+def _damaged_aof(world: World) -> str:
+    shard = world.shards()[1]
+    _kill(world, shard)
+    for index in shard:
+        world.on_disk(index)
+        file = max(world.servers.home(index).rglob("*.incr.aof"))
+        whole = file.read_bytes()
+        file.write_bytes(whole + b"\0garbage\0\r\n*1\r\n$4\r\nPING\r\n")
+        world.repairs[index] = partial(file.write_bytes, whole)
+    return f"the AOFs of {world.addresses_of(shard)} are damaged"
+
+
+def _downgrade(world: World) -> str:
+    shard = world.shards()[1]
+    _kill(world, shard)
+    for index in shard:
+        world.binaries[index] = binary("redis62" if world.kind == "redis70" else "redis70")
+        world.repairs[index] = partial(world.binaries.pop, index)
+    return f"{world.addresses_of(shard)} have an older server, which cannot read their data"
+
+
+def _delete_slots(world: World, indexes: Iterable[int], primary: int) -> None:
+    lines = world.servers.call(primary, "CLUSTER", "NODES").splitlines()
+    first = int(next(line for line in lines if "myself" in line).split()[8].partition("-")[0])
+    for index in indexes:
+        world.servers.call(index, "CLUSTER", "DELSLOTSRANGE", first, first + 499)
+
+
+def _delslots_on_two_primaries(world: World) -> str:
+    for primary, *_ in world.shards()[:2]:
+        _delete_slots(world, [primary], primary)
+    return "CLUSTER DELSLOTS on two primaries"
+
+
+def _elections_off(world: World) -> str:
+    for index in range(world.setup.size):
+        world.servers.call(index, "CONFIG", "SET", "cluster-replica-no-failover", "yes")
+    return _lost_disks(world, world.shards()[1][:1])
+
+
+def _forget_a_primary(world: World) -> str:
+    primary = world.shards()[1][0]
+    id_ = world.servers.call(primary, "CLUSTER", "MYID")
+    for index in range(world.setup.size):
+        world.servers.call(index, "CLUSTER", "FORGET", id_)
+    return f"all were told to forget {world.addresses_of([primary])}"
+
+
+def _forget_and_delslots(world: World) -> str:
+    first, second, *_ = world.shards()
+    world.servers.call(first[1], "CLUSTER", "FORGET", world.servers.call(second[1], "CLUSTER", "MYID"))
+    _delete_slots(world, range(world.setup.size), second[0])
+    return "a replica was told to forget another, and all to delete slots"
+
+
+def _moved_and_cut(world: World) -> str:
+    side = world.shards()[0]
+    return f"{_moved(world, everyone=True)}; {_cut(world, side, console=False)}"
+
+
+def _names_lost(world: World) -> str:
+    world.resolve(without=world.choose(2, 2))
+    return f"the names of {world.addresses_of(world.unresolved)} do not resolve"
+
+
+def _write_more(world: World, *, new: bool) -> None:
+    world.write(world.clusters[0], [f"key:{'more' if new else ''}{number}" for number in range(200)])
+
+
+def _newer_replica_files(world: World) -> str:
+    shards = world.shards()
+    _write_more(world, new=True)
+    world.settle()
+    world.save(index for shard in shards for index in shard[1:])
+    return _kill(world, range(world.setup.size))
+
+
+def _back_with_old_file(world: World, *, new: bool = False, busy: bool = False) -> str:
+    primary = world.shards()[1][0]
+    world.save(range(world.setup.size))
+    _write_more(world, new=new)
+    world.settle()
+    _restart(world, [primary])
+    wait_until(lambda: "cluster_state:ok" in world.servers.call(primary, "CLUSTER", "INFO"), "it serves")
+    world.write(world.clusters[0], [f"key:late{number}" for number in range(300 * busy)])
+    return f"{world.addresses_of([primary])} came back with an old file"
+
+
+def _standalone_shard(world: World) -> str:
+    shard = world.shards()[1]
+    _restart(world, shard, "--cluster-enabled", "no")
+    return f"{world.addresses_of(shard)} came back with cluster-enabled no"
+
+
+def _empty_primary_and_no_replica(world: World) -> str:
+    primary, *replicas = world.shards()[1]
+    _kill(world, replicas)
+    world.lose(primary, configuration=False)
+    world.start(primary)
+    return f"{world.addresses_of([primary])} came back empty while its replicas are off"
+
+
+def _most_primaries_die(world: World) -> str:
+    return _kill(world, [shard[0] for shard in world.shards()[1:]])
+
+
+def _two_overlaps(world: World) -> str:
+    (primary, *replicas), second, *_ = world.shards()
+    _kill(world, [primary, *replicas, *second])
+    world.lose(primary, configuration=False)
+    for index in (*replicas, *second):
+        world.lose(index, data=False)
+    _restart(world, [primary, *replicas, *second], "--cluster-require-full-coverage", "no")
+    wait_until(lambda: "cluster_state:ok" in world.servers.call(primary, "CLUSTER", "INFO"), "it serves")
+    world.write(world.clusters[0], [f"key:late{number}" for number in range(20)])
+    return "one shard has lost nodes.conf, and the primary of another its data"
+
+
+_AOF, _RDB = Setup(), Setup("rdb")
+CASES = {
+    "appendonly-switched-on": Scenario(_RDB, [_switched_to_aof], exact=True),
+    "call-names-a-retired-node": Scenario(Setup(spares=1), [_shard_lost_beside_a_leaver]),
+    "damaged-aof-shard": Scenario(_AOF, [_damaged_aof], exact=True),
+    "delslots-on-two-primaries": Scenario(_AOF, [_delslots_on_two_primaries], exact=True),
+    "elections-off": Scenario(_AOF, [_elections_off], exact=True),
+    "forget-a-primary": Scenario(_AOF, [_forget_a_primary], exact=True),
+    "forget-hides-missing-slots": Scenario(_AOF, [_forget_and_delslots], exact=True),
+    "moved-and-cut": Scenario(Setup(hosts=True), [_moved_and_cut], exact=True),
+    "names-do-not-resolve": Scenario(Setup(names=True), [_names_lost], exact=True),
+    "older-version-cannot-read": Scenario(_RDB, [_downgrade], exact=True),
+    "power-back-newer-replicas": Scenario(_RDB, [_newer_replica_files], exact=True),
+    "primary-back-with-old-rdb": Scenario(_RDB, [_back_with_old_file], exact=True),
+    "primary-back-with-old-rdb-new": Scenario(_RDB, [partial(_back_with_old_file, new=True)], exact=True),
+    "primary-back-with-old-rdb-busy": Scenario(
+        _RDB, [partial(_back_with_old_file, new=True, busy=True)], exact=True
+    ),
+    "standalone-shard": Scenario(_AOF, [_standalone_shard], exact=True),
+    "start-the-replica-of-an-empty-primary": Scenario(_AOF, [_empty_primary_and_no_replica], exact=True),
+    "start-with-its-data-is-older": Scenario(_RDB, [_most_primaries_die], exact=True),
+    "two-overlaps-at-once": Scenario(Setup(size=9, replicas=2), [_two_overlaps], exact=True),
+    "two-clusters-merged": Scenario(Setup(second_cluster=True), [_wrong_meet], exact=True),
 }
+# In this order they happen: first those that need a working cluster, and the most urgent one last.
+_RANDOM = (
+    *(_old_configuration, _moved, _cloned, _wrong_meet, _reset, _lost_configuration, _partition, _killed),
+    *(_lost_disks, _power_loss, _quick_restart, _empty_restart),
+)
+
+
+def scenario(seed: int, kind: str) -> Scenario:
+    """Return the scenario of a seed: a case in another setup for one in five, or one or two disasters."""
+    dice = random.Random(seed)
+    size, replicas = dice.choice(((6, 1), (6, 1), (6, 1), (9, 2), (12, 1), (12, 2)))
+    persistence = dice.choice(("rdb", "rdb", "aof", "aof", "none"))
+    password, writes, from_screen = (dice.random() < share for share in (0.3, 0.5, 0.5))
+    if seed % 5 == 0:
+        case = [*CASES.values()][seed // 5 % len(CASES)]
+        shape = {"size": size, "replicas": replicas} if case.setup.size == 6 else {}
+        writes = writes and not (case.setup.second_cluster or case is CASES["appendonly-switched-on"])
+        setup = case.setup._replace(password=password, writes=writes, **shape)
+        return Scenario(setup, case.disasters, from_screen=from_screen)
+    # Servers of Redis 8 may hang forever when two of them replicate each other.
+    possible = [
+        disaster for disaster in _RANDOM if disaster is not _old_configuration or "redis8" not in kind
+    ]
+    disasters = sorted(dice.sample(possible, dice.choice((1, 2))), key=_RANDOM.index)
+    merged, cloned = _wrong_meet in disasters, _cloned in disasters
+    # A client cannot tell which of two clusters, or of two servers with one id, it writes to.
+    writes = writes and not (merged or cloned)
+    setup = Setup(persistence, size, replicas, password, writes, _partition in disasters)
+    setup = setup._replace(spares=int(cloned), second_cluster=merged)
+    return Scenario(setup, disasters, _one_more_dies if dice.random() < 0.25 else None, from_screen)

@@ -1,52 +1,93 @@
-"""A robot that repairs broken clusters: it does what the first problem of `status` says, and looks again.
+"""A slow robot that repairs clusters: it does what the first problem of `status` says, and looks again.
 
-    python -m tests.servers.robot SEED|FIRST-LAST … [--server KIND|PATH] [--jobs N]
+    python -m tests.servers.robot SEED|FIRST-LAST|CASE|cases … [--server KIND,KIND…] [--jobs N]
 
-It knows no codes. After disasters (tests/servers/disasters.py) the cluster has to be Ready within ten rounds,
-with every key that is still on a living server or a disk. Any other result is a fault of the advice.
+It knows no codes, only sentences, which it takes from the JSON or from the screen. In the end the cluster has
+to be Ready, with every key that still existed at the first look and every write confirmed since. Advice that
+it cannot follow, or gets a second time, is a fault too.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import time
 import traceback
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from redis.crc import key_slot
+from tests.harness import netns
+from tests.harness.cli import environment, program
+from tests.servers.disasters import CASES, Scenario, scenario
+from tests.servers.stricken_cluster import Cluster, Versions, World, newest
 
-from tests.harness import netns, shards
-from tests.harness.cli import environment, program, run
-from tests.harness.resp import Connection
-from tests.harness.servers import KINDS, any_kind
-from tests.servers.disasters import Cluster, World
-
-ROUNDS = 10
-# Seconds for a temporary problem to clear: handshakes, elections, a full sync.
-PATIENCE = 30.0
+ROUNDS = 14
+# The least and the most seconds that a person needs for a step.
+SLOW = (3.0, 8.0)
+# Seconds for a temporary problem to clear: an election, a full sync, the ban after a CLUSTER FORGET.
+PATIENCE = 100.0
 # Seconds for one command of the advice.
-_LIMIT = 150.0
-EMPTY = re.compile(r"start an empty server in (its|the) place")
+_LIMIT = 200.0
 GOOD = ("ready", "true loss", "skipped")
-# Addresses of servers in a text, and slots that it says are lost.
-_ADDRESS = re.compile(r"[\d.]+:\d+")
-_LOST = re.compile(r"no living .*?slots? ((?:\d+(?:-\d+)?(?:, | and )?)+)")
-_URGENT = re.compile(r"in seconds|within \d+ s:|now:")
+_SERVER = re.compile(r"[\w.]+:\d{4,5}")
+_COMMAND = re.compile(r"(clusterboot|redis-cli|REDISCLI_AUTH=)")
+_URGENT = re.compile(r"in seconds|within \d+ s\.|now\.|no longer held")
 
-Problem = Mapping[str, Any]
+
+class Advice(NamedTuple):
+    """A problem: what to do on servers, each step with the line below it, then in the file and in a shell."""
+
+    message: str
+    steps: tuple[str, ...]
+    hint: str
+    retire: tuple[str, ...]
+    commands: tuple[str, ...]
+
+    @property
+    def actions(self) -> object:
+        """What makes it the same as an earlier one; its message may have times in it."""
+        return self.steps, self.retire, self.commands
+
+
+def from_json(output: str) -> Advice | None:
+    """Return the first problem as a script reads it."""
+    document = json.loads(output)
+    if document["ready"]:
+        return None
+    problem = (document["reasons"] or document["errors"])[0]
+    steps = tuple(filter(None, re.split(r"\n(?! )", problem["unless"] or "")))
+    hint = re.split(r"(?:^|\n)\d\. ", problem["hint"] or "")[-1]
+    return Advice(problem["message"], steps, hint, tuple(problem["retire"]), tuple(problem["commands"]))
+
+
+def from_screen(output: str) -> Advice | None:
+    """Return the first problem as a person reads it: what stands behind the first arrow."""
+    if output.startswith("● Ready"):
+        return None
+    message, _, rest = output.partition("\n")[2].partition("    → ")
+    text = re.split(r"\n(?! {6})", rest)[0]
+    *steps, last = filter(None, re.split(r"(?:^|\n +)\d\. ", text)) if text else [""]
+    if not steps and not re.search(r"clusterboot|^(wait|look|check|gossip|a node)", last):
+        steps, last = [last], ""
+    hint, *below = (line.strip() for line in last.split("\n"))
+    ids = re.search(r"retire: \[(.*?)\]|add '(.*?)' to 'retire'", hint)
+    retire = re.findall(r'"(.*?)"', ids[1] or ids[2]) if ids else []
+    quoted = [] if hint.startswith("wait") else re.findall(r"run '(clusterboot up .*?)'", hint)
+    commands = [line for line in below if _COMMAND.match(line)] or quoted[:1]
+    return Advice(message.strip().split("\n")[0], tuple(steps), hint, tuple(retire), tuple(commands))
 
 
 class Result(NamedTuple):
-    """How a seed ended: one of `GOOD`, "lost keys", "stuck", "split" or "bad command"; and the journal."""
+    """How it ended: one of `GOOD`, "lost keys", "stuck", "split" or "bad command"; and the journal."""
 
-    seed: int
+    name: str
     outcome: str
     journal: str
 
@@ -62,122 +103,31 @@ class BadAdvice(Exception):
 class Person:
     """Follows the advice in a world, without understanding it."""
 
-    def __init__(self, world: World) -> None:
-        self.world = world
-        self.servers = world.servers
-        self.retire: dict[Cluster, list[str]] = {cluster: [] for cluster in world.clusters}
-        self.started = time.monotonic()
-        self.note(f"{len(world.surviving)} keys are left")
-        tools = self.servers.folder / "bin"
-        program(tools / "clusterboot", f'exec {sys.executable} -m clusterboot "$@"')
-        self.env = environment() | world.env
-        self.env["PATH"] = f"{tools}:{self.env['PATH']}"
+    def __init__(self, world: World, scenario: Scenario, pace: tuple[float, float]) -> None:
+        self.world, self.servers, self.scenario, self.pace = world, world.servers, scenario, pace
+        self.began = time.monotonic()
+        self.cluster = world.clusters[0]
+        folder = self.servers.folder
+        module = (
+            f'tests.harness.host_names "$(cat {folder}/hosts.json)"' if world.setup.names else "clusterboot"
+        )
+        program(folder / "bin/clusterboot", f'exec {sys.executable} -m {module} "$@"')
+        self.env = environment() | world.env | {"COLUMNS": "5000"}
+        self.env["PATH"] = f"{folder / 'bin'}:{self.env['PATH']}"
+        self.needed: Versions = {}
+        self.complete = True
+        self.options: list[str] = []  # of the last start
+        self.tried: list[int] = []
+        self.started = False  # whether a server has started in this round
 
     def note(self, text: str) -> None:
-        self.world.journal.append(f"{time.monotonic() - self.started:6.1f} s  {text}")
+        self.world.journal.append(f"{time.monotonic() - self.began:6.1f} s  {text}")
 
-    def look(self) -> Problem | None:
-        """Return the most urgent first problem of the clusters, or None when all are Ready."""
-        problems: list[tuple[Cluster, Problem]] = []
-        for cluster in self.world.clusters:
-            document = run("status", cluster.file, "-o", "json", exit=None, env=self.world.env).json()
-            if not document["ready"]:
-                problems.append((cluster, (document["reasons"] or document["errors"])[0]))
-        if not problems:
-            return None
-        urgent = (pair for pair in problems if _URGENT.search(pair[1]["message"]))
-        self.cluster, problem = next(urgent, problems[0])
-        return problem
+    def think(self) -> None:
+        time.sleep(self.world.random.uniform(*self.pace))
 
-    def save(self) -> str:
-        """Follow the advice until the cluster is Ready, and return the outcome."""
-        problem = self.look()
-        # The advice is not to blame for keys that were lost before the first look.
-        self.world.surviving &= self.world.look_at()
-        self.note(f"the first look ends, {len(self.world.surviving)} keys are left")
-        steps: list[object] = []
-        for _ in range(3 * ROUNDS):  # waiting is no round
-            if problem is None:
-                return self.compare()
-            self.check("a look")
-            self.note(f"round {len(steps) + 1}: {problem['code']}: {problem['message']}")
-            for key in ("hint", "unless", "commands", "retire"):
-                if problem[key]:
-                    self.note(f"    {key}: {problem[key]}")
-            if not self.solve(problem, steps):
-                return "true loss"
-            if len(steps) > ROUNDS:
-                break
-            problem = self.look()
-        raise BadAdvice("stuck", f"not Ready after {ROUNDS} rounds")
-
-    def solve(self, problem: Problem, steps: list[object]) -> bool:
-        """Do what a problem says, as one of `steps`, or wait for it to clear; False if its keys are lost."""
-        step = _identity(problem)
-        # The same problem right after its step may only need some time.
-        if step in steps[-1:] and self.passes(step):
-            return True
-        if steps.count(step) == 2:
-            raise BadAdvice("stuck", f"{problem['code']} is back after the same steps")
-        if self.act(problem):
-            steps.append(step)
-        elif not self.passes(step):
-            if self.truly_lost(problem):
-                return False
-            raise BadAdvice("stuck", f"nothing to do, and {problem['code']} stays")
-        return True
-
-    def act(self, problem: Problem) -> bool:
-        """Do what a problem says; return whether there was anything to do."""
-        if problem["unless"] and self.start(_ADDRESS.findall(problem["unless"]), problem["unless"]):
-            return True
-        retire = self.retire[self.cluster]
-        if new := [node_id for node_id in problem["retire"] if node_id not in retire]:
-            retire += new
-            self.world.write(self.cluster, retire)
-            self.note(f"    wrote {len(new)} ids under retire")
-        for line in problem["commands"]:
-            self.type(line)
-            self.check(line)
-            if self.world.cut and self.world.split():
-                raise BadAdvice("split", f"two clusters serve after {line}")
-        if "again without nodes.conf" in (problem["hint"] or ""):
-            for index in self.cluster.members:
-                if not self.world.runs(index):
-                    self.note(f"    started {self.servers.addresses[index]} without nodes.conf")
-                    self.world.lose(index, data=False)
-                    self.servers.restart(index)
-        if problem["commands"] or new:
-            return True
-        return self.start(
-            [name for name in (problem["node"], problem["peer"]) if name], problem["hint"] or ""
-        )
-
-    def start(self, names: Sequence[str], advice: str) -> bool:
-        """Start the named servers that are down or hang; return whether the advice may have changed.
-
-        A server without its data is started only if the advice says so, which stays the same then. If a
-        server runs and is only cut off, heal the network instead.
-        """
-        better = False
-        for index in sorted({self.world.numbers[name] for name in names if name in self.world.numbers}):
-            name = self.servers.addresses[index]
-            data = bool(self.world.keys[index])
-            if self.world.answers(index):
-                if index not in self.world.cut:
-                    continue
-                self.note(f"    {name} runs, but was cut off: healed the network")
-                self.world.heal()
-                better = True
-            elif data or EMPTY.search(advice):
-                self.note(f"    started {name}, {'with its data' if data else 'empty'}")
-                self.servers.restart(index)
-                better = better or data
-        return better
-
-    def type(self, line: str) -> None:
-        """Run a command in a shell; if no shell or program understands it, the advice is wrong."""
-        done = subprocess.run(
+    def shell(self, line: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
             ["/bin/sh", "-c", line],
             env=self.env,
             cwd=self.servers.folder,
@@ -187,68 +137,210 @@ class Person:
             timeout=_LIMIT,
             check=False,
         )
-        output = (done.stderr.strip() or done.stdout.strip()).splitlines()
-        self.note(f"    $ {line}  → exit {done.returncode}: {output[-1] if output else ''}")
-        if done.returncode in (2, 126, 127) or "TOPOLOGY" in line:
-            raise BadAdvice("bad command", f"{line}: {' '.join(output)}")
 
-    def passes(self, step: object) -> bool:
-        """Wait until another problem is the first one, or all is Ready; return whether that happened."""
-        end = time.monotonic() + PATIENCE
-        while time.monotonic() < end:
-            time.sleep(0.5)
-            if (problem := self.look()) is None or _identity(problem) != step:
-                self.note("    waited, and it changed")
+    def look(self) -> Advice | None:
+        """Return the most urgent first problem of the clusters, or None when all are Ready."""
+        read, flags = (from_screen, "") if self.scenario.from_screen else (from_json, " -o json")
+        problems: list[tuple[Cluster, Advice]] = []
+        for cluster in self.world.clusters:
+            done = self.shell(f"clusterboot status {cluster.file}{flags}")
+            if done.returncode not in (0, 4, 5):
+                raise BadAdvice("bad command", f"status: {done.stdout}{done.stderr}")
+            if advice := read(done.stdout):
+                problems.append((cluster, advice))
+        urgent = (pair for pair in problems if _URGENT.search(pair[1].message))
+        # Whoever has begun with one cluster stays with it.
+        problems.sort(key=lambda pair: pair[0] != self.cluster)
+        self.cluster, advice = next(urgent, problems[0] if problems else (self.cluster, None))
+        return advice
+
+    def count_survivors(self) -> None:
+        """Note what has to be served in the end; the advice is not to blame for what is lost by now."""
+        world = self.world
+        with world.writing:
+            self.needed = newest((world.existing(), world.overlooked))
+            self.complete &= not missing(world.confirmed, self.needed)
+            world.confirmed = dict(self.needed)
+        self.note(f"{len(self.needed)} keys are left")
+
+    def save(self) -> str:
+        """Follow the advice until the cluster is Ready, and return the outcome."""
+        time.sleep(2 * self.world.timeout / 1000 + 1)  # until an alarm has woken somebody
+        self.count_survivors()
+        followed: list[object] = []
+        later, waiting_since = self.scenario.later, time.monotonic()
+        while (advice := self.look()) is not None:
+            self.think()
+            if advice.actions in followed:
+                self.tell(advice)
+                raise BadAdvice("stuck", "the same advice a second time")
+            if not self.act(advice):
+                if time.monotonic() > waiting_since + PATIENCE:
+                    raise BadAdvice("stuck", "nothing to do, and the problem stays")
+                continue
+            followed.append(advice.actions)
+            self.think()
+            waiting_since = time.monotonic()
+            if len(followed) > ROUNDS:
+                raise BadAdvice("stuck", f"not Ready after {ROUNDS} rounds")
+            if later:
+                self.check()
+                with self.world.writing:
+                    self.note(f"during the repair: {later(self.world)}")
+                self.count_survivors()
+                later, followed = None, []
+        return self.compare()
+
+    def tell(self, advice: Advice) -> None:
+        self.note(f"{advice.message[:400]}\n{' ' * 14}→ {advice.hint[:200]}")
+
+    def act(self, advice: Advice) -> bool:
+        """Do what a problem says; return whether there was anything to do."""
+        self.tell(advice)
+        self.started = False
+        if "check the name" in advice.hint:
+            self.world.resolve()
+            return True
+        for step in advice.steps:
+            if "no dump.rdb, skip to the last step" in step:
+                homes = (self.servers.home(index) for index in self.named(step))
+                if any((home / "dump.rdb").exists() for home in homes):
+                    continue
+                break
+            self.note(f"    · {' '.join(step.split())[:130]}")
+            if self.on_servers(step):
                 return True
+        retire = self.world.retire[self.cluster]
+        retire += [member for member in advice.retire if member not in retire]
+        self.world.write_file(self.cluster)
+        for line in advice.commands:
+            self.think() if advice.steps or line != advice.commands[0] else None
+            self.type(line)
+        if "let the bus ports through" in advice.hint:
+            self.world.heal()
+            return True
+        return bool(advice.steps or advice.commands)
+
+    def named(self, sentence: str) -> list[int]:
+        numbers = self.world.numbers
+        return sorted({numbers[name] for name in _SERVER.findall(sentence) if name in numbers})
+
+    def on_servers(self, step: str) -> bool:
+        """Take a step on the servers that it names; return whether to skip the rest of the advice."""
+        world = self.world
+        sentence, _, below = step.partition("\n")
+        named = self.named(sentence)
+        stop = "stop here" in sentence
+        if "repair the network" in sentence:
+            cut = any(index in world.cut and world.runs(index) for index in named) or "between" in sentence
+            world.heal() if cut else None
+            return cut and stop
+        if re.match(r"(if these servers have data, )?start .* with (its|their) data", sentence):
+            self.options = below.split()
+            self.start(index for index in named if index not in world.lost_disks)
+        elif "its log says why" in sentence:
+            broken = [index for index in self.tried if index in world.repairs]
+            for index in broken:
+                world.repairs.pop(index)()
+            self.start(broken)
+        elif "start an empty server" in sentence:
+            for index in (dead := [index for index in named if not world.runs(index)]):
+                world.lose(index)
+            self.start(dead)
+        elif sentence.startswith(("if a server has started", "once they run")):
+            return self.started
+        elif sentence.startswith("delete nodes.conf"):
+            for index in (index for index in named if not world.runs(index)):
+                world.lose(index, data=False)
+        else:
+            return self._other_step(sentence, below.strip(), named) and stop
         return False
 
-    def check(self, what: str) -> None:
+    def _other_step(self, sentence: str, command: str, named: Sequence[int]) -> bool:
+        """Take one of the rarer steps; return whether it applied."""
+        if _COMMAND.match(command):
+            self.think()
+            self.type(command)
+            for index in named if "SHUTDOWN" in command else ():
+                self.servers.processes[index].wait(20)
+        elif re.match(r"kill |make sure that .* off", sentence):
+            for index in named:
+                self.servers.kill(index)
+        elif sentence.startswith("move appendonlydir"):
+            for index in named:
+                shutil.rmtree(self.servers.home(index) / "appendonlydir")
+        elif sentence.startswith("if ") and "stop here" in sentence:
+            return False  # there is no backup, and all nodes of the cluster are in its file
+        elif not sentence.startswith(("make sure that", "set 'cluster-enabled yes'", "correct what", "add ")):
+            raise BadAdvice("bad command", f"cannot follow: {sentence}")
+        return not sentence.startswith("add ")
+
+    def start(self, indexes) -> None:
+        """Start servers one after the other, as far as they are off."""
+        self.tried = [index for index in indexes if not self.world.runs(index)]
+        self.think() if self.tried else None
+        for index in self.tried:
+            self.started |= self.world.start(index, self.options)
+            time.sleep(self.pace[0] / 3)
+
+    def type(self, line: str) -> None:
+        """Run a command in a shell; if no shell or program understands it, the advice is wrong."""
+        done = self.shell(line)
+        errors = [text for text in done.stderr.splitlines() if text.startswith("error")]
+        output = errors or (done.stderr.strip() or done.stdout.strip()).splitlines()
+        short = re.sub(r"\S*/|--node ", "", line)[:200]
+        self.note(f"    $ {short}  → exit {done.returncode}: {output[0][:300] if output else ''}")
+        if done.returncode in (2, 126, 127) or "TOPOLOGY" in line or "NOAUTH" in done.stdout:
+            raise BadAdvice("bad command", f"{line}: {' '.join(output)}")
+        if self.world.cut and self.world.split():
+            raise BadAdvice("split", f"two clusters serve after {line}")
+
+    def set_aside(self) -> set[str]:
+        """Return the keys of which a merge has put one of two values into a file."""
+        files = Path(self.world.env["CLUSTERBOOT_STATE"]).glob("kept/*")
+        return {json.loads(line)["key"] for file in files for line in file.read_text().splitlines()}
+
+    def lost(self, present: Versions) -> list[str]:
+        excused = set() if self.scenario.exact else self.set_aside() & present.keys()
+        return [key for key in missing(self.world.confirmed, present) if key not in excused]
+
+    def check(self) -> None:
         """Fail if a key that had survived is on no server and no disk any more."""
-        if lost := self.world.surviving - self.world.look_at():
-            raise BadAdvice("lost keys", f"{len(lost)} keys are nowhere any more after {what}")
+        with self.world.writing:
+            if lost := self.lost(newest((self.world.existing(), self.world.overlooked))):
+                raise BadAdvice("lost keys", f"{len(lost)} keys are nowhere any more, such as {lost[:3]}")
 
     def compare(self) -> str:
         """Return the outcome of clusters that are Ready."""
-        readable = {key for cluster in self.world.clusters for key in self.readable(cluster)}
-        count = sum(len(cluster.keys) for cluster in self.world.clusters)
-        self.note(f"Ready, with {len(readable)} keys; {len(self.world.surviving)} of {count} were left")
-        if missing := self.world.surviving - readable:
-            raise BadAdvice("lost keys", f"Ready without {len(missing)} keys")
-        return "ready" if len(self.world.surviving) == count else "true loss"
-
-    def readable(self, cluster: Cluster) -> set[str]:
-        """Return the keys of a cluster that their owners have, with the right value."""
-        member = next(index for index in cluster.members if self.world.runs(index))
-        owners, keys = shards.owners(self.servers.addresses[member]), set()
-        for owner in set(owners.values()):
-            with Connection(owner) as connection:
-                owned = [key for key in cluster.keys if owners.get(key_slot(key.encode())) == owner]
-                keys |= {key for key in owned if connection.call("GET", key) == f"value of {key}"}
-        return keys
-
-    def truly_lost(self, problem: Problem) -> bool:
-        """Whether a problem names slots without a copy, and no server or disk has a key of them."""
-        if (match := _LOST.search(problem["message"])) is None:
-            return False
-        ranges = [part.partition("-") for part in re.findall(r"[\d-]+", match[1])]
-        slots = {slot for low, _, high in ranges for slot in range(int(low), int(high or low) + 1)}
-        lost = {key for key in self.cluster.keys if key_slot(key.encode()) in slots}
-        return bool(lost) and not lost & self.world.surviving
+        world, served = self.world, Versions()
+        with world.writing:
+            for cluster in world.clusters:
+                keys = [key for key in world.confirmed if key.startswith(cluster.prefix)]
+                values = world.ask_owners(cluster, [("GET", key) for key in keys]).items()
+                served |= {key: len(value) for key, value in values if type(value) is str}
+            self.note(f"Ready, with {len(served)} of {len(world.confirmed)} keys")
+            if lost := self.lost(served):
+                absent = sum(key not in served for key in lost)
+                raise BadAdvice(
+                    "lost keys", f"{absent} keys are gone, {len(lost) - absent} older: {lost[:3]}"
+                )
+        return "ready" if self.complete else "true loss"
 
 
-def _identity(problem: Problem) -> object:
-    """Return what makes a problem the same as an earlier one; its text may have times in it."""
-    return tuple(str(problem[key]) for key in ("code", "node", "peer", "commands", "retire"))
+def missing(needed: Versions, present: Versions) -> list[str]:
+    """Return the keys that are absent, or older than needed."""
+    return [key for key, version in needed.items() if present.get(key, 0) < version]
 
 
-def play(seed: int, server: str) -> Result:
-    """Let the disasters of a seed happen, and the robot save what is left; `server` is a kind or a path."""
-    kind, binary = Path(server).name, server if "/" in server else ""
-    world = World(kind if kind in KINDS else any_kind(), seed, binary)
+def play(name: str, kind: str, pace: tuple[float, float] = SLOW, *, screen: bool = False) -> Result:
+    """Let a case or the disasters of a seed happen, and the robot save what is left."""
+    chosen = CASES[name]._replace(from_screen=screen) if name in CASES else scenario(int(name), kind)
+    world = World(kind, chosen.setup, int(name) if name.isdigit() else 0)
+    world.journal.append(f"{chosen.setup}, from the {'screen' if chosen.from_screen else 'JSON'}")
     try:
         with world:
-            world.strike()
-            outcome = Person(world).save()
+            world.journal += [disaster(world) for disaster in chosen.disasters]
+            outcome = Person(world, chosen, pace).save()
     except BadAdvice as fault:
         outcome = fault.outcome
         world.journal.append(f"{outcome}: {fault}")
@@ -257,37 +349,44 @@ def play(seed: int, server: str) -> Result:
             raise
         outcome = "skipped"
         world.journal.append(str(reason))
-    command = f"python -m tests.servers.robot {seed} --server {server}"
-    return Result(seed, outcome, "\n  ".join([f"{outcome}: {command}", *world.journal]))
+    except Exception:
+        outcome = "defect of the robot"
+        world.journal.append(traceback.format_exc())
+    command = f"python -m tests.servers.robot {name} --server {kind}"
+    return Result(name, outcome, "\n  ".join([f"{outcome}: {command}", *world.journal]))
 
 
-def _seeds(text: str) -> range:
-    first, _, last = text.partition("-")
-    return range(int(first), int(last or first) + 1)
+def _names(text: str) -> list[str]:
+    if match := re.fullmatch(r"(\d+)-(\d+)", text):
+        return [*map(str, range(int(match[1]), int(match[2]) + 1))]
+    return [*CASES] if text == "cases" else [text]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.servers.robot", description=__doc__)
-    parser.add_argument("seeds", nargs="+", type=_seeds, metavar="SEED|FIRST-LAST")
-    parser.add_argument("--server", default="redis70", help="a kind, or the path of a server binary")
-    parser.add_argument("--jobs", type=int, default=4, help="how many seeds at a time")
+    parser.add_argument("names", nargs="+", type=_names, metavar="SEED|FIRST-LAST|CASE|cases")
+    parser.add_argument(
+        "--server", default="redis70,redis810,valkey91", help="kinds; seeds take turns on them"
+    )
+    parser.add_argument("--jobs", type=int, default=8, help="how many at a time")
+    parser.add_argument("--journals", type=Path, help="a folder for the journal of each")
     options = parser.parse_args()
-    seeds = [seed for seeds in options.seeds for seed in seeds]
-    results = []
+    kinds, names = options.server.split(","), [name for names in options.names for name in names]
+    games = [(name, kinds[int(name) % len(kinds)]) for name in names if name.isdigit()]
+    games += [(name, kind) for name in names if not name.isdigit() for kind in kinds]
 
-    def play_seed(seed: int) -> Result:
-        try:
-            return play(seed, options.server)
-        except Exception:  # the other seeds continue
-            return Result(seed, "defect of the robot", f"{seed}: {traceback.format_exc()}")
+    def report(game: tuple[str, str]) -> Result:
+        result = play(*game, screen=game[1] == kinds[-1])
+        if options.journals:
+            (options.journals / "-".join(game)).write_text(result.journal + "\n")
+        whole = result.outcome not in GOOD or len(games) == 1
+        print(result.journal if whole else result.journal.partition("\n")[0], flush=True)
+        return result
 
     with ThreadPoolExecutor(options.jobs) as pool:
-        for result in pool.map(play_seed, seeds):
-            results.append(result)
-            whole = result.outcome not in GOOD or len(seeds) == 1
-            print(result.journal if whole else result.journal.partition("\n")[0], flush=True)
+        results = list(pool.map(report, games))
     for outcome in dict.fromkeys(result.outcome for result in results):
-        ended = [str(result.seed) for result in results if result.outcome == outcome]
+        ended = [result.name for result in results if result.outcome == outcome]
         print(f"{outcome:20} {len(ended):4}  {' '.join(ended)}")
     sys.exit(any(result.outcome not in GOOD for result in results))
 

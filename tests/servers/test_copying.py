@@ -15,10 +15,10 @@ from typing import cast
 import pytest
 
 from clusterboot.errors import Exit, Problem, Refused
+from clusterboot.loop.compare_values import same_value
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.rebalance.big_keys import measure_key
-from clusterboot.rebalance.compare_values import same_value
 from clusterboot.rebalance.copying import endpoint
 from clusterboot.rebalance.functions import copy_functions
 from clusterboot.rebalance.measure import _databases, measure
@@ -68,7 +68,7 @@ def test_the_documented_rules_are_enough_to_compare_values_of_every_type(
                 trio.ok(1, command, key, *value)
                 send_asking(trio, 2, (command, key, *other))
                 assert await same_value(fleet, source, target, 0, key) is same, key
-        monkeypatch.setattr("clusterboot.rebalance.compare_values._MAX_SECONDS", -1)
+        monkeypatch.setattr("clusterboot.loop.compare_values._MAX_SECONDS", -1)
         assert not await same_value(fleet, source, target, 0, "{0}SADDTrue"), "it has to end"
         trio.ok(1, "SET", "{0}", "1")
         send_asking(trio, 2, ("RPUSH", "{0}", "1"))
@@ -218,7 +218,7 @@ def test_a_key_that_would_block_its_node_too_long_is_refused(
     assert repr(big) in problem.message
     assert measured(trio, step(trio, 0, 2, f"{slot_of(small)}"))
     # A slot with very many keys is scanned.
-    monkeypatch.setattr("clusterboot.rebalance.node_keys._MAX_LISTED", 3)
+    monkeypatch.setattr("clusterboot.loop.node_keys._MAX_LISTED", 3)
     for number in range(10):
         trio.ok(0, "SET", f"{big}{number}", "x")
     assert refused(trio, moving).code == "key-too-big"

@@ -31,7 +31,7 @@ def test_the_hints_repair_a_cluster_whose_primary_lost_its_disk(start: Start, se
         ghost, *others = problems(outcome, kind)
         # No other hint is about passwords of the replica, or `up`, which would be refused.
         assert not any(re.search("masterauth|^run ", problem["hint"] or "") for problem in others)
-    assert str(ghost["unless"]).startswith("start a node with a backup of its data")
+    assert str(ghost["unless"]).startswith("if there is a backup of its data")
     four.follow(file)
     assert four.why_not_ready() is None
     assert old not in four.ok(A, "CLUSTER", "NODES")

@@ -147,7 +147,7 @@ def test_a_lost_shard_that_was_restored_keeps_all_keys(server_kind: str, start: 
     file = listing(nodes, members)
     (hint,) = refused(nodes, file)
     assert hint.endswith(f"{nodes.addresses[place]} takes its place with all its keys")
-    assert hint.startswith(f"start {nodes.addresses[2]} again if it still has its data") is (place != 2)
+    assert hint.startswith(f"1. if {nodes.addresses[2]} still has its data") is (place != 2)
     nodes.up(retire(file, hint), "--rebalance")
     assert lost(nodes, members) == []
     assert lost_id not in nodes.ok(0, "CLUSTER", "NODES")

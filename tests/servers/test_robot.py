@@ -1,6 +1,6 @@
 """After a disaster, following the first problem of `status` brings back every key that survives.
 
-A seed that fails is repeated by the command at the top of its journal.
+A scenario that fails is repeated by the command at the top of its journal.
 """
 
 from __future__ import annotations
@@ -10,26 +10,45 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from tests.servers.disasters import CASES
 from tests.servers.robot import GOOD, play
 
 KINDS = ("redis70", "redis810", "valkey91")
-# Killed servers, a lost disk, an empty restart, a lost nodes.conf, a replica that was reset.
-SHORT = (31, 51, 26, 8, 39)
+# With the kind of server for each.
+SHORT = {
+    "power-back-newer-replicas": "redis70",
+    "primary-back-with-old-rdb": "valkey91",
+    "primary-back-with-old-rdb-busy": "redis810",
+    "start-with-its-data-is-older": "redis70",
+    "start-the-replica-of-an-empty-primary": "valkey91",
+    "appendonly-switched-on": "redis810",
+    "call-names-a-retired-node": "valkey91",
+    "delslots-on-two-primaries": "redis810",
+}
+
+pytestmark = pytest.mark.server
 
 
-@pytest.mark.server
-def test_the_advice_saves_every_key(any_server: str) -> None:
-    """Five disasters at a time, since each is mostly waiting for nodes."""
-    with ThreadPoolExecutor(len(SHORT)) as pool:
-        results = list(pool.map(lambda seed: play(seed, any_server), SHORT))
+def test_the_advice_saves_every_key(require: Callable[[str], str]) -> None:
+    """All at a time, since each is mostly waiting; every second one is solved from the screen."""
+    games = [(name, require(kind), bool(number % 2)) for number, (name, kind) in enumerate(SHORT.items())]
+    with ThreadPoolExecutor(len(games)) as pool:
+        results = list(pool.map(lambda game: play(*game[:2], (0.5, 1.5), screen=game[2]), games))
     assert [result.journal for result in results if result.outcome not in GOOD] == []
 
 
 @pytest.mark.soak
-@pytest.mark.server
-@pytest.mark.parametrize("seed", range(100))
-def test_the_advice_saves_every_key_of_a_hundred_disasters(seed: int, require: Callable[[str], str]) -> None:
-    result = play(seed, require(KINDS[seed % len(KINDS)]))
+@pytest.mark.parametrize(
+    ("name", "kind"),
+    [
+        *((str(seed), KINDS[seed % len(KINDS)]) for seed in range(200)),
+        *((case, kind) for case in CASES for kind in KINDS),
+    ],
+)
+def test_the_advice_saves_every_key_however_slowly_it_is_followed(
+    name: str, kind: str, require: Callable[[str], str]
+) -> None:
+    result = play(name, require(kind), screen=kind == KINDS[-1])
     if result.outcome == "skipped":
         pytest.skip(result.journal)
     assert result.outcome in GOOD, result.journal

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from clusterboot.loop.node_keys import ask_each, ask_in, scan
 from clusterboot.nodes.views import View
-from clusterboot.rebalance.node_keys import ask_each, ask_in, scan
 from clusterboot.wire.ask import Asker, now, text
 from clusterboot.wire.replies import Command, Reply
 

@@ -1,0 +1,111 @@
+"""Comparing the keys of waiting replicas with those of the servers that they will copy.
+
+Numbers of keys do not show which copy is newer: new writes hide lost keys, and changed values never show.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+
+from clusterboot.errors import Cause, NodeFailed
+from clusterboot.loop.compare_values import alike, same_value
+from clusterboot.loop.key_copies import key_counts
+from clusterboot.loop.node_keys import ask_each, by_database, keys_in
+from clusterboot.nodes.views import Difference, View, Views
+from clusterboot.nodes.waiting_replicas import is_held, may_be_newer, newest, waiting_replicas
+from clusterboot.slots import Slots
+from clusterboot.wire.ask import Asker, ask_or_raise, now
+
+# Max seconds for a comparison while the copy may begin at any moment.
+_HURRIED_SECONDS = 1.0
+# The share of a time limit that a comparison may take.
+_SHARE = 0.6
+
+
+async def with_differences(fleet: Asker, views: Views, until: float) -> Views:
+    """Return the views with the `difference` of each replica that may have newer data than its source.
+
+    Where the copy is held, the comparison may take most of the time `until` the limit.
+    """
+
+    async def compare_shard(source: View, replicas: list[View]) -> list[View]:
+        left = _SHARE * (until - now())
+        end = now() + (left if is_held(source) else min(_HURRIED_SECONDS, left))
+        best = newest(replicas)
+
+        async def compare(replica: View) -> View:
+            difference = await _compare(fleet, replica, source, end)
+            covered = replica is best or replica.ahead_of_replica(best) <= 0
+            covered = covered or (await _compare(fleet, replica, best, end)).harmless
+            return replace(replica, difference=difference._replace(in_newest=covered))
+
+        # One at a time: a replica is compared with the source and with another replica.
+        return [await compare(replica) for replica in replicas]
+
+    shards = [
+        compare_shard(views[name], doubtful)
+        for name, replicas in waiting_replicas(views).items()
+        if (doubtful := [replica for replica in replicas if may_be_newer(replica, views[name])])
+    ]
+    if not shards:
+        return views
+    return views.updated({view.name: view for shard in await asyncio.gather(*shards) for view in shard})
+
+
+async def _compare(fleet: Asker, replica: View, other: View, end: float) -> Difference:
+    """Return what `replica` has in the slots of its shard and `other` lacks, as far as is known at `end`."""
+    comparison = _Comparison(fleet, replica, other)
+    try:
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(end):
+                await comparison.run()
+    except NodeFailed as failed:
+        [why, *_] = failed.problems
+        return comparison.result._replace(refused=why.message, down=why.cause is Cause.CLUSTER_DOWN)
+    return comparison.result
+
+
+class _Comparison:
+    """One comparison; its `result` is kept up to date, because the time may end at any moment."""
+
+    def __init__(self, fleet: Asker, replica: View, other: View) -> None:
+        self._fleet, self._replica, self._other = fleet, replica, other
+        self.result = Difference()
+
+    async def run(self) -> None:
+        fleet, replica, other = self._fleet, self._replica, self._other
+        primary = replica.knows(replica.me.primary or "")
+        # Its other keys do not count: it may just have come from another shard.
+        slots = primary.slots if primary else Slots()
+        counts = await by_database(fleet, replace(replica, peers=(replica.me._replace(slots=slots),)), slots)
+        if any(counts.values()):
+            # Otherwise a replica redirects every read to its primary.
+            await asyncio.gather(
+                *(ask_or_raise(fleet, view.name, ("READONLY",)) for view in (replica, other))
+            )
+        for database, sizes in counts.items():
+            occupied = Slots.from_numbers(sizes)
+            async for keys in keys_in(fleet, replica.name, database, occupied, sizes):
+                await self._add(database, keys)
+        shared = self.result.compared - self.result.missing
+        others = sum(await key_counts(fleet, other, slots)) - shared
+        self.result = self.result._replace(others=max(0, others), complete=True)
+
+    async def _add(self, database: int, keys: list[str]) -> None:
+        fleet, replica, other = self._fleet, self._replica, self._other
+        # A replica keeps expired keys until its primary deletes them, but answers that they do not exist.
+        here, there = [
+            await ask_each(fleet, view.name, database, "EXISTS", keys) for view in (replica, other)
+        ]
+        alive = {key: reply == 1 for key, exists, reply in zip(keys, here, there, strict=True) if exists == 1}
+        shared = [key for key, exists in alive.items() if exists]
+        same = await alike(fleet, replica, other, database, shared)
+        unlike = [key for key in shared if key not in same]
+        changed = [key for key in unlike if not await same_value(fleet, replica, other, database, key)]
+        self.result = self.result._replace(
+            compared=self.result.compared + len(alive),
+            missing=self.result.missing + len(alive) - len(shared),
+            changed=self.result.changed + len(changed),
+        )

@@ -1,0 +1,96 @@
+"""Replicas that wait for a full sync, which replaces their data with that of another server. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from math import inf
+
+from clusterboot.nodes.borrowed import DELAY
+from clusterboot.nodes.lost_primaries import silent_seconds
+from clusterboot.nodes.ports import dials
+from clusterboot.nodes.views import View, Views, grouped, number
+
+SYNC = "repl-diskless-sync"
+MAX_REPLICAS = f"{SYNC}-max-replicas"
+# Seconds of a delay that holds copies on purpose.
+LONG_DELAY = 600
+
+
+def delays_copies(view: View) -> bool:
+    """Whether a node has the long delay of a hold, even if another setting defeats it."""
+    return number(view.config.get(DELAY, "")) > LONG_DELAY
+
+
+def is_held(view: View) -> bool:
+    """Whether a node begins no full sync for a long time."""
+    unlimited = view.config.get(MAX_REPLICAS, "0") == "0"
+    return delays_copies(view) and view.config.get(SYNC) == "yes" and unlimited
+
+
+def waiting_replicas(views: Views) -> Mapping[str, list[View]]:
+    """Return the replicas that are out of sync, by the name of the server that they will copy.
+
+    Replicas connect to an address, so that server may have another id than their primary.
+    """
+
+    def pairs() -> Iterator[tuple[str, View]]:
+        for view in views.values():
+            if view.me.replica and not view.in_sync:
+                dialled = (name for name, other in views.items() if dials(view, other))
+                if source := views.names.get(view.me.primary or "") or next(dialled, None):
+                    yield source, view
+
+    return grouped(pairs())
+
+
+def ran_on(primary: View, replica: View) -> bool:
+    """Return whether a primary has kept its data since its replica lost it."""
+    away = silent_seconds(replica)
+    if away is None:  # it has restarted, so its replication id may be new
+        return primary.uptime > replica.uptime + 1
+    return replica.continues(primary) and primary.uptime > away + 1
+
+
+def _unwritten(view: View) -> bool:
+    """Whether a server has only what it loaded from its RDB file: it counts writes until it saves again."""
+    started = number(view.info.get("server_time_usec", "")) // 10**6 - view.uptime
+    unsaved = number(view.info.get("rdb_last_save_time", "")) <= started + 2
+    return unsaved and view.info.get("rdb_changes_since_last_save") == "0" and not view.promoted
+
+
+def contained(replica: View, source: View) -> bool:
+    """Whether the replication ids and offsets prove that `source` has all writes of a replica.
+
+    A primary that has restarted with an RDB file has the history of that file under its second id.
+    """
+    own, other = (number(view.info.get("second_repl_offset", "")) for view in (replica, source))
+    same_origin = replica.info.get("master_replid2") == source.info.get("master_replid2")
+    older_file = same_origin and 0 < own <= other and not replica.has_replicated and _unwritten(replica)
+    return replica.ahead_of(source) <= 0 or older_file
+
+
+def may_be_newer(replica: View, source: View) -> bool:
+    """Whether a replica may have writes that its source lacks, so that their keys have to be compared.
+
+    Without a hold, a restart with an AOF or of the replica alone is routine: `shard_keys` covers those.
+    """
+    if contained(replica, source):
+        return False
+    if delays_copies(source) or replica.shard_keys or replica.given_away:
+        return True
+    restarted = source.info.get("aof_enabled") == "0" and not ran_on(source, replica)
+    return restarted or (replica.ahead_of(source) < inf and replica.uptime < 2 * replica.node_timeout)
+
+
+def outlived(replica: View, primary: View) -> bool:
+    """Whether a replica is newer than the file that its primary has loaded, which is all it has."""
+    ahead, away = replica.ahead_of(primary), silent_seconds(replica)
+    # Without a common history: the replica was connected until the primary stopped, and is not stale.
+    connected = ahead == inf and away is not None and away >= primary.uptime - 1
+    return _unwritten(primary) and (0 < ahead < inf or (connected and primary.info.get("aof_enabled") == "0"))
+
+
+def newest(replicas: list[View]) -> View:
+    """Return the replica that most likely has all writes of the others; only a comparison proves it."""
+    common_history = len({replica.info.get("master_replid") for replica in replicas}) == 1
+    return max(replicas, key=lambda replica: (replica.received if common_history else 0, replica.keys))

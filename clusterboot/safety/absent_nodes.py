@@ -1,0 +1,215 @@
+"""How nodes that do not answer come back without costing a key. Pure.
+
+Nobody can see whether the disk of a stopped server has older or newer data than the nodes that run. So a
+server starts only while all copies are held, unless it is a replica whose primary has run ever since. A
+former primary starts last, and without nodes.conf: with it, it would copy its successor.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
+
+from clusterboot.command_lines import LOOK_AGAIN, REBALANCE
+from clusterboot.errors import Cause, Problem, Remedy, Urgency, steps
+from clusterboot.nodes.borrowed import DELAY
+from clusterboot.nodes.lost_primaries import all_lost, electable, find_lost_primaries, majority
+from clusterboot.nodes.ports import may_dial
+from clusterboot.nodes.versions import missing_modules
+from clusterboot.nodes.views import Peer, View, Views, number
+from clusterboot.nodes.waiting_replicas import delays_copies
+from clusterboot.safety.held_copies import (
+    delete_nodes_conf,
+    detach,
+    hold_first,
+    not_held,
+    start_held,
+    stop_with_data,
+)
+from clusterboot.wording import agree, duration, it_or_them, join_words
+
+# Valkey's log suggests --fix for the file of a newer version too, and that would cut it off.
+READ_LOG = (
+    "if a server exits right after it starts, its log says why: an older version than before, a missing "
+    "module, a damaged nodes.conf (delete it), or a damaged AOF (copy the folder, then run redis-check-aof "
+    "--fix, but never after a downgrade); correct that and start it again"
+)
+HOLD_BEFORE_START = (
+    "do not start any server yet: one with older data would overwrite newer keys. First hold all copies"
+)
+# Seconds after the delay of its primary by which a replica has asked for its sync, and has got it.
+_SYNCED_SECONDS = 5
+
+
+class _Away(NamedTuple):
+    """A node that does not answer, and why; its id, and how the others list it."""
+
+    name: str
+    problem: Problem
+    id: str
+    lines: Collection[Peer]
+
+    @property
+    def down(self) -> bool:
+        """Whether nothing listens at its address."""
+        return self.problem.cause in Cause.NOT_LISTENING
+
+    @property
+    def standalone(self) -> bool:
+        """Whether it is a member that runs without cluster support."""
+        return self.problem.cause is Cause.NO_CLUSTER_NODE and bool(self.lines)
+
+    @property
+    def stopped(self) -> bool:
+        """Whether it may be off, and not only out of the reach of clusterboot."""
+        unseen = bool(self.lines) and not any(line.seen for line in self.lines)
+        return self.down or (self.problem.cause in Cause.MAYBE_DEAD and unseen)
+
+    def former_primary(self, views: Views) -> bool:
+        """Whether it was a primary, and others have its slots by now."""
+        owns = any(line.replica or line.slots - views.served for line in self.lines)
+        return all_lost(self.lines) and not owns and bool(views.served)
+
+    def followers(self, views: Views) -> list[View]:
+        """Return the replicas with keys that would copy any server at its address."""
+        return [
+            view
+            for view in views.values()
+            if view.keys and not view.in_sync
+            if view.me.primary == self.id or any(may_dial(view, line) for line in self.lines)
+        ]
+
+    def outdated(self, views: Views) -> bool:
+        """Whether it is a replica that was in sync with its primary, which has run ever since."""
+        primaries = {views.names.get(line.primary or "") for line in self.lines}
+        if len(primaries) != 1 or (name := primaries.pop()) is None or not views[name].me.slots:
+            return False
+        delay = number(views[name].config.get(DELAY, ""))
+        return views[name].last_heard.get(self.id, 0) > delay + _SYNCED_SECONDS
+
+
+def with_way_out(away: Mapping[str, Problem], ids: Mapping[str, str], views: Views) -> dict[str, Problem]:
+    """Return the problems in `away`, with the next steps for servers that may be off; these come first."""
+    nodes = [_Away(name, why, ids[name], views.lines_about(ids[name]).values()) for name, why in away.items()]
+    stopped = [node for node in nodes if node.stopped or node.standalone]
+    if not stopped:
+        return dict(away)
+    if not (views.served or any(peer.slots for peer in views.lines)):
+        return {**away, **_maybe_new(stopped, views)}
+    former = [node for node in stopped if node.former_primary(views) and not node.standalone]
+    first = [node for node in stopped if node not in former] or former
+    first = [node for node in first if node.standalone] or first
+    remedy = _next_steps(first, stopped, views)
+    later: Remedy = {"hint": "leave it as it is for now: the steps above come first"}
+    problems = {node.name: _advised(node, remedy, views) for node in first}
+    problems |= {node.name: _advised(node, later, views) for node in stopped if node not in first}
+    return problems | {name: problem for name, problem in away.items() if name not in problems}
+
+
+def _advised(node: _Away, remedy: Remedy, views: Views) -> Problem:
+    problem = node.problem
+    for primary in find_lost_primaries(views) if node.stopped else ():
+        if primary.id == node.id and not node.followers(views):
+            lost = f"no living node has the keys of its slots {primary.slots.short}"
+            problem = problem._replace(message=f"{problem.message.removesuffix('.')}, and {lost}.")
+    return problem.with_hint(**remedy).with_remarks(*problem.remarks)._replace(urgency=Urgency.SERVER_STEP)
+
+
+def _maybe_new(nodes: Sequence[_Away], views: Views) -> dict[str, Problem]:
+    """Return the problems while no node knows of any slots: a new cluster, or one that has lost power."""
+    names = [node.name for node in nodes]
+    if views or len(nodes) < 2:
+        return {}
+    unless = steps(
+        f"if these servers have data, {start_held(names, ())}", READ_LOG, f"once they run, {LOOK_AGAIN}"
+    )
+    return {node.name: node.problem.with_other_case(unless, "if they have no data") for node in nodes}
+
+
+def _next_steps(nodes: Sequence[_Away], stopped: Sequence[_Away], views: Views) -> Remedy:
+    """Return what to do about `nodes`, which come back before the others that have `stopped`."""
+    if all(node.outdated(views) and node.stopped for node in stopped):
+        return _start(nodes, views, held=False)
+    former = all(node.former_primary(views) and not node.standalone for node in nodes)
+    if wait := _failover_first(nodes, views):
+        return wait
+    if (unheld := not_held(views.values())) and not (former and all(node.down for node in nodes)):
+        return hold_first(unheld, HOLD_BEFORE_START)
+    if nodes[0].standalone:
+        names = [node.name for node in nodes]
+        enable = f"set 'cluster-enabled yes' in the configuration of {join_words(names)}"
+        unless = steps(
+            enable, stop_with_data(names, views.values()), start_held(names, views.values()), READ_LOG
+        )
+        return {"unless": unless, "hint": LOOK_AGAIN}
+    return _start_former(nodes, views) if former else _start(nodes, views)
+
+
+def _failover_first(nodes: Sequence[_Away], views: Views) -> Remedy | None:
+    """Return the advice to wait if replicas are about to be elected: they are newer than an RDB file."""
+    lost = [primary for primary in find_lost_primaries(views) if primary.id in {node.id for node in nodes}]
+    heirs = [primary.heir for primary in lost if primary.heir and electable(primary.heir)]
+    undecided = [primary for primary in lost if not all_lost(views.outside[primary.id].values())]
+    if not undecided or len(heirs) < len(lost) or not majority(views, len(lost)):
+        return None
+    if any(heir.info.get("aof_enabled") != "0" for heir in heirs):
+        return None
+    names, wait = join_words([heir.name for heir in heirs]), duration(2 * heirs[0].node_timeout + 2)
+    return {
+        "hint": f"do not start any server yet: wait up to {wait} for {names} to take over, then {LOOK_AGAIN}"
+    }
+
+
+def _repair_network(nodes: Sequence[_Away]) -> str:
+    names = [node.name for node in nodes if not node.down]
+    running = f"{join_words(names)} {agree('is', names)} running"
+    return f"if {running}, repair the network to {it_or_them(names)} instead of starting" if names else ""
+
+
+def _start(nodes: Sequence[_Away], views: Views, *, held: bool = True) -> Remedy:
+    """Return how members start with their nodes.conf, and how those are replaced whose data is lost."""
+    names = [node.name for node in nodes]
+    start = f"start {join_words(names)} with {agree('its', names)} data"
+    modules = missing_modules(None, views.values())
+    needs = (
+        f"load the {modules} of the other nodes (loadmodule) on {join_words(names)} too" if modules else ""
+    )
+    uncertain = held and not all(view.config for view in views.values())
+    backup = "some nodes refuse CONFIG and cannot hold copies: back up the data folders first"
+    # Replicas with keys would copy an empty server.
+    replaceable = [node.name for node in nodes if not node.followers(views)]
+    empty = f"only if the data of {' or '.join(replaceable)} is lost, start an empty server in its place"
+    unless = steps(
+        _repair_network(nodes),
+        backup if uncertain else "",
+        needs,
+        start_held(names, views.values()) if held else start,
+        READ_LOG,
+        f"{empty}{', with the same options' if held else ''}" if replaceable else "",
+    )
+    return {"unless": unless, "hint": LOOK_AGAIN}
+
+
+def _start_former(nodes: Sequence[_Away], views: Views) -> Remedy:
+    """Return how former primaries come back as new nodes: nobody can know whether they have late writes."""
+    names = [node.name for node in nodes]
+    if followers := [*{view.name: view for node in nodes for view in node.followers(views)}.values()]:
+        if any(not line.flags & {"fail"} for node in nodes for line in node.lines):
+            return {"hint": f"leave it off while a replica still connects to its address, and {LOOK_AGAIN}"}
+        return detach([view.name for view in followers], views)
+    running = [node.name for node in nodes if not node.down]
+    unless = steps(
+        f"if {join_words(running)} {agree('is', running)} running, repair the network and stop here"
+        if running
+        else "",
+        f"{delete_nodes_conf(names)}: with that file a former primary drops writes that its successor lacks",
+        f"start {join_words(names)} with {agree('its', names)} data",
+        READ_LOG,
+        f"only if the data of {' or '.join(names)} is lost, start an empty server in its place",
+    )
+    if any(map(delays_copies, views.values())):
+        return {"unless": unless, "hint": LOOK_AGAIN}  # `up` would wait for a copy that is held
+    ids = tuple(node.id for node in nodes)
+    entries = '", "'.join(ids)
+    hint = f"write 'retire: [\"{entries}\"]' into the topology, and run '{REBALANCE}'"
+    return {"unless": unless, "hint": hint, "retire": ids, "commands": (REBALANCE,)}

@@ -1,0 +1,160 @@
+"""Replicas that would lose keys by copying their primary: hold the copy, then promote them or merge. Pure.
+
+A replica is promoted only if no other copy has writes that it lacks. Its own copies are held too, because
+clients may write to the old primary until then: the next look finds those writes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from math import inf
+from typing import NamedTuple
+
+from clusterboot.command_lines import LOOK_AGAIN, STATUS, TAKEOVER, call
+from clusterboot.errors import Lasting, Problem, Remedy, Urgency, refusal
+from clusterboot.nodes.borrowed import DELAY
+from clusterboot.nodes.lost_primaries import heir_of
+from clusterboot.nodes.views import Difference, View, Views, number
+from clusterboot.nodes.waiting_replicas import SYNC, is_held, newest, outlived, waiting_replicas
+from clusterboot.safety.held_copies import detach, hold_first, hold_lines, not_held, old_settings
+from clusterboot.wording import agree, clause, count, duration, it_or_them, join_words, shortened
+
+danger = partial(refusal, urgency=Urgency.KEYS_IN_DANGER, replaces=frozenset())
+# Waiting for these problems to pass costs keys.
+costs_keys = partial(danger, lasting=Lasting.COSTS_KEYS)
+
+
+class _Shard(NamedTuple):
+    """A server, all `members` of its shard, and the replicas `at_risk` that will copy it."""
+
+    source: View
+    members: list[View]
+    at_risk: list[View]
+
+    @property
+    def best(self) -> View:
+        """The replica that most likely has the newest data."""
+        return newest(self.at_risk)
+
+    @property
+    def promotable(self) -> bool:
+        """Whether the best replica has every write that another copy has."""
+        source, best = self.source, self.best
+        if best.me.primary != source.id:
+            return True  # the server at that address is not a member: it is merged when it joins
+        if not all(replica.difference is None or replica.difference.in_newest for replica in self.at_risk):
+            return False
+        difference = best.difference or Difference()
+        superset = difference.complete and not (difference.changed or difference.others)
+        return not source.keys or superset or outlived(best, source)
+
+
+def replicas_in_danger(views: Views) -> Iterator[Problem]:
+    """Yield the problems of replicas that would lose keys by their next full sync, the most urgent first."""
+    shards = []
+    for name, waiting in waiting_replicas(views).items():
+        if at_risk := [replica for replica in waiting if _at_risk(replica, views[name])]:
+            followers = [view for view in views.values() if view.me.primary == views[name].id]
+            members = {view.name: view for view in (views[name], *waiting, *followers)}
+            shards.append(_Shard(views[name], [*members.values()], at_risk))
+    emptied = [shard for shard in shards if not shard.source.keys and shard.promotable]
+    unheld = [shard for shard in shards if not_held(shard.members)]
+    if any(shard not in emptied for shard in unheld):
+        # One line for all shards: there is no time for a second one.
+        yield _newer(unheld, hold_first(_unheld(unheld), "hold the copies at once"))
+    elif emptied:
+        yield _emptied(emptied, views)
+    elif promotable := [shard for shard in shards if shard.promotable]:
+        names = [shard.best.name for shard in promotable]
+        why = f"no other copy has a write that {agree('it lacks', names)}"
+        yield _newer(promotable, promote(names, [], f"promote {join_words(names)}, since {why}"))
+    elif unfinished := [shard for shard in shards if all(map(_unfinished, shard.at_risk))]:
+        longer = f"{STATUS} --timeout 3000"
+        yield _newer(unfinished, {"hint": "allow more time to compare all keys:", "commands": (longer,)})
+    elif shards:
+        yield _newer(shards, detach([replica.name for shard in shards for replica in shard.at_risk], views))
+
+
+def _at_risk(replica: View, source: View) -> bool:
+    difference = replica.difference
+    if difference is not None and difference.harmless:
+        return False
+    if difference is None or not source.keys:
+        return bool(replica.shard_keys or replica.given_away)
+    if difference.down and is_held(source) and replica.me.primary == source.id:
+        # Values cannot be read until the cluster serves again, and the hold leaves time for that.
+        return outlived(replica, source)
+    if difference.down and replica.me.primary != source.id and source.info.get("aof_enabled") == "1":
+        return bool(replica.shard_keys or replica.given_away)
+    return True
+
+
+def _unfinished(replica: View) -> bool:
+    """Whether only the time limit has kept a replica from being cleared."""
+    difference = replica.difference
+    return difference is not None and not (difference.missing or difference.changed or difference.refused)
+
+
+def _unheld(shards: Sequence[_Shard]) -> list[View]:
+    return not_held(view for shard in shards for view in shard.members)
+
+
+def promote(names: Sequence[str], unheld: Sequence[View], what: str) -> Remedy:
+    """Return the advice to hold the copies of `unheld`, and then to promote replicas; `what` says why."""
+    commands = (*hold_lines(unheld), *(call([name], TAKEOVER) for name in names))
+    return {"hint": f"{what}{old_settings(unheld)}. Run this, then {LOOK_AGAIN}:", "commands": commands}
+
+
+def _when(source: View) -> str:
+    """Return when a server begins a copy; its delay counts only for syncs without a disk."""
+    if is_held(source):
+        return "once the copy is no longer held"
+    delay = number(source.config.get(DELAY, ""))
+    return f"within {duration(delay)}" if source.config.get(SYNC) == "yes" else "now"
+
+
+def _emptied(shards: Sequence[_Shard], views: Views) -> Problem:
+    """Return the problem of servers that have started without data, or at the address of a lost primary."""
+    heirs = [heir_of(shard.best.me.primary or "", views) or shard.best for shard in shards]
+    heirs = [shard.best if shard.best.difference else heir for shard, heir in zip(shards, heirs, strict=True)]
+    emptied, replicas = [shard.source.name for shard in shards], [heir.name for heir in heirs]
+    keys = count(sum(heir.shard_keys or heir.given_away for heir in heirs), "key")
+    unheld = _unheld(shards)
+    what = f"{'hold the copies and ' if unheld else ''}promote {join_words(replicas)} at once"
+    return costs_keys(
+        "primary-emptied",
+        f"{clause(emptied, 'has started without its')} data, and {shortened(replicas)}, which still "
+        f"{agree('has', replicas)} {keys}, will copy {it_or_them(emptied)} {_when(shards[0].source)}.",
+        emptied[0],
+        replicas[0],
+        **promote(replicas, unheld, what),
+    )
+
+
+def _newer(shards: Sequence[_Shard], remedy: Remedy) -> Problem:
+    """Return the problem of replicas with data that their sources lack.
+
+    `redis-cli --cluster fix --cluster-fix-with-unreachable-masters` gives slots away without their keys.
+    """
+    replicas = [replica for shard in shards for replica in shard.at_risk]
+    facts = [_facts(replica, shard.source) for shard in shards for replica in shard.at_risk]
+    source = shards[0].source
+    given_away = replicas[0].given_away and replicas[0].ahead_of(source) == inf
+    message = f"{'; '.join(facts[:3])}{f'; and {len(facts) - 3} more replicas' if facts[3:] else ''}"
+    message += f": a full sync will overwrite {agree('its', replicas)} data {_when(source)}."
+    if given_away:
+        return costs_keys("keys-given-away", message, replicas[0].name, source.name, **remedy)
+    return costs_keys("replica-newer", message, replicas[0].name, source.name, **remedy)
+
+
+def _facts(replica: View, source: View) -> str:
+    difference = replica.difference or Difference()
+    missing = max(difference.missing, 0 if difference.complete else replica.shard_keys + replica.given_away)
+    facts = [f"{count(missing, 'key')} that {source.name} lacks"] if missing else []
+    if difference.changed:
+        facts.append(f"other values than {source.name} for {count(difference.changed, 'key')}")
+    if facts:
+        return f"{replica.name} has {' and '.join(facts)}"
+    why = difference.refused.removesuffix(".") or f"only {count(difference.compared, 'key')} compared in time"
+    return f"{replica.name} may have newer data than {source.name} ({why})"

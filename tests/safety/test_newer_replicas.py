@@ -1,0 +1,127 @@
+"""The newest data decides: hold the copy, then let it begin, promote the replica, or merge both."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from clusterboot.diagnosis.priority import in_order
+from clusterboot.errors import node_problem
+from clusterboot.nodes.views import Difference
+from clusterboot.nodes.waiting_replicas import may_be_newer
+from clusterboot.safety.held_copies import copies_held, release_first
+from clusterboot.safety.newer_replicas import replicas_in_danger
+from tests.safety.test_rescue import HOLD, held, living, on, shards
+
+PROMOTE, RELEASE = (on("A", "CLUSTER FAILOVER TAKEOVER"),), "CONFIG SET repl-diskless-sync-delay 5"
+# What a primary says that has restarted with an RDB file, which ends at offset 60.
+RESTARTED = {
+    "master_replid": "new",
+    "master_repl_offset": "60",
+    "master_replid2": "old",
+    "second_repl_offset": "61",
+    "uptime_in_seconds": "3",
+    "server_time_usec": "1003000000",
+    "rdb_last_save_time": "1000",
+    "rdb_changes_since_last_save": "0",
+    "total_net_repl_input_bytes": "0",
+    "aof_enabled": "0",
+}
+WRITTEN = {"rdb_changes_since_last_save": "1"}
+
+
+def waiting(difference, primary=(), replica=()):
+    """The views while A, at offset 70, waits for a copy of a."""
+    world = shards(emptied="a")
+    world["a"].keys = 9
+    world["a"].info |= RESTARTED | dict(primary)
+    world["A"].info |= {"master_replid": "old", "master_link_down_since_seconds": "4", **dict(replica)}
+    views = living(world)
+    views["A"] = replace(views["A"], shard_keys=0, difference=difference)
+    return views
+
+
+def next_step(views):
+    for problem in replicas_in_danger(views):
+        assert not any(warning.commands for warning in copies_held(views))
+        return "merge" if "delete nodes.conf" in str(problem.unless) else problem.commands
+    return (
+        "release"
+        if any(RELEASE in line for warning in copies_held(views) for line in warning.commands)
+        else "wait"
+    )
+
+
+@pytest.mark.parametrize(
+    ("difference", "primary", "replica", "step"),
+    [
+        (Difference(9, complete=True), {}, {}, "release"),
+        (Difference(9, changed=9, complete=True), {}, {}, PROMOTE),
+        (Difference(9, changed=9, complete=True), WRITTEN, {}, "merge"),
+        (Difference(9, changed=9, complete=True), {"rdb_last_save_time": "1003"}, {}, "merge"),
+        (Difference(9, missing=3, others=3, complete=True), WRITTEN, {}, "merge"),
+        (Difference(9, missing=3, complete=True), WRITTEN, {"master_replid": "another"}, PROMOTE),
+        (Difference(9, missing=3, complete=True, in_newest=False), {}, {}, "merge"),
+        (Difference(9, changed=1, complete=True), {"master_replid2": ""}, {}, PROMOTE),
+        (
+            Difference(9, changed=1, complete=True),
+            {"master_replid2": ""},
+            {"master_link_down_since_seconds": "-1", "uptime_in_seconds": "3"},
+            "merge",
+        ),
+        (Difference(4), WRITTEN, {}, ("clusterboot status TOPOLOGY --timeout 3000",)),
+        (Difference(refused="NOPERM."), WRITTEN, {}, "merge"),
+        (Difference(refused="CLUSTERDOWN.", down=True), WRITTEN, {}, "wait"),
+    ],
+    ids=[
+        *("the same keys", "newer values", "both have written", "it may have written before a save"),
+        *("new keys hide lost ones", "all keys and more", "another replica has writes of its own"),
+        *("no history, but connected to the end", "no history, and both have restarted"),
+        *("out of time", "forbidden", "the cluster is down"),
+    ],
+)
+def test_a_replica_is_promoted_only_if_no_other_copy_has_writes_that_it_lacks(
+    difference, primary, replica, step
+):
+    views = waiting(difference, primary, replica)
+    assert may_be_newer(views["A"], views["a"])
+    assert next_step(views) == ("wait" if difference.harmless else (on("aA", HOLD),))
+    assert next_step(held(views)) == step
+
+
+def test_a_replica_that_is_not_ahead_of_the_file_needs_no_comparison() -> None:
+    views = held(waiting(None, replica={"slave_repl_offset": "60"}))
+    assert not may_be_newer(views["A"], views["a"])
+    [reason] = release_first(views)
+    assert reason.commands == (on("aAbBcC", RELEASE),)
+
+
+@pytest.mark.parametrize(("written", "step"), [({}, "release"), (WRITTEN, "wait")])
+def test_after_the_promotion_the_old_file_may_be_overwritten_unless_clients_wrote_to_it(
+    written, step
+) -> None:
+    promoted = {"master_replid": "newer", "second_repl_offset": "71", "total_net_repl_input_bytes": "70"}
+    assert next_step(held(waiting(None, promoted, RESTARTED | written))) == step
+
+
+def test_copies_stay_held_for_a_replica_outside_the_topology_and_while_a_node_is_away() -> None:
+    same = Difference(9, complete=True)
+    assert next_step(held(waiting(same, {"connected_slaves": "2"}))) == "wait"
+    problems = in_order(
+        (node_problem("loading", "d is loading its data."), *copies_held(held(waiting(same))))
+    )
+    assert [problem.commands for problem in problems] == [(), ()]
+
+
+def test_keys_of_slots_that_were_given_away_are_merged() -> None:
+    views = waiting(Difference(9, missing=9, others=4, complete=True), WRITTEN, {"master_replid": "another"})
+    views["A"] = replace(views["A"], given_away=9)
+    assert [problem.code for problem in replicas_in_danger(views)] == ["keys-given-away"]
+    assert next_step(held(views)) == "merge"
+
+
+def test_a_restart_with_an_rdb_file_is_not_a_promotion() -> None:
+    """Its old values would count as those of a slot that was half moved to it."""
+    assert not waiting(None)["a"].promoted
+    assert waiting(None, {"total_net_repl_input_bytes": "70"})["a"].promoted

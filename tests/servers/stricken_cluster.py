@@ -1,0 +1,340 @@
+"""A cluster of real servers for disasters to strike, with a client that writes, and what each server has.
+
+The length of a value is its version, so that a newer value can be told from an older one on any server.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import re
+import shutil
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from redis.crc import key_slot
+
+from tests.harness import netns
+from tests.harness.cli import run
+from tests.harness.marked import wait_until
+from tests.harness.netns import Hosts
+from tests.harness.resp import Connection, Error
+from tests.harness.servers import Servers
+
+PERSISTENCE = {
+    "rdb": ("--save", "3600 1"),
+    "aof": ("--appendonly", "yes"),
+    "none": (),
+}
+PASSWORD_VARIABLE, _PASSWORD = "CLUSTER_PASSWORD", "not for the screen"
+# A copy of some gigabytes takes this long. Servers that come back before anybody looks get this delay: within
+# the default of 5 s no person is in time. All others keep the default, so wrong advice does cost keys.
+SLOW_COPY = ("--repl-diskless-sync-delay", "60")
+_MAX_NEW_KEYS = 600
+
+Versions = dict[str, int]
+
+
+class Setup(NamedTuple):
+    """How a cluster is built. With `hosts` each server has its own network, with `names` a host name."""
+
+    persistence: str = "aof"
+    size: int = 6
+    replicas: int = 1
+    password: bool = False
+    writes: bool = False
+    hosts: bool = False
+    names: bool = False
+    spares: int = 0
+    second_cluster: bool = False
+
+
+class Cluster(NamedTuple):
+    """A cluster with a topology file: its servers by their numbers, and the prefix of its keys."""
+
+    file: Path
+    members: Sequence[int]
+    replicas: int
+    prefix: str
+
+
+def newest(copies: Iterable[Mapping[str, int]]) -> Versions:
+    """Return the highest version of each key."""
+    versions: Versions = {}
+    for copy in copies:
+        versions |= {key: max(version, versions.get(key, 0)) for key, version in copy.items()}
+    return versions
+
+
+class World:
+    """The servers, the writes that they have confirmed, and a journal."""
+
+    def __init__(self, kind: str, setup: Setup, seed: int) -> None:
+        self.kind, self.setup, self.random = kind, setup, random.Random(seed)
+        self.password = _PASSWORD if setup.password else None
+        self.journal: list[str] = []
+        self.cut: list[int] = []  # the nodes on the other side of a partition
+        self.unresolved: Collection[int] = ()
+        self.sent: Versions = {}
+        self.confirmed: Versions = {}
+        self.overlooked: Versions = {}  # in files that running servers have not loaded
+        self.retire: defaultdict[Cluster, list[str]] = defaultdict(list)
+        self.lost_disks: set[int] = set()
+        # Servers that exit at their start, each with what its log asks for.
+        self.repairs: dict[int, Callable[[], object]] = {}
+        self.binaries: dict[int, str] = {}
+        self.writing = threading.Lock()  # held by whoever needs the client to pause
+        self._seen: dict[int, Versions] = {}
+        self._disks: dict[int, Versions] = {}
+
+    def __enter__(self) -> World:
+        with ExitStack() as stack:
+            self.servers = self._start(stack)
+            folder, size = self.servers.folder, self.setup.size
+            self.env = {"CLUSTERBOOT_STATE": str(folder / "state"), PASSWORD_VARIABLE: _PASSWORD}
+            self.numbers = {address: index for index, address in enumerate(self.servers.addresses)}
+            self.clusters = [Cluster(folder / "a.yaml", range(size), self.setup.replicas, "key")]
+            if self.setup.second_cluster:
+                self.clusters.append(Cluster(folder / "b.yaml", range(len(self.servers))[-3:], 0, "other"))
+            for cluster in self.clusters:
+                self._form(cluster)
+            self.write_file(self.clusters[0], by_name=self.setup.names)
+            self.resolve()
+            self._stop = threading.Event()
+            if self.setup.writes:
+                client = threading.Thread(target=self._keep_writing)
+                client.start()
+                stack.callback(client.join)
+                stack.callback(self._stop.set)
+            self._stack = stack.pop_all()
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self._stack.close()
+
+    def _start(self, stack: ExitStack) -> Servers:
+        setup = self.setup
+        count = setup.size + setup.spares + 3 * setup.second_cluster
+        self.timeout = self.random.choice((2000, 2500, 3000))
+        slow = SLOW_COPY if setup.second_cluster else ()
+        self.options = {index: [*PERSISTENCE[setup.persistence], *slow] for index in range(count)}
+        common = {"node_timeout": self.timeout, "password": self.password}
+        if setup.hosts:
+            netns.check()
+            servers = stack.enter_context(Hosts(self.kind, count, extra=self.options, **common))
+            stack.enter_context(servers.inside())
+            return servers
+        ports = None
+        # Root can have a separate loopback, where nobody takes the port of a server that is down.
+        with suppress(netns.Unavailable):
+            netns.check()
+            stack.enter_context(stack.enter_context(Hosts("", 0)).inside())
+            ports = range(7001, 7001 + count)
+        options = self.options.__getitem__
+        return stack.enter_context(
+            Servers(self.kind, count, ports=ports, extra=options, slowlog=False, **common)
+        )
+
+    def name(self, index: int) -> str:
+        """Return the name of a server in its topology."""
+        address = self.servers.addresses[index]
+        return f"n{index}.test:{address.rpartition(':')[2]}" if self.setup.names else address
+
+    def resolve(self, without: Collection[int] = ()) -> None:
+        """Let the names of all servers resolve, except these."""
+        self.unresolved = without
+        ips = [address.rpartition(":")[0] for address in self.servers.addresses]
+        hosts = {f"n{index}.test": [] if index in without else [ip] for index, ip in enumerate(ips)}
+        (self.servers.folder / "hosts.json").write_text(json.dumps(hosts))
+        self.numbers |= {self.name(index): index for index in range(len(ips))}
+
+    def write_file(self, cluster: Cluster, *, by_name: bool = True) -> None:
+        """Write the file of a cluster, with its members to retire."""
+        nodes = [self.name(index) if by_name else self.servers.addresses[index] for index in cluster.members]
+        keys: dict[str, object] = {"retire": self.retire[cluster]} if self.retire[cluster] else {}
+        keys |= {"auth": {"password_env": PASSWORD_VARIABLE}} if self.password else {}
+        cluster.file.write_text(self.servers.topology(nodes=nodes, replicas=cluster.replicas, **keys))
+
+    def _form(self, cluster: Cluster) -> None:
+        self.write_file(cluster, by_name=False)
+        run("up", cluster.file, "--timeout", "100", env=self.env, timeout=120)
+        self.write(cluster, [f"{cluster.prefix}:{number}" for number in range(300)])
+        assert len(self.confirmed) == len(self.sent), "the cluster takes writes"
+        self.settle()
+        if self.setup.persistence == "rdb":
+            # Every node saves at its own time, and the latest writes are in no file.
+            self.save(cluster.members)
+            for wave, members in enumerate((self.choose(0, self.setup.size), ()), 1):
+                self.write(cluster, [f"{cluster.prefix}:{number}" for number in range(250, 300 + 50 * wave)])
+                self.settle()
+                self.save(index for index in members if index in cluster.members)
+
+    def save(self, indexes: Iterable[int]) -> None:
+        for index in indexes:
+            assert self.servers.call(index, "SAVE") == "OK"
+
+    def settle(self) -> None:
+        """Wait until the replicas have all writes, also in their append-only files."""
+
+        def settled(index: int) -> bool:
+            info = self.servers.call(index, "INFO")
+            [offset] = re.findall(r"master_repl_offset:(\d+)", info)
+            behind = any(
+                int(sent) < int(offset) - 14 for sent in re.findall(r"slave\d+:.*offset=(\d+)", info)
+            )
+            return not behind and "aof_rewrite_in_progress:0\r\naof_rewrite_scheduled:0" in info
+
+        for index in filter(self.runs, range(len(self.servers))):
+            wait_until(lambda: settled(index), "the replicas have all writes")  # noqa: B023
+
+    def owners(self, cluster: Cluster) -> dict[int, str]:
+        """Return the address of the owner of each slot, as the first node that serves has it."""
+        for index in cluster.members:
+            with suppress(OSError):
+                if index not in self.cut and "cluster_state:ok" in self.servers.call(
+                    index, "CLUSTER", "INFO"
+                ):
+                    ranges = self.servers.call(index, "CLUSTER", "SLOTS")
+                    return {
+                        slot: self.address_now(f"{owner[0]}:{owner[1]}")
+                        for low, high, owner, *_ in (() if isinstance(ranges, Error) else ranges)
+                        for slot in range(low, high + 1)
+                    }
+        return {}
+
+    def address_now(self, address: str) -> str:
+        """Return where a server is that once had this address; it may still list that as its own."""
+        return self.servers.addresses[self.numbers[address]] if address in self.numbers else address
+
+    def ask_owners(self, cluster: Cluster, commands: Sequence[Sequence[str]]) -> dict[str, object]:
+        """Send each command to the owner of its key, and return the replies by key."""
+        owners, replies = self.owners(cluster), {}
+        for owner in set(owners.values()):
+            own = [command for command in commands if owners.get(key_slot(command[1].encode())) == owner]
+            with suppress(OSError), Connection(owner, timeout=2.0, password=self.password) as connection:
+                replies |= dict(zip((command[1] for command in own), connection.call_all(own), strict=True))
+        return replies
+
+    def write(self, cluster: Cluster, keys: Sequence[str]) -> None:
+        """Give keys their next version, and note the writes that are confirmed."""
+        self.sent |= {key: self.sent.get(key, 0) + 1 for key in keys}
+        replies = self.ask_owners(cluster, [("SET", key, "x" * self.sent[key]) for key in keys])
+        self.confirmed |= {key: self.sent[key] for key, reply in replies.items() if reply == "OK"}
+
+    def _keep_writing(self) -> None:
+        number = 0
+        while not self._stop.wait(0.5):
+            number += 3
+            with self.writing:
+                new = [f"key:new{(number + more) % _MAX_NEW_KEYS}" for more in range(3)]
+                self.write(self.clusters[0], [*new, f"key:{number % 300}"])
+
+    def existing(self) -> Versions:
+        """Return the newest version of each key on any running server, or on the disk of a stopped one."""
+        return newest(self._has(index) for index in range(len(self.servers)))
+
+    def _has(self, index: int) -> Versions:
+        if not self.runs(index):
+            return self.on_disk(index)
+        with suppress(OSError):  # it hangs, or has just died
+            keys = self._read(self.servers, index)
+            if "\nloading:1" not in self.servers.call(index, "INFO", "persistence"):
+                self._seen[index] = keys
+        return self._seen.get(index, {})
+
+    def _read(self, servers: Servers, index: int) -> Versions:
+        """Return the keys of a server; DEBUG is the only command that no cluster state refuses."""
+        keys = [*self.sent]
+        with ExitStack() as stack:
+            address = servers.addresses[index]
+            if isinstance(servers, Hosts):
+                stack.enter_context(servers.inside(index))
+                address = "127.0.0.1:6379"
+            connection = stack.enter_context(Connection(address, password=servers.password))
+            replies = connection.call_all([("DEBUG", "SDSLEN", key) for key in keys])
+        sizes = (re.search(r"val_sds_len:(\d+)", reply) for reply in replies)
+        return {key: int(size[1]) for key, size in zip(keys, sizes, strict=True) if size}
+
+    def on_disk(self, index: int) -> Versions:
+        """Return the keys with which a stopped server would start."""
+        if index not in self._disks:
+            copy = self.servers.folder / "copy"
+            shutil.copytree(self.servers.home(index), copy)
+            options = ("--dir", str(copy), "--cluster-enabled", "no", *PERSISTENCE[self.setup.persistence])
+            with Servers(self.kind, 1, extra=options, slowlog=False) as reader:
+                self._disks[index] = self._read(reader, 0)
+            shutil.rmtree(copy)
+        return self._disks[index]
+
+    def runs(self, index: int) -> bool:
+        """Whether the server runs."""
+        return self.servers.processes[index].poll() is None
+
+    def start(self, index: int, options: Sequence[str] = ()) -> bool:
+        """Start a server with more options; returns False if it exits at once."""
+        usual, own = self.servers.binary, [*self.options[index]]
+        self.servers.binary = self.binaries.get(index, usual)
+        self.options[index] += options
+        try:
+            self.servers.restart(index)
+        except RuntimeError:
+            if index not in self.repairs:
+                raise
+            return False
+        finally:
+            self.servers.binary, self.options[index][:] = usual, own
+        self._disks.pop(index, None)
+        self._seen.pop(index, None)
+        self.lost_disks.discard(index)
+        return True
+
+    def lose(self, index: int, *, configuration: bool = True, data: bool = True) -> None:
+        """Kill a server, and delete its nodes.conf, its data or both."""
+        self.servers.kill(index)
+        for path in self.servers.home(index).iterdir():
+            if path.name != "log" and (configuration if path.name == "nodes.conf" else data):
+                shutil.rmtree(path) if path.is_dir() else path.unlink()
+        if data:
+            self._disks[index] = {}
+            self.repairs.pop(index, None)
+            self.binaries.pop(index, None)
+        if data and configuration:
+            self.lost_disks.add(index)
+
+    def heal(self) -> None:
+        """End the partition."""
+        for index in range(len(self.servers)) if isinstance(self.servers, Hosts) else ():
+            self.servers.mend(index)
+        self.cut = []
+
+    def split(self) -> bool:
+        """Return whether both sides of a partition serve: clients write to two clusters."""
+        serving = [
+            index
+            for index in range(self.setup.size)
+            if self.runs(index) and "cluster_state:ok" in self.servers.call(index, "CLUSTER", "INFO")
+        ]
+        return len({index in self.cut for index in serving}) == 2
+
+    def shards(self) -> list[list[int]]:
+        """Return the numbers of the members of each shard, the primary first."""
+        lines = [line.split() for line in self.servers.call(0, "CLUSTER", "NODES").splitlines()]
+        numbers = {line[0]: self.numbers[line[1].partition("@")[0]] for line in lines}
+        shards = (
+            [numbers[id_], *sorted(numbers[line[0]] for line in lines if line[3] == id_)]
+            for id_, _, _, primary, *_ in lines
+            if primary == "-"
+        )
+        return sorted(shards)
+
+    def choose(self, low: int = 1, high: int = 1) -> list[int]:
+        """Return a random choice of nodes, between `low` and `high` of them."""
+        return sorted(self.random.sample(range(self.setup.size), self.random.randint(low, high)))
+
+    def addresses_of(self, indexes: Collection[int]) -> str:
+        """Return the addresses of nodes, for the journal."""
+        return ", ".join(self.servers.addresses[index] for index in indexes) or "nobody"
