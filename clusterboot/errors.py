@@ -220,8 +220,8 @@ class Problem(NamedTuple):
     @property
     def advice(self) -> str:
         """What a person has to do, as text; `render` adds the commands and fills in the file."""
-        hint = "; ".join(filter(None, (self.hint, *self.remarks)))
-        todo = [step for step in (*re.split(r"\n(?! )", self.unless or ""), hint) if step]
+        todo = [step for step in (*re.split(r"\n(?! )", self.unless or ""), self.hint) if step]
+        todo[-1:] = filter(None, ["; ".join((*todo[-1:], *self.remarks))])
         if len(todo) > 1:
             todo = [f"{number}. {step}".replace("\n", "\n ") for number, step in enumerate(todo, 1)]
         return "\n".join((*todo, *self.extra_lines))
@@ -246,8 +246,12 @@ class Problem(NamedTuple):
         )
 
     def with_other_case(self, unless: str, otherwise: str) -> Problem:
-        """Return the problem with steps for another case first; its hint applies `otherwise`."""
-        return self._replace(unless=unless, hint=f"{otherwise}, {self.hint}")
+        """Return the problem with steps for another case first; its hint is the step `otherwise`."""
+        return self._replace(unless=steps(unless, f"{otherwise}, {self.hint}"), hint=None)
+
+    def as_server_step(self) -> Problem:
+        """Return the problem with its hint in `unless`, where scripts look for steps on a server."""
+        return self._replace(unless=self.hint, hint=None)
 
     def with_remarks(self, *remarks: str) -> Problem:
         """Return the problem with more to say after its hint."""

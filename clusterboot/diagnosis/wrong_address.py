@@ -249,13 +249,14 @@ def forgotten(bus: BusView, evidence: Evidence, peer: str, nodes: Sequence[str])
     message = f"{how}; {cause}: most likely {peer}, which is then refused for 60 s{news}."
     if remedy := _replica_takes_over(bus, peer):
         return bus_problem("forgotten", message, nodes[0], peer, **remedy, lasting=Lasting.MAY_PASS)
-    wait = f"wait a minute and run '{UP}' again: it continues from here"
     way = f"if it still says this, let TCP port {end.port} of {peer} through for {join_words(nodes)}"
     # Clients do not miss a node without slots, so slots that nobody serves come first.
     served = len(bus.views.served) in (0, COUNT) or bus.views[peer].me.slots
     urgency = Urgency.CAUSE if served else Urgency.SYMPTOM
-    hint = f"{wait}; {way}"
-    return bus_problem("forgotten", message, nodes[0], peer, hint, lasting=Lasting.MAY_PASS, urgency=urgency)
+    remedy = {"unless": "wait a minute", "hint": f"run '{UP}'; {way}", "commands": (UP,)}
+    return bus_problem(
+        "forgotten", message, nodes[0], peer, **remedy, lasting=Lasting.MAY_PASS, urgency=urgency
+    )
 
 
 def _replica_takes_over(bus: BusView, name: str) -> Remedy | None:

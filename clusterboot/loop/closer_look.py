@@ -82,7 +82,7 @@ async def _merged(fleet: Asker, topology: Topology, views: Views, *, until: floa
         look = await look_at(fleet, others, until=until)
         strangers = strangers.updated(look.views)
         silent |= {others[name].id: problem for name, problem in look.away.items()}
-    away = any(node.name not in views for node in topology.nodes)
+    away = [node.name for node in topology.nodes if node.name not in views]
     try:
         lost = await losing(fleet, views, strangers)
         if problems := tuple(rescue.merged_clusters(views, strangers, lost, away=away, auth=auth)):

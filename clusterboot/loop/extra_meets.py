@@ -95,7 +95,8 @@ def moved_meets(nodes: Mapping[str, Node], views: Views) -> tuple[Meet, ...]:
         (name, views.names[peer.id]): peer
         for name, view in views.items()
         for peer in view.peers
-        if not peer.connected and peer.id in views.names
+        # A link to an address that drops all packets is listed as connected, with the flag fail?.
+        if not peer.seen and peer.id in views.names
     }
     meets: dict[Pair, Meet] = {}
     sent_by: Counter[str] = Counter()

@@ -67,6 +67,10 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
         nodes, *more = await fleet.ask(name, *_SURVEY, *min_replicas, *ping)
     view = replace(view, config=_config(more), misconf=misconf(more[-1]) if ping else "")
     view = await with_links(fleet, with_peers(fleet, view, replies[1], nodes), nodes)
+    if view.created_aof:
+        # CONFIG RESETSTAT resets the counts of MEETs too, and then counts itself.
+        [stats] = await fleet.ask(name, ("INFO", "commandstats"))
+        view = replace(view, info={**view.info, "stats_reset": "1"}) if "|resetstat:" in text(stats) else view
     return replace(view, last_heard=heard) if (heard := parsing.last_heard(text(nodes), view)) else view
 
 
@@ -74,8 +78,10 @@ def _no_cluster(name: str, info: Reply, refused: Rejected) -> Problem:
     """Return why a node refuses CLUSTER INFO; for a standalone server with its keys, which must be kept."""
     problem = explain(refused, name)
     fields, databases = parsing.parse_info(text(info))
-    if problem.cause is not Cause.NO_CLUSTER_NODE or not databases:
+    if problem.cause is not Cause.NO_CLUSTER_NODE:
         return problem
+    if not databases:
+        return problem.as_server_step()
     message, hint = f"{problem.message} It has {count(sum(databases.values()), 'key')}", ENABLE_CLUSTER
     if max(databases):
         message += f", {sum(databases.values()) - databases.get(0, 0)} of them outside of database 0"

@@ -234,6 +234,18 @@ class View:
         return self.info.get("role") == "master" and second_id and self.has_replicated
 
     @property
+    def created_aof(self) -> bool:
+        """Whether it has restarted as a member with `appendonly yes`, and found no AOF to load.
+
+        Since Redis 7.0 aof_base_size is 0 only for an AOF that was created at the start. A member that has
+        neither sent nor received a MEET knows the others from nodes.conf; `survey` notes if it cannot tell.
+        """
+        if self.info.get("aof_base_size") != "0" or self.version.major < 7 or "stats_reset" in self.info:
+            return False
+        met = any(f"cluster_stats_messages_meet_{way}" in self.cluster for way in ("sent", "received"))
+        return len(self.peers) > 1 and not met
+
+    @property
     def has_replicated(self) -> bool:
         """Whether it may have received data from a primary since its start."""
         return self.info.get("total_net_repl_input_bytes") != "0"

@@ -22,6 +22,7 @@ from clusterboot.safety.held_copies import (
     delete_nodes_conf,
     detach,
     hold_first,
+    hold_lines,
     not_held,
     start_held,
     stop_with_data,
@@ -118,12 +119,19 @@ def _advised(node: _Away, remedy: Remedy, views: Views) -> Problem:
 def _maybe_new(nodes: Sequence[_Away], views: Views) -> dict[str, Problem]:
     """Return the problems while no node knows of any slots: a new cluster, or one that has lost power."""
     names = [node.name for node in nodes]
-    if views or len(nodes) < 2:
-        return {}
+    if len(nodes) + len(views) < 2:
+        return {node.name: node.problem.as_server_step() for node in nodes}
+    has_data = f"if {join_words(names)} {agree('has', names)} data of a cluster"
+    # A replica among them would copy an empty server at the address of its primary.
+    holds = "".join(f"\n  {line}" for line in hold_lines(not_held(views.values())))
     unless = steps(
-        f"if these servers have data, {start_held(names, ())}", READ_LOG, f"once they run, {LOOK_AGAIN}"
+        f"{has_data}, hold the copies of the empty nodes first:{holds}" if holds else "",
+        f"{'then' if holds else f'{has_data},'} {start_held(names, views.values())}",
+        READ_LOG,
+        f"if a server has started, stop here and {LOOK_AGAIN}",
     )
-    return {node.name: node.problem.with_other_case(unless, "if they have no data") for node in nodes}
+    otherwise = f"if {agree('it has', names)} no data"
+    return {node.name: node.problem.with_other_case(unless, otherwise) for node in nodes}
 
 
 def _next_steps(nodes: Sequence[_Away], stopped: Sequence[_Away], views: Views) -> Remedy:

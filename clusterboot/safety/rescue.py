@@ -54,12 +54,12 @@ def urgent_problems(
 
 
 def merged_clusters(
-    ours: Views, others: Views, losing: Sequence[str], *, away: bool = False, auth: Auth | None = None
+    ours: Views, others: Views, losing: Sequence[str], *, away: Sequence[str] = (), auth: Auth | None = None
 ) -> Iterator[Problem]:
     """Yield a problem if nodes are `losing` their keys to another cluster, after a CLUSTER MEET between both.
 
-    Of two primaries with the same slots, one becomes a replica of the other, and copies it. Where some of our
-    nodes are `away`, only the others are stopped: there is no time to wait for them.
+    Of two primaries with the same slots, one becomes a replica of the other, and copies it. Our nodes that
+    are `away` lose their nodes.conf too: with it they would merge the clusters again.
     """
     if not losing:
         return
@@ -76,13 +76,14 @@ def merged_clusters(
         hint = f"hold the copies in both clusters at once{settings}. Run this, then {LOOK_AGAIN}:"
         remedy = {"hint": hint, "commands": (*ours_held, *lines)}
     else:
+        off = f"make sure that {join_words(away)} {agree('is', away)} off too" if away else ""
         # Until they are promoted, the other cluster's nodes would copy whatever starts at our addresses.
         hint = (
             "leave them off, and promote the nodes of the other cluster that follow them (ignore 'You should "
             f"send CLUSTER FAILOVER to a replica'). Run this, then {LOOK_AGAIN}:"
         )
         remedy = {
-            "unless": steps(stop_with_data([*ours], ours.values()), delete_nodes_conf([*ours])),
+            "unless": steps(stop_with_data([*ours], ours.values()), off, delete_nodes_conf([*ours, *away])),
             "hint": hint,
             # A node that is still a primary may become a replica in the meantime.
             "commands": tuple(f"{clients[view.name]} {TAKEOVER}" for view in heads if view.keys),
@@ -107,18 +108,8 @@ def merge_unchecked(why: Problem) -> Problem:
 
 
 def _rdb_ignored(views: Views) -> Iterator[Problem]:
-    """Yield a problem if primaries have restarted with `appendonly yes` and found no AOF.
-
-    They start empty and ignore dump.rdb. Since Redis 7.0 aof_base_size is 0 only for an AOF that was created
-    at the start. A member that has neither sent nor received a MEET knows the others from nodes.conf.
-    """
-
-    def started_empty(view: View) -> bool:
-        met = any(f"cluster_stats_messages_meet_{way}" in view.cluster for way in ("sent", "received"))
-        created = view.info.get("aof_base_size") == "0" and view.version.major >= 7
-        return created and len(view.peers) > 1 and not met
-
-    primaries = [view for view in views.primaries if view.me.slots and started_empty(view)]
+    """Yield a problem if primaries have restarted with `appendonly yes`, and so have ignored dump.rdb."""
+    primaries = [view for view in views.primaries if view.me.slots and view.created_aof]
     if not primaries:
         return
     names = [view.name for view in primaries]
@@ -128,7 +119,7 @@ def _rdb_ignored(views: Views) -> Iterator[Problem]:
     )
     # Replicas that wait for their first copy still have their own dump.rdb, which may be newer.
     ids = {view.id for view in primaries}
-    names += [name for name, view in views.items() if view.me.primary in ids and started_empty(view)]
+    names += [name for name, view in views.items() if view.me.primary in ids and view.created_aof]
     if unheld := not_held(views.values()):
         remedy = hold_first(unheld, "copy dump.rdb of these nodes to a safe place now, and hold all copies")
         yield danger("rdb-ignored", message, names[0], **remedy)

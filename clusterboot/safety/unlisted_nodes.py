@@ -23,7 +23,7 @@ from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.plan.steps import connected_groups
 from clusterboot.safety.rescue import give_up
 from clusterboot.slots import Slots, union
-from clusterboot.wording import MAX_NAMES_SHOWN, agree, clause, count, it_or_them, join_words, shortened
+from clusterboot.wording import agree, clause, count, it_or_them, join_words, shortened
 
 BACKUP = "if there is a backup of its data, start a node with it and without nodes.conf, and stop here"
 
@@ -74,15 +74,13 @@ def start_empty(names: Sequence[str]) -> str:
 
 
 def retire(members: Sequence[str], *, more: bool = False) -> Remedy:
-    """Return how to let `members` leave: all of them, if they are few.
+    """Return how to let `members` leave.
 
     With `more`, the topology has a list `retire` already, and a second one would be an error.
     """
     entries = '", "'.join(members)
     line = f"""add '"{entries}"' to 'retire' in""" if more else f"""write 'retire: ["{entries}"]' into"""
     hint = f"{line} the topology and run '{REBALANCE}'"
-    if len(members) > MAX_NAMES_SHOWN:
-        hint = f"list all of these under 'retire' and run '{REBALANCE}'"
     return {"hint": hint, "retire": tuple(members), "commands": (REBALANCE,)}
 
 

@@ -147,6 +147,13 @@ def test_after_a_power_failure_all_start_with_their_copies_held() -> None:
     assert advice.endswith("4. if they have no data, start it")
 
 
+def test_empty_nodes_are_held_before_a_server_with_data_starts_beside_them() -> None:
+    views = fresh(FOUR).views("abc")
+    first, hold, start, *_ = str(with_way_out({"d": _DOWN}, {"d": "?d"}, views)["d"].unless).splitlines()
+    assert first.startswith("if d has data of a cluster")
+    assert (hold.strip(), start[:12]) == (on("abc", HOLD), "then start d")
+
+
 def test_a_server_is_told_of_the_modules_of_the_others() -> None:
     world = shards("A")
     world["a"].info["module"] = "module:name=lua,ver=1\nmodule:name=ft,ver=2\nmodule:name=bf,ver=1"

@@ -123,14 +123,18 @@ def _cut(world: World, side: Sequence[int], *, console: bool) -> str:
     others = {ip for index, ip in enumerate(servers.ips) if index not in side}
     ips = ", ".join(others | ({"10.213.0.254"} if console else set()))
     rest = [index for index in range(world.setup.size) if index not in side]
+
+    def has_noticed(index: int) -> bool:
+        lines = servers.call(index, "CLUSTER", "NODES").splitlines()
+        return all("fail" in line for line in lines if any(f" {servers.ips[far]}:" in line for far in side))
+
     # What a minority takes until it notices the cut is lost by design, whatever anybody does.
     with world.writing:
         for index in side:
             servers.drop(index, f"ip saddr {{ {ips} }}")
             servers.drop(index, f"ip daddr {{ {ips} }}", out=True)
         world.cut = [*side]
-        for index in rest:
-            wait_until(lambda: "fail" in servers.call(index, "CLUSTER", "NODES"), "it notices")  # noqa: B023
+        wait_until(lambda: all(map(has_noticed, rest)), "the others notice it")
     return f"{world.addresses_of(side)} are cut off from all others"
 
 

@@ -38,6 +38,10 @@ _LIMIT = 200.0
 GOOD = ("ready", "true loss", "skipped")
 _SERVER = re.compile(r"[\w.]+:\d{4,5}")
 _COMMAND = re.compile(r"(clusterboot|redis-cli|REDISCLI_AUTH=)")
+# There is no backup, all nodes of a cluster are in its file, and each start has cluster-enabled yes.
+_NOTHING_TO_DO = re.compile(
+    r"(if|add|run this again in) .*stop here|make sure that|set 'cluster-enabled yes'|correct what"
+)
 _URGENT = re.compile(r"in seconds|within \d+ s\.|now\.|no longer held")
 
 
@@ -235,7 +239,7 @@ class Person:
             cut = any(index in world.cut and world.runs(index) for index in named) or "between" in sentence
             world.heal() if cut else None
             return cut and stop
-        if re.match(r"(if these servers have data, )?start .* with (its|their) data", sentence):
+        if re.match(r"(if .* data of a cluster, |then )?start .* with (its|their) data", sentence):
             self.options = below.split()
             self.start(index for index in named if index not in world.lost_disks)
         elif "its log says why" in sentence:
@@ -243,11 +247,12 @@ class Person:
             for index in broken:
                 world.repairs.pop(index)()
             self.start(broken)
-        elif "start an empty server" in sentence:
+        elif "start an empty server" in sentence or "no data, start the server" in sentence:
+            named = named or self.cluster.members
             for index in (dead := [index for index in named if not world.runs(index)]):
                 world.lose(index)
             self.start(dead)
-        elif sentence.startswith(("if a server has started", "once they run")):
+        elif sentence.startswith("if a server has started"):
             return self.started
         elif sentence.startswith("delete nodes.conf"):
             for index in (index for index in named if not world.runs(index)):
@@ -266,14 +271,14 @@ class Person:
         elif re.match(r"kill |make sure that .* off", sentence):
             for index in named:
                 self.servers.kill(index)
+        elif sentence == "wait a minute":
+            time.sleep(60)
         elif sentence.startswith("move appendonlydir"):
             for index in named:
                 shutil.rmtree(self.servers.home(index) / "appendonlydir")
-        elif sentence.startswith("if ") and "stop here" in sentence:
-            return False  # there is no backup, and all nodes of the cluster are in its file
-        elif not sentence.startswith(("make sure that", "set 'cluster-enabled yes'", "correct what", "add ")):
+        elif not _NOTHING_TO_DO.match(sentence):
             raise BadAdvice("bad command", f"cannot follow: {sentence}")
-        return not sentence.startswith("add ")
+        return bool(command)
 
     def start(self, indexes) -> None:
         """Start servers one after the other, as far as they are off."""

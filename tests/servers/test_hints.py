@@ -185,7 +185,7 @@ def test_a_node_whose_slots_were_taken_away_serves_its_keys_after_a_restart(star
     nodes.ok(0, "CLUSTER", "DELSLOTS", *range(16384))
     file = nodes.file()
     (hint,) = refused(nodes, file)
-    assert hint.startswith(f"run SAVE on {nodes.addresses[0]} and start it again")
+    assert hint.startswith(f"1. run SAVE on {nodes.addresses[0]} and start it again")
     nodes.ok(0, "SAVE")
     nodes.servers.restart(0)
     nodes.ready_up(file)

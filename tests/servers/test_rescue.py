@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
@@ -102,8 +103,8 @@ def test_a_copy_from_an_emptied_primary_is_delayed_where_it_would_begin_at_once(
     assert nodes.ok(2, "DBSIZE") == 50
     nodes.obey(file, {**first, "commands": [take_over]})
     nodes.follow(file)
-    [warning] = problems(run("status", file, "-o", "json"), "warnings", "copies-held")
-    nodes.obey(file, warning)
+    for warning in problems(run("status", file, "-o", "json"), "warnings", "copies-held"):
+        nodes.obey(file, warning)
     assert "copies-held" not in run("status", file, "-o", "json").codes("warnings")
     assert lost(nodes, values) == []
 
@@ -124,6 +125,40 @@ def test_a_replica_with_newer_values_than_its_restarted_primary_takes_over(start
     assert len(lost(nodes, newer, [0])) == 50
     nodes.follow(file)
     assert lost(nodes, newer) == []
+
+
+def test_values_of_every_size_and_order_are_compared_before_a_held_copy_begins(start: Start) -> None:
+    """Both have restarted with an AOF, so only their keys tell. Servers order large sets differently."""
+    nodes, file, _ = cluster(start, kind="valkey91")
+    large, expiring = keys_in(range(100, 200), 2)
+    assert nodes.ok(0, "SADD", large, *(f"member {number}" for number in range(2000))) == 2000
+    assert nodes.ok(0, "SET", expiring, "soon gone", "PX", 1500) == "OK"
+    assert nodes.ok(0, "WAIT", 1, 20_000) == 1
+
+    def first_reason() -> dict:
+        nodes.servers.kill(2)
+        nodes.servers.restart(0)
+        nodes.ok(0, "CONFIG", "SET", DELAY, 3600)
+        nodes.servers.restart(2)
+        nodes.ok(2, "CONFIG", "SET", DELAY, 3600)
+        for index in (0, 2):
+            nodes.until(lambda: "cluster_state:ok" in nodes.ok(index, "CLUSTER", "INFO"), "it serves")  # noqa: B023
+        return problems(run("status", file, "-o", "json", exit=4), "reasons")[0]
+
+    assert first_reason()["code"] == "copies-held"
+    assert nodes.ok(0, "SREM", large, "member 7") == nodes.ok(0, "SADD", large, "another") == 1
+    newer = first_reason()
+    assert newer["code"] == "replica-newer"
+    assert f"other values than {nodes.addresses[0]} for 1 key:" in newer["message"]
+    assert "delete nodes.conf" in newer["unless"]
+
+
+def test_a_new_cluster_with_an_aof_is_ready_after_its_counters_were_reset(start: Start) -> None:
+    """Without its count of MEETs, a node looks like one that has restarted and found no AOF."""
+    nodes, file, _ = cluster(start, kind="valkey91")
+    nodes.ok(0, "CONFIG", "RESETSTAT")
+    assert "meet" not in nodes.ok(0, "CLUSTER", "INFO")
+    assert run("status", file, "-o", "json").json()["ready"]
 
 
 def test_nodes_that_all_lost_nodes_conf_join_again_and_the_newer_copy_wins(start: Start) -> None:
@@ -150,11 +185,19 @@ def test_late_writes_of_a_former_primary_are_served_after_its_return_without_nod
 
     def asked_for() -> bool:
         first, *_ = problems(run("status", file, "-o", "json", exit=None), "reasons")
-        return "without nodes.conf if it may have late writes" in str(first["unless"])
+        return "delete nodes.conf" in str(first["unless"])
 
     nodes.until(asked_for, "the advice is to start it without nodes.conf")
     restart(nodes, [0], "nodes.conf")
-    nodes.follow(file)
+    *_, ghost = (
+        problem
+        for problem in problems(run("status", file, "-o", "json", exit=4), "reasons")
+        if problem["retire"]
+    )
+    file.write_text(f"{file.read_text()}retire: {json.dumps(ghost['retire'])}\n")
+    merged = nodes.ready_up(file, "--rebalance", "-o", "json", module="tests.servers.short_waits")
+    [brought] = problems(merged, "warnings", "keys-brought-back")
+    assert brought["message"].startswith(f"20 keys came only from the data of {nodes.addresses[0]}")
     assert lost(nodes, values | late_writes | {changed: "newer"}) == []
 
 
@@ -179,10 +222,12 @@ def test_two_clusters_that_were_merged_get_all_their_keys_back(start: Start, kin
     assert run("status", file, "-o", "json", exit=4).codes("reasons") == ["merge-unchecked"]
     [first] = problems(run("status", ours, "-o", "json", exit=4), "reasons")
     assert first["code"] == "clusters-merged"
-    assert "start them again without nodes.conf" in first["hint"]
     nodes.obey(ours, first)
+    [second] = problems(run("status", ours, "-o", "json", exit=4), "reasons")
+    _, stop, delete = second["unless"].splitlines()
+    assert delete.startswith("delete nodes.conf")
+    nodes.obey(ours, {**second, "commands": [stop, *second["commands"]]})
     restart(nodes, members, "nodes.conf")
-    # The delay stays: a replica in the other cluster still follows this address, and would copy the new data.
     for file, members, values in reversed(clusters):
         nodes.follow(file)
         assert lost(nodes, values, members) == []

@@ -57,7 +57,7 @@ def test_the_address_of_one_member_is_enough_for_status(start: Start) -> None:
     three.servers.kill(2)
     ended = run("status", b, exit=5)
     assert f"{c} cannot be reached" in ended.out
-    assert ended.err == ""
+    assert "TOPOLOGY is the file" in ended.err, "the advice has commands that need it"
     assert run("status", c, "-o", "json", exit=5).codes() == ["connection-refused"]
 
 
