@@ -29,7 +29,8 @@ def in_order(problems: Iterable[Problem]) -> tuple[Problem, ...]:
     first = _rank(shown[0]) if shown else Urgency.WARNING
     if any(problem.exit is Exit.NODE for problem in shown):
         shown = [*map(_keep_holding, shown)]
-    return tuple(_after(first, problem) for problem in shown)
+    refused = any(_rank(problem) in (Urgency.CLONE, Urgency.REFUSAL) for problem in shown)
+    return tuple(_after(first, problem, refused=refused) for problem in shown)
 
 
 def _keep_holding(problem: Problem) -> Problem:
@@ -42,13 +43,13 @@ def _rank(problem: Problem) -> Urgency:
     return Urgency.WARNING if problem.exit is Exit.DONE else problem.urgency
 
 
-def _after(first: Urgency, problem: Problem) -> Problem:
+def _after(first: Urgency, problem: Problem, *, refused: bool) -> Problem:
     """Return a problem as it is shown below the first one, whose urgency is `first`."""
     harmless = _rank(problem) is Urgency.WARNING and not problem.commands
     in_danger = first is Urgency.KEYS_IN_DANGER and not harmless
     too_early = first is Urgency.SERVER_STEP and {*problem.commands} - {UP}
     if (in_danger or too_early) and _rank(problem) is not first:
         return problem.with_hint(None)
-    if first in (Urgency.CLONE, Urgency.REFUSAL) and problem.commands == (UP,):
+    if refused and problem.commands == (UP,):
         return problem._replace(unless="correct what is named above first")
     return problem

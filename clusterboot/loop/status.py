@@ -160,7 +160,7 @@ async def _stranded_keys(fleet: Asker, goal: Goal) -> Iterable[Problem]:
 
 def _slots_down(views: Views) -> Iterator[Problem]:
     if slots := lost_slots(views):
-        problem = slots_missing(slots, "start the nodes that failed: clients get errors meanwhile")
+        problem = slots_missing(slots, "clients get errors until the nodes above are back or replaced")
         yield problem._replace(urgency=Urgency.CAUSE)
 
 

@@ -63,7 +63,7 @@ async def settle(
     holders = await unserved(fleet, views.values())
     if not (needs_settling(views) or holders):
         return True
-    todo = decide(views, await _count(fleet, views, holders))
+    todo = decide(views, await _count(fleet, views, holders, mover.doubles.progress))
     if todo.problems:
         raise from_problems(todo.problems)
     for give in todo.gives:
@@ -156,7 +156,9 @@ async def _calls(fleet: Asker, views: Views) -> dict[str, str]:
     return {name: await times_run(fleet, name, "migrate") for name in moving}
 
 
-async def _count(fleet: Asker, views: Views, holders: Mapping[str, int]) -> dict[str, dict[int, int]]:
+async def _count(
+    fleet: Asker, views: Views, holders: Mapping[str, int], progress: Callable[[], object]
+) -> dict[str, dict[int, int]]:
     """Return the keys of open and disputed slots at all primaries, in all databases.
 
     `holders` are how many keys each node has in slots that it does not serve. If these slots do not account
@@ -171,6 +173,7 @@ async def _count(fleet: Asker, views: Views, holders: Mapping[str, int]) -> dict
         elsewhere = frozenset(slots - view.accessible)
         if sum(keys for slot, keys in counts.items() if slot in elsewhere) < holders.get(view.name, 0):
             counts = await count_keys(fleet, view, ALL)
+        progress()
         return counts
 
     totals = await asyncio.gather(*map(keys, views.primaries))

@@ -24,16 +24,17 @@ from clusterboot.safety.held_copies import (
     hold_first,
     hold_lines,
     not_held,
+    repair_network,
     start_held,
     stop_with_data,
 )
-from clusterboot.wording import agree, duration, it_or_them, join_words
+from clusterboot.wording import agree, duration, join_words
 
 # Valkey's log suggests --fix for the file of a newer version too, and that would cut it off.
 READ_LOG = (
     "if a server exits right after it starts, its log says why: an older version than before, a missing "
     "module, a damaged nodes.conf (delete it), or a damaged AOF (copy the folder, then run redis-check-aof "
-    "--fix, but never after a downgrade); correct that and start it again"
+    "--fix on the file that the log names, but never after a downgrade); correct that and start it again"
 )
 HOLD_BEFORE_START = (
     "do not start any server yet: one with older data would overwrite newer keys. First hold all copies"
@@ -121,7 +122,7 @@ def _maybe_new(nodes: Sequence[_Away], views: Views) -> dict[str, Problem]:
     names = [node.name for node in nodes]
     if len(nodes) + len(views) < 2:
         return {node.name: node.problem.as_server_step() for node in nodes}
-    has_data = f"if {join_words(names)} {agree('has', names)} data of a cluster"
+    has_data = f"if {'this node has' if len(names) == 1 else 'these nodes have'} data of a cluster"
     # A replica among them would copy an empty server at the address of its primary.
     holds = "".join(f"\n  {line}" for line in hold_lines(not_held(views.values())))
     unless = steps(
@@ -130,8 +131,7 @@ def _maybe_new(nodes: Sequence[_Away], views: Views) -> dict[str, Problem]:
         READ_LOG,
         f"if a server has started, stop here and {LOOK_AGAIN}",
     )
-    otherwise = f"if {agree('it has', names)} no data"
-    return {node.name: node.problem.with_other_case(unless, otherwise) for node in nodes}
+    return {node.name: node.problem.with_other_case(unless, "if a node has no data") for node in nodes}
 
 
 def _next_steps(nodes: Sequence[_Away], stopped: Sequence[_Away], views: Views) -> Remedy:
@@ -168,12 +168,6 @@ def _failover_first(nodes: Sequence[_Away], views: Views) -> Remedy | None:
     }
 
 
-def _repair_network(nodes: Sequence[_Away]) -> str:
-    names = [node.name for node in nodes if not node.down]
-    running = f"{join_words(names)} {agree('is', names)} running"
-    return f"if {running}, repair the network to {it_or_them(names)} instead of starting" if names else ""
-
-
 def _start(nodes: Sequence[_Away], views: Views, *, held: bool = True) -> Remedy:
     """Return how members start with their nodes.conf, and how those are replaced whose data is lost."""
     names = [node.name for node in nodes]
@@ -188,7 +182,7 @@ def _start(nodes: Sequence[_Away], views: Views, *, held: bool = True) -> Remedy
     replaceable = [node.name for node in nodes if not node.followers(views)]
     empty = f"only if the data of {' or '.join(replaceable)} is lost, start an empty server in its place"
     unless = steps(
-        _repair_network(nodes),
+        repair_network([node.name for node in nodes if not node.down], views),
         backup if uncertain else "",
         needs,
         start_held(names, views.values()) if held else start,
@@ -205,11 +199,8 @@ def _start_former(nodes: Sequence[_Away], views: Views) -> Remedy:
         if any(not line.flags & {"fail"} for node in nodes for line in node.lines):
             return {"hint": f"leave it off while a replica still connects to its address, and {LOOK_AGAIN}"}
         return detach([view.name for view in followers], views)
-    running = [node.name for node in nodes if not node.down]
     unless = steps(
-        f"if {join_words(running)} {agree('is', running)} running, repair the network and stop here"
-        if running
-        else "",
+        repair_network([node.name for node in nodes if not node.down], views),
         f"{delete_nodes_conf(names)}: with that file a former primary drops writes that its successor lacks",
         f"start {join_words(names)} with {agree('its', names)} data",
         READ_LOG,

@@ -75,6 +75,18 @@ def start_held(names: Sequence[str], views: Iterable[View], *more: str) -> str:
     )
 
 
+def repair_network(names: Sequence[str], views: Views) -> str:
+    """Return the steps for servers that may only be cut off: they may have restarted with less data."""
+    if not names:
+        return ""
+    running = f"if {join_words(names)} {agree('is', names)} running and only cut off"
+    commands = "".join(f"\n  {command}" for view in [*views.values()][:1] for command in hold(view))
+    return steps(
+        f"{running}, send this with redis-cli on {agree('its', names)} own host:{commands}",
+        f"{running}, repair the network now, and stop here",
+    )
+
+
 def stop_with_data(names: Sequence[str], views: Iterable[View]) -> str:
     """Return the step that stops servers with their data on disk."""
     return (
@@ -92,7 +104,7 @@ def detach(names: Sequence[str], views: Views) -> Remedy:
     """Return how replicas leave their primary and keep their keys, which `up --rebalance` then merges."""
     start = start_held(names, views.values())
     unless = steps(stop_with_data(names, views.values()), delete_nodes_conf(names), start)
-    return {"unless": unless, "hint": f"{LOOK_AGAIN}: it says how to merge the keys"}
+    return {"unless": unless, "hint": f"{LOOK_AGAIN}: the next steps merge the keys"}
 
 
 def shut_down(views: Iterable[View]) -> str:
@@ -112,8 +124,9 @@ def copies_held(views: Views) -> Iterator[Problem]:
         yield warning("copies-held", message, names[0], hint=f"keep them held for now: {why}")
         return
     hint = (
-        "no replica has newer data than its primary, so let the copies begin (use your old settings if you "
-        "noted them, and remove the extra options from any server that you started with them):"
+        "the copies can begin now without costing a key. Once the cluster is Ready, restore your old "
+        "settings; extra options only have to be left out at the next start. Run this, then "
+        f"{LOOK_AGAIN}:"
     )
     commands = configure({name: {DELAY: DEFAULTS[DELAY]} for name in names})
     yield warning("copies-held", message, names[0], hint=hint, commands=commands, kind=Kind.ENDS_HOLD)

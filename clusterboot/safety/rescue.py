@@ -29,6 +29,7 @@ from clusterboot.safety.held_copies import (
     hold_first,
     not_held,
     old_settings,
+    repair_network,
     start_held,
     stop_with_data,
 )
@@ -215,7 +216,7 @@ def _replace_or_start(gone: Sequence[LostPrimary], views: Views, names: Mapping[
     ]
     options = "".join(f" --take-over {quote(names.get(primary.id, primary.id))}" for primary in gone)
     nodes, pronoun = join_words(dead), it_or_them(dead)
-    network = f"if {nodes} {agree('is', dead)} running and only cut off, repair the network and stop here"
+    network = repair_network(dead, views)
     off = f"make sure that {nodes} {agree('is', dead)} off, and that nothing starts {pronoun} again"
     # Another server has the address of a primary that the others list without one.
     startable = [name for name, primary in zip(dead, gone, strict=True) if primary.line.ip]

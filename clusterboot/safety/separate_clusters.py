@@ -180,7 +180,8 @@ def _copies(views: Views) -> Problem | None:
         first,
         copies[first],
         f"join them: {join_words(originals)} {agree('keeps its', originals)} keys, and "
-        f"{agree('gets', originals)} what only the others have; of two values the others' goes into a file:",
+        f"{agree('gets', originals)} what only the others have; where two values differ, the other "
+        "node's goes into a file:",
         commands=(REBALANCE,),
     )
 

@@ -144,13 +144,13 @@ def test_after_a_power_failure_all_start_with_their_copies_held() -> None:
     assert (
         f"(on Redis 6.2 without the last one), which keep replicas from copying them:\n   {OPTIONS}" in advice
     )
-    assert advice.endswith("4. if they have no data, start it")
+    assert advice.endswith("4. if a node has no data, start it")
 
 
 def test_empty_nodes_are_held_before_a_server_with_data_starts_beside_them() -> None:
     views = fresh(FOUR).views("abc")
     first, hold, start, *_ = str(with_way_out({"d": _DOWN}, {"d": "?d"}, views)["d"].unless).splitlines()
-    assert first.startswith("if d has data of a cluster")
+    assert first.startswith("if this node has data of a cluster")
     assert (hold.strip(), start[:12]) == (on("abc", HOLD), "then start d")
 
 

@@ -25,6 +25,7 @@ from typing import NamedTuple
 
 from tests.harness import netns
 from tests.harness.cli import environment, program
+from tests.harness.marked import wait_until
 from tests.servers.disasters import CASES, Scenario, scenario
 from tests.servers.stricken_cluster import Cluster, Versions, World, newest
 
@@ -220,7 +221,7 @@ class Person:
         for line in advice.commands:
             self.think() if advice.steps or line != advice.commands[0] else None
             self.type(line)
-        if "let the bus ports through" in advice.hint:
+        if re.search("let the bus ports through|firewalls that drop packets", advice.hint):
             self.world.heal()
             return True
         return bool(advice.steps or advice.commands)
@@ -263,11 +264,13 @@ class Person:
 
     def _other_step(self, sentence: str, command: str, named: Sequence[int]) -> bool:
         """Take one of the rarer steps; return whether it applied."""
-        if _COMMAND.match(command):
+        if "with redis-cli on" in sentence:
+            running = filter(self.world.runs, named)
+            assert all(self.servers.call(index, *command.split()) == "OK" for index in running)
+        elif _COMMAND.match(command):
             self.think()
             self.type(command)
-            for index in named if "SHUTDOWN" in command else ():
-                self.servers.processes[index].wait(20)
+            wait_until(lambda: "SHUTDOWN" not in command or not any(map(self.world.runs, named)), "stopped")
         elif re.match(r"kill |make sure that .* off", sentence):
             for index in named:
                 self.servers.kill(index)
@@ -297,6 +300,7 @@ class Person:
         self.note(f"    $ {short}  → exit {done.returncode}: {output[0][:300] if output else ''}")
         if done.returncode in (2, 126, 127) or "TOPOLOGY" in line or "NOAUTH" in done.stdout:
             raise BadAdvice("bad command", f"{line}: {' '.join(output)}")
+        self.check()
         if self.world.cut and self.world.split():
             raise BadAdvice("split", f"two clusters serve after {line}")
 
