@@ -8,12 +8,13 @@ from collections.abc import Callable, Mapping
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.goal.examine import Goal
 from clusterboot.loop.clone_search import find_clones
-from clusterboot.loop.key_copies import losing
+from clusterboot.loop.key_copies import home_shards, losing
 from clusterboot.loop.look import look_at
 from clusterboot.loop.survey import SMALL
 from clusterboot.nodes.borrowed import Settings, with_marks
 from clusterboot.nodes.views import Peer, Views
 from clusterboot.safety import rescue
+from clusterboot.safety.held_copies import not_held
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import Asker
 
@@ -85,7 +86,10 @@ async def _merged(fleet: Asker, topology: Topology, views: Views, *, until: floa
     away = [node.name for node in topology.nodes if node.name not in views]
     try:
         lost = await losing(fleet, views, strangers)
-        if problems := tuple(rescue.merged_clusters(views, strangers, lost, away=away, auth=auth)):
+        homes = await home_shards(fleet, strangers) if lost and not not_held(strangers.values()) else {}
+        if problems := tuple(
+            rescue.merged_clusters(views, strangers, lost, away=away, auth=auth, homes=homes)
+        ):
             return problems
         hidden = [problem for id_, problem in silent.items() if id_ in copied]
     except NodeFailed as failed:

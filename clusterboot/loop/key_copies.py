@@ -164,6 +164,20 @@ def _count(slot: int) -> Command:
     return ("CLUSTER", "COUNTKEYSINSLOT", str(slot))
 
 
+async def home_shards(fleet: Asker, views: Views) -> dict[str, str]:
+    """Return, for replicas that follow another shard than that of their keys, the id of the right primary.
+
+    A replica migrates to a primary that has lost its own, and keeps its keys while the copy is held. Raises
+    NodeFailed when a node does not answer or refuses.
+    """
+    homes = {}
+    for view in (view for view in views.values() if view.me.replica and view.keys and not view.in_sync):
+        keys = {peer.id: sum(await key_counts(fleet, view, peer.slots)) for peer in view.peers if peer.slots}
+        if any(keys.values()) and not keys.get(view.me.primary or ""):
+            homes[view.name] = max(keys, key=keys.__getitem__)
+    return homes
+
+
 async def losing(fleet: Asker, members: Views, strangers: Views) -> tuple[str, ...]:
     """Return the nodes that lose their keys to the other cluster, after a CLUSTER MEET between two clusters.
 

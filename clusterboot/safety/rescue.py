@@ -55,12 +55,21 @@ def urgent_problems(
 
 
 def merged_clusters(
-    ours: Views, others: Views, losing: Sequence[str], *, away: Sequence[str] = (), auth: Auth | None = None
+    ours: Views,
+    others: Views,
+    losing: Sequence[str],
+    *,
+    away: Sequence[str] = (),
+    auth: Auth | None = None,
+    homes: Mapping[str, str] | None = None,
 ) -> Iterator[Problem]:
     """Yield a problem if nodes are `losing` their keys to another cluster, after a CLUSTER MEET between both.
 
     Of two primaries with the same slots, one becomes a replica of the other, and copies it. Our nodes that
     are `away` lose their nodes.conf too: with it they would merge the clusters again.
+
+    `homes` has the primaries to which nodes of the other cluster return first: when Valkey 9.1 is promoted,
+    it deletes the keys of other shards.
     """
     if not losing:
         return
@@ -78,6 +87,7 @@ def merged_clusters(
         remedy = {"hint": hint, "commands": (*ours_held, *lines)}
     else:
         off = f"make sure that {join_words(away)} {agree('is', away)} off too" if away else ""
+        back = [f"{clients[name]} CLUSTER REPLICATE {home}" for name, home in (homes or {}).items()]
         # Until they are promoted, the other cluster's nodes would copy whatever starts at our addresses.
         hint = (
             "leave them off, and promote the nodes of the other cluster that follow them (ignore 'You should "
@@ -87,7 +97,7 @@ def merged_clusters(
             "unless": steps(stop_with_data([*ours], ours.values()), off, delete_nodes_conf([*ours, *away])),
             "hint": hint,
             # A node that is still a primary may become a replica in the meantime.
-            "commands": tuple(f"{clients[view.name]} {TAKEOVER}" for view in heads if view.keys),
+            "commands": (*back, *(f"{clients[view.name]} {TAKEOVER}" for view in heads if view.keys)),
         }
     when = "in seconds" if unheld or unheld_others else "once the copies are no longer held"
     message = (

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from clusterboot.errors import NodeFailed
-from clusterboot.loop.key_copies import losing, with_copies, with_shard_keys
+from clusterboot.loop.key_copies import home_shards, losing, with_copies, with_shard_keys
 from clusterboot.nodes.views import Views
 from clusterboot.safety.preflight import warnings
 from clusterboot.wire.replies import Command, Rejected, Reply
@@ -143,6 +143,16 @@ async def test_a_replica_that_copies_a_node_without_its_keys_loses_them(
     asked = Keys({"a": primary, "b": {1: "xyz"}})
     views = views_of(shard(), asked)
     assert await losing(asked, Views({"b": views["b"]}), Views({"a": views["a"]})) == lost
+
+
+@pytest.mark.parametrize(("slot", "migrated"), [(1, False), (20, True)])
+async def test_a_replica_that_has_migrated_belongs_to_the_shard_of_its_keys(
+    slot: int, migrated: bool
+) -> None:
+    world, asked = shard(), Keys({"b": {slot: "xyz"}})
+    world.add(Server("c", port=7003, slots=slots("10-29")))
+    world.join("a", "b", "c")
+    assert await home_shards(asked, views_of(world, asked)) == ({"b": world["c"].id} if migrated else {})
 
 
 async def test_slots_with_more_keys_than_a_reply_may_have_are_compared_by_a_part_of_them() -> None:
