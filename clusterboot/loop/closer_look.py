@@ -35,7 +35,7 @@ async def find_urgent(
 
     `ids` are those of the nodes that are `away`, by name.
     """
-    return await _merged(fleet, topology, views, until=until) or rescue.urgent_problems(views, ids, away)
+    return await _merged(fleet, topology, views, ids, until=until) or rescue.urgent_problems(views, ids, away)
 
 
 async def examine_closely(
@@ -62,7 +62,9 @@ async def examine_closely(
     return goal
 
 
-async def _merged(fleet: Asker, topology: Topology, views: Views, *, until: float) -> tuple[Problem, ...]:
+async def _merged(
+    fleet: Asker, topology: Topology, views: Views, away: Mapping[str, str], *, until: float
+) -> tuple[Problem, ...]:
     """Return the problem that members which the topology does not list are of another cluster, or may be."""
     auth, strangers, silent, asked = topology.nodes[0].auth, Views(), dict[str, Problem](), set[str]()
     copied = {view.me.primary for view in views.values() if view.keys and not view.in_sync}
@@ -83,7 +85,6 @@ async def _merged(fleet: Asker, topology: Topology, views: Views, *, until: floa
         look = await look_at(fleet, others, until=until)
         strangers = strangers.updated(look.views)
         silent |= {others[name].id: problem for name, problem in look.away.items()}
-    away = [node.name for node in topology.nodes if node.name not in views]
     try:
         lost = await losing(fleet, views, strangers)
         homes = await home_shards(fleet, strangers) if lost and not not_held(strangers.values()) else {}

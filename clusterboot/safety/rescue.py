@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from shlex import quote
+from types import MappingProxyType
 
 from clusterboot.addresses import Endpoint
 from clusterboot.command_lines import LOOK_AGAIN, REBALANCE, TAKEOVER, call, send
@@ -59,14 +60,14 @@ def merged_clusters(
     others: Views,
     losing: Sequence[str],
     *,
-    away: Sequence[str] = (),
+    away: Mapping[str, str] = MappingProxyType({}),
     auth: Auth | None = None,
     homes: Mapping[str, str] | None = None,
 ) -> Iterator[Problem]:
     """Yield a problem if nodes are `losing` their keys to another cluster, after a CLUSTER MEET between both.
 
     Of two primaries with the same slots, one becomes a replica of the other, and copies it. Our nodes that
-    are `away` lose their nodes.conf too: with it they would merge the clusters again.
+    are `away` (ids by name) lose their nodes.conf too: with it they would merge the clusters again.
 
     `homes` has the primaries to which nodes of the other cluster return first: when Valkey 9.1 is promoted,
     it deletes the keys of other shards.
@@ -74,7 +75,6 @@ def merged_clusters(
     if not losing:
         return
     clients = {name: redis_cli(view.ip, port(view, tls=False), auth) for name, view in others.items()}
-    heads = [view for view in others.values() if view.me.primary not in others.names]
     unheld, unheld_others = not_held(ours.values()), not_held(others.values())
     remedy: Remedy
     if unheld or unheld_others:
@@ -86,18 +86,16 @@ def merged_clusters(
         hint = f"hold the copies in both clusters at once{settings}. Run this, then {LOOK_AGAIN}:"
         remedy = {"hint": hint, "commands": (*ours_held, *lines)}
     else:
-        off = f"make sure that {join_words(away)} {agree('is', away)} off too" if away else ""
-        back = [f"{clients[name]} CLUSTER REPLICATE {home}" for name, home in (homes or {}).items()]
+        off = f"make sure that {join_words([*away])} {agree('is', away)} off too" if away else ""
         # Until they are promoted, the other cluster's nodes would copy whatever starts at our addresses.
         hint = (
-            "leave them off, and promote the nodes of the other cluster that follow them (ignore 'You should "
-            f"send CLUSTER FAILOVER to a replica'). Run this, then {LOOK_AGAIN}:"
+            "leave them off, and let the nodes of the other cluster take over and forget them (ignore errors "
+            f"about replicas). Run this, then {LOOK_AGAIN}:"
         )
         remedy = {
             "unless": steps(stop_with_data([*ours], ours.values()), off, delete_nodes_conf([*ours, *away])),
             "hint": hint,
-            # A node that is still a primary may become a replica in the meantime.
-            "commands": (*back, *(f"{clients[view.name]} {TAKEOVER}" for view in heads if view.keys)),
+            "commands": tuple(_separate(others, clients, [*ours.names, *away.values()], homes or {})),
         }
     when = "in seconds" if unheld or unheld_others else "once the copies are no longer held"
     message = (
@@ -105,6 +103,21 @@ def merged_clusters(
         f"{clause(losing, 'loses its')} keys {when}."
     )
     yield costs_keys("clusters-merged", message, losing[0], next(iter(others)), **remedy)
+
+
+def _separate(
+    others: Views, clients: Mapping[str, str], ids: Sequence[str], homes: Mapping[str, str]
+) -> Iterator[str]:
+    """Yield the lines with which the other cluster takes its slots back, and forgets our nodes (`ids`)."""
+    yield from (f"{clients[name]} CLUSTER REPLICATE {home}" for name, home in homes.items())
+    for name, view in others.items():
+        # A node that is still a primary may become a replica in the meantime.
+        if view.keys and view.me.primary not in others.names:
+            yield f"{clients[name]} {TAKEOVER}"
+    for name, view in others.items():
+        # Valkey sends a MEET to whatever answers at the address of a node that it has missed for long.
+        if known := [node_id for node_id in ids if view.knows(node_id)]:
+            yield " && ".join(f"{clients[name]} CLUSTER FORGET {node_id}" for node_id in known)
 
 
 def merge_unchecked(why: Problem) -> Problem:

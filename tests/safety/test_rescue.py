@@ -167,6 +167,9 @@ def test_of_two_merged_clusters_one_stops_before_the_other_takes_over(
     assert (stop[:13], delete[:17]) == ("save and stop", "delete nodes.conf")
     assert line.strip() == on("aAbBcC", f"SHUTDOWN SAVE{now}")
     assert problem.commands == tuple(f"{client} CLUSTER FAILOVER TAKEOVER" for client in clients[::2])
+    others["a"].lines = (ours.views()["b"].me._replace(flags=frozenset({"master"})),)
+    [problem] = merged_clusters(held(living(ours)), held(living(others)), ["a"])
+    assert problem.commands[-1] == f"{clients[0]} CLUSTER FORGET {ours['b'].id}"
 
 
 def test_a_line_for_a_node_outside_the_topology_has_the_login_and_not_the_password() -> None:
