@@ -62,7 +62,7 @@ def run(fleet: Late, wait: float, *, timeout: float | None = None, command: str 
 
 
 def errors(ended: Run) -> list[tuple[str, str | None, str | None]]:
-    return [(problem.code, problem.node, problem.advice) for problem in ended.ended.problems]
+    return [(problem.code, problem.node, last_step(problem)) for problem in ended.ended.problems]
 
 
 def test_a_run_waits_for_nodes_that_start_one_by_one() -> None:
@@ -100,7 +100,7 @@ def test_a_problem_that_does_not_pass_ends_the_waiting_at_once_and_comes_first(c
     fleet = Late({"a": [(FOREVER, REFUSED)], "b": [(FOREVER, SILENT)], "c": [(9, REFUSED), (99, PASSWORD)]})
     ended = run(fleet, 60, command=command)
     problems = ended.ended.problems if command == "up" else ended.ended.verdict.reasons
-    told = [(problem.code, problem.advice) for problem in problems if problem.node in ("a", "b", "c")]
+    told = [(problem.code, last_step(problem)) for problem in problems if problem.node in ("a", "b", "c")]
     assert sorted(told[:3]) == [(REFUSED, "do it"), (SILENT, "do it"), (PASSWORD, "do it")]
     assert command == "status" or told[0][0] == PASSWORD
     assert 9 < ended.seconds < 11
@@ -300,3 +300,8 @@ def test_a_run_continues_while_something_has_changed_a_moment_ago(
     fleet.instead = instead
     ended = run(fleet, 50, command="status") if command == "status" else up(fleet, timeout=60.0)
     assert isinstance(ended.ended, UpResult) or ended.ended.verdict.ready, ended.ended
+
+
+def last_step(problem) -> str:
+    """The advice for a new server; the steps before it are for one that has data."""
+    return problem.advice.rpartition("if a node has no data, ")[2]
