@@ -171,7 +171,7 @@ class Problem(NamedTuple):
 
     `commands` are lines for a shell that do what the hint says, in order; with TOPOLOGY for the file. What a
     person has to do on a server or make sure of before them is `unless`, one step per line (`steps`): it is
-    shown before the hint, and is no part of it.
+    shown before the hint, and is not part of it.
     `retire` are ids to write under that key of the file. `extra_lines` are shown below the hint, but are not
     for scripts: a line for redis-cli, or more steps. A hint is never edited: a caller that knows more adds
     `remarks`, which are shown after it, or gives the problem another one (`with_hint`).

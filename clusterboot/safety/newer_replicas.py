@@ -61,7 +61,7 @@ def replicas_in_danger(views: Views) -> Iterator[Problem]:
     emptied = [shard for shard in shards if not shard.source.keys and shard.promotable]
     unheld = [shard for shard in shards if not_held(shard.members)]
     if any(shard not in emptied for shard in unheld):
-        # One line for all shards: there is no time for a second one.
+        # A single command holds all shards, because the copies begin within seconds.
         yield _newer(unheld, hold_first(_unheld(unheld), "hold the copies at once"))
     elif emptied:
         yield _emptied(emptied, views)

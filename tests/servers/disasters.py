@@ -73,7 +73,7 @@ def _moved(world: World, *, everyone: bool = False) -> str:
         else:
             servers.ports[index] += 100
             home.rename(servers.home(index))
-    # The person who has moved the servers knows which server an old address means.
+    # The operator knows which server had which address before.
     world.resolve()
     _restart(world, moved)
     world.write_file(world.clusters[0])

@@ -154,7 +154,7 @@ class Person:
             if advice := read(done.stdout):
                 problems.append((cluster, advice))
         urgent = (pair for pair in problems if _URGENT.search(pair[1].message))
-        # Whoever has begun with one cluster stays with it.
+        # Finish one cluster before turning to the other.
         problems.sort(key=lambda pair: pair[0] != self.cluster)
         self.cluster, advice = next(urgent, problems[0] if problems else (self.cluster, None))
         return advice

@@ -87,7 +87,7 @@ class World:
         # Servers that exit at their start, each with what its log asks for.
         self.repairs: dict[int, Callable[[], object]] = {}
         self.binaries: dict[int, str] = {}
-        self.writing = threading.Lock()  # held by whoever needs the client to pause
+        self.writing = threading.Lock()  # holding it pauses the client
         self._seen: dict[int, Versions] = {}
         self._disks: dict[int, Versions] = {}
 
