@@ -18,6 +18,7 @@ from pathlib import Path
 
 from tests.harness.cli import ROOT, Outcome
 from tests.harness.netns import Hosts
+from tests.harness.servers import AOF
 
 PASSWORD = "a password of the pods"
 USER = "clusterboot"
@@ -59,7 +60,7 @@ class Pods(Hosts):
 
     def _announce(self, index: int) -> None:
         self.options[index] = [
-            *("--cluster-announce-ip", self.ips[index], "--appendonly", "yes"),
+            *("--cluster-announce-ip", self.ips[index], *AOF),
             *("--requirepass", PASSWORD, "--masterauth", PASSWORD, "--user", USER, *_RULES),
             *("--repl-diskless-sync-delay", "0"),  # seconds before each first sync, which are not the subject
         ]

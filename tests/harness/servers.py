@@ -61,6 +61,10 @@ DIFFER = {
     "starting": ("redis70", "redis810", "redis812", "valkey91"),
 }
 
+# For servers that a test kills. With the default, `everysec`, a server puts off writing to its file while the
+# last fsync runs, so on a busy disk it has confirmed writes that a kill loses.
+AOF = ("--appendonly", "yes", "--appendfsync", "no")
+
 # Commands that only read. Any other subcommand counts as a change, so a test that says 'nothing was changed'
 # also notices new ways to change a node.
 _READS = {

@@ -24,7 +24,7 @@ from tests.harness import shards
 from tests.harness.cli import Outcome, clusterboot
 from tests.harness.load import Data
 from tests.harness.ready import wait_ready, why_not_ready
-from tests.harness.servers import KINDS, NEW_REDIS, Servers
+from tests.harness.servers import AOF, KINDS, NEW_REDIS, Servers
 from tests.harness.witness import Witness
 from tests.servers.grow_and_shrink import FilledCluster
 from tests.servers.pool import Nodes, up_with_signal
@@ -37,8 +37,7 @@ _ONLOOKER = 2
 _MOVED = range(16)
 _KEYS = 4000
 
-# With `everysec` a server may answer a write that is not in its file yet.
-_SETTINGS = ("--appendonly", "yes", "--appendfsync", "no", "--repl-diskless-sync-delay", "0")
+_SETTINGS = (*AOF, "--repl-diskless-sync-delay", "0")
 _FLAGS = ("--rebalance", "-o", "json", "--timeout", "25")
 # Seconds for what servers do on their own, and until this program has noticed a death.
 _SERVERS, _NOTICED = 20.0, 0.2

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.servers import AOF
 from tests.servers.conftest import Start
 from tests.servers.pool import Nodes, problems, run
 from tests.servers.trio import keys_in
@@ -15,7 +16,7 @@ from tests.servers.trio import keys_in
 FIRST, SECOND = range(100), range(9000, 9100)  # slots of the first and the second primary
 DELAY = "repl-diskless-sync-delay"
 # Redis 6.2 has no delay without `repl-diskless-sync`.
-ON_DISK = ("--appendonly", "yes", "--repl-diskless-sync", "yes")
+ON_DISK = (*AOF, "--repl-diskless-sync", "yes")
 
 
 def cluster(start: Start, **options: str) -> tuple[Nodes, Path, dict[str, str]]:

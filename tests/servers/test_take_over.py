@@ -11,6 +11,7 @@ from clusterboot.errors import Interrupted
 from clusterboot.results import Event, Phase
 from tests.harness import resp, shards
 from tests.harness.asking import failing_rebalance
+from tests.harness.servers import AOF
 from tests.servers.conftest import Start
 from tests.servers.pool import Nodes, problems
 from tests.servers.trio import fill
@@ -73,7 +74,7 @@ def test_replicas_take_over_after_the_loss_of_most_primaries(start: Start, serve
 
 @pytest.mark.parametrize("server_kind", ["redis70"], indirect=True)
 def test_a_replica_takes_over_when_all_nodes_but_its_primary_return(start: Start, server_kind: str) -> None:
-    six = start(6, kind=server_kind, node_timeout=1000, extra=[*NO_DELAY, "--appendonly", "yes"])
+    six = start(6, kind=server_kind, node_timeout=1000, extra=[*NO_DELAY, *AOF])
     keys = form_shards(six)
     for index in range(6):
         six.servers.kill(index)
@@ -128,7 +129,7 @@ def test_a_spare_of_another_shard_is_not_elected(start: Start) -> None:
 @pytest.mark.soak
 def test_slots_without_a_living_copy_wait_for_their_data(start: Start) -> None:
     extra = ["--cluster-allow-replica-migration", "no", "--cluster-require-full-coverage", "no"]
-    seven = start(7, node_timeout=1000, extra=[*NO_DELAY, *extra, "--appendonly", "yes"])
+    seven = start(7, node_timeout=1000, extra=[*NO_DELAY, *extra, *AOF])
     keys = form_shards(seven)
     seven.join(range(7))
     spare_of_another_shard(seven)
