@@ -60,7 +60,7 @@ MODULES: dict[str, str] = {
         "rules wrong_values loader"
     ),
     "nodes": (
-        "views ports memory parsing borrowed versions addressing clones masterauth "
+        "views history ports memory parsing borrowed versions addressing clones masterauth "
         "leftover_settings lost_primaries waiting_replicas"
     ),
     "plan": "spread placement copy_pace steps shares contents open_slots restart_order",

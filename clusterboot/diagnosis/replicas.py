@@ -11,6 +11,7 @@ from clusterboot.command_lines import UP
 from clusterboot.diagnosis.bus import Evidence
 from clusterboot.diagnosis.reasons import Findings
 from clusterboot.errors import Cause, Lasting, Problem, Urgency, not_ready
+from clusterboot.nodes.history import bytes_ahead
 from clusterboot.nodes.masterauth import give_masterauth
 from clusterboot.nodes.ports import dials_old_address, port_for
 from clusterboot.nodes.versions import missing_modules, version_problem
@@ -193,7 +194,7 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
     if delay := replica.evidence.sync_delay.get(primary, 0):
         begins = f"begins a sync {delay} s after it is asked for one (repl-diskless-sync-delay)"
         # A primary that came back with less makes its replica lose the rest.
-        if source and replica.view.ahead_of(source) <= 0:
+        if source and bytes_ahead(replica.view, source) <= 0:
             sooner = f"; with CONFIG SET repl-diskless-sync-delay 0 on {primary} it begins at once"
     why = (
         f" yet: {primary} {begins}, and {name} waits for that (state=wait_bgsave in INFO replication of "

@@ -13,6 +13,7 @@ from clusterboot.errors import Cause, NodeFailed
 from clusterboot.loop.compare_values import alike, same_value
 from clusterboot.loop.key_copies import key_counts
 from clusterboot.loop.node_keys import ask_each, by_database, keys_in
+from clusterboot.nodes.history import bytes_ahead_of_replica
 from clusterboot.nodes.views import Difference, View, Views
 from clusterboot.nodes.waiting_replicas import is_held, may_be_newer, newest, waiting_replicas
 from clusterboot.slots import Slots
@@ -37,7 +38,7 @@ async def with_differences(fleet: Asker, views: Views, until: float) -> Views:
 
         async def compare(replica: View) -> View:
             difference = await _compare(fleet, replica, source, end)
-            covered = replica is best or replica.ahead_of_replica(best) <= 0
+            covered = replica is best or bytes_ahead_of_replica(replica, best) <= 0
             covered = covered or (await _compare(fleet, replica, best, end)).harmless
             return replace(replica, difference=difference._replace(in_newest=covered))
 

@@ -9,6 +9,7 @@ from dataclasses import replace
 from itertools import starmap
 
 from clusterboot.errors import NodeFailed
+from clusterboot.nodes.history import shares_history
 from clusterboot.nodes.ports import dials
 from clusterboot.nodes.views import Peer, View, Views, number
 from clusterboot.nodes.waiting_replicas import ran_on
@@ -55,7 +56,7 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
         if source is None:
             incomplete = not primary.seen
         else:
-            incomplete = not view.in_sync and (source.keys < view.keys or not view.continues(source))
+            incomplete = not view.in_sync and (source.keys < view.keys or not shares_history(view, source))
         if incomplete:
             doubtful.append((view, primary, source))
     return views.updated({view.name: view for view in await asyncio.gather(*starmap(compare, doubtful))})

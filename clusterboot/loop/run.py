@@ -23,7 +23,7 @@ from clusterboot.loop.unserved_keys import unserved
 from clusterboot.nodes.borrowed import lowered_nodes
 from clusterboot.nodes.leftover_settings import changed_by_users
 from clusterboot.nodes.memory import uneven_memory
-from clusterboot.nodes.views import Views
+from clusterboot.nodes.views import Views, number
 from clusterboot.plan.contents import Contents
 from clusterboot.plan.steps import Plan
 from clusterboot.results import Event, MoveReport, Transfer, UpResult, rows
@@ -160,8 +160,8 @@ class Run:
                 self.deadline.progress(event.slots, event.keys, of="moves")
             case results.Looked():
                 for view in self.views.values():
-                    if view.sync_bytes:
-                        self.deadline.progress(view.sync_bytes, of=(view.id, view.me.primary))
+                    if synced := number(view.info.get("master_sync_read_bytes", "")):
+                        self.deadline.progress(synced, of=(view.id, view.me.primary))
         self.request.report(event)
 
     def warn(self, problems: Iterable[Problem]) -> None:

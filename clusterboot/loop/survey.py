@@ -8,6 +8,7 @@ from dataclasses import replace
 from clusterboot.errors import Cause, NodeFailed, Problem
 from clusterboot.nodes import parsing
 from clusterboot.nodes.borrowed import SETTINGS
+from clusterboot.nodes.history import created_aof
 from clusterboot.nodes.views import View
 from clusterboot.wire.ask import CLUSTER_LINKS, CLUSTER_NODES, DBSIZE, GREETING, PING, ROLE, Asker, text
 from clusterboot.wire.replies import (
@@ -67,7 +68,7 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
         nodes, *more = await fleet.ask(name, *_SURVEY, *min_replicas, *ping)
     view = replace(view, config=_config(more), misconf=misconf(more[-1]) if ping else "")
     view = await with_links(fleet, with_peers(fleet, view, replies[1], nodes), nodes)
-    if view.created_aof:
+    if created_aof(view):
         # CONFIG RESETSTAT resets the counts of MEETs too, and then counts itself.
         [stats] = await fleet.ask(name, ("INFO", "commandstats"))
         view = replace(view, info={**view.info, "stats_reset": "1"}) if "|resetstat:" in text(stats) else view

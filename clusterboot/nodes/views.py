@@ -7,7 +7,6 @@ from collections import defaultdict
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from math import inf
 from typing import Literal, NamedTuple, TypeVar
 
 from clusterboot.addresses import Endpoint
@@ -225,62 +224,9 @@ class View:
         return self.info.get("role") == "master" or self.info.get("master_link_status") == "up"
 
     @property
-    def promoted(self) -> bool:
-        """Whether it is a primary that was a replica before.
-
-        A server that starts from an RDB file has a second replication id too, but has received nothing.
-        """
-        second_id = number(self.info.get("second_repl_offset", "")) > 0
-        return self.info.get("role") == "master" and second_id and self.has_replicated
-
-    @property
-    def created_aof(self) -> bool:
-        """Whether it has restarted as a member with `appendonly yes`, and found no AOF to load.
-
-        Since Redis 7.0 aof_base_size is 0 only for an AOF that was created at the start. A member that has
-        neither sent nor received a MEET knows the others from nodes.conf; `survey` notes if it cannot tell.
-        """
-        if self.info.get("aof_base_size") != "0" or self.version.major < 7 or "stats_reset" in self.info:
-            return False
-        met = any(f"cluster_stats_messages_meet_{way}" in self.cluster for way in ("sent", "received"))
-        return len(self.peers) > 1 and not met
-
-    @property
-    def has_replicated(self) -> bool:
-        """Whether it may have received data from a primary since its start."""
-        return self.info.get("total_net_repl_input_bytes") != "0"
-
-    @property
     def source(self) -> Endpoint:
         """Where it looks for its primary."""
         return Endpoint(self.info.get("master_host", ""), number(self.info.get("master_port", "")))
-
-    def continues(self, other: View) -> bool:
-        """Whether its data is that of `other` up to some moment, by the ids of their replication."""
-        ids = (other.info.get("master_replid"), other.info.get("master_replid2"))
-        return self.info.get("master_replid") in ids
-
-    def ahead_of(self, primary: View) -> float:
-        """Return how many bytes of replication this replica has and `primary` lacks, at most 0 if none.
-
-        It is inf where they share no history, as after a restart of one of them: then it cannot be known.
-        """
-        info = primary.info
-        ends = {
-            info.get("master_replid2"): number(info.get("second_repl_offset", "")) - 1,
-            info.get("master_replid"): number(info.get("master_repl_offset", "")),
-        }
-        return self.received - ends.get(self.info.get("master_replid", ""), -inf) if self.keys else 0
-
-    def ahead_of_replica(self, other: View) -> float:
-        """Return the same as `ahead_of` for two replicas."""
-        common = self.info.get("master_replid") == other.info.get("master_replid")
-        return self.received - other.received if common else inf
-
-    @property
-    def sync_bytes(self) -> int:
-        """How much of a full sync it has received."""
-        return number(self.info.get("master_sync_read_bytes", ""))
 
     @property
     def run_id(self) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from math import inf
 
 from clusterboot.nodes.borrowed import DELAY
+from clusterboot.nodes.history import bytes_ahead, has_replicated, shares_history, was_promoted
 from clusterboot.nodes.lost_primaries import silent_seconds
 from clusterboot.nodes.ports import dials
 from clusterboot.nodes.views import View, Views, grouped, number
@@ -48,14 +49,14 @@ def ran_on(primary: View, replica: View) -> bool:
     away = silent_seconds(replica)
     if away is None:  # it has restarted, so its replication id may be new
         return primary.uptime > replica.uptime + 1
-    return replica.continues(primary) and primary.uptime > away + 1
+    return shares_history(replica, primary) and primary.uptime > away + 1
 
 
 def _unwritten(view: View) -> bool:
     """Whether a server has only what it loaded from its RDB file: it counts writes until it saves again."""
     started = number(view.info.get("server_time_usec", "")) // 10**6 - view.uptime
     unsaved = number(view.info.get("rdb_last_save_time", "")) <= started + 2
-    return unsaved and view.info.get("rdb_changes_since_last_save") == "0" and not view.promoted
+    return unsaved and view.info.get("rdb_changes_since_last_save") == "0" and not was_promoted(view)
 
 
 def contained(replica: View, source: View) -> bool:
@@ -65,8 +66,8 @@ def contained(replica: View, source: View) -> bool:
     """
     own, other = (number(view.info.get("second_repl_offset", "")) for view in (replica, source))
     same_origin = replica.info.get("master_replid2") == source.info.get("master_replid2")
-    older_file = same_origin and 0 < own <= other and not replica.has_replicated and _unwritten(replica)
-    return replica.ahead_of(source) <= 0 or older_file
+    older_file = same_origin and 0 < own <= other and not has_replicated(replica) and _unwritten(replica)
+    return bytes_ahead(replica, source) <= 0 or older_file
 
 
 def may_be_newer(replica: View, source: View) -> bool:
@@ -79,12 +80,12 @@ def may_be_newer(replica: View, source: View) -> bool:
     if delays_copies(source) or replica.shard_keys or replica.given_away:
         return True
     restarted = source.info.get("aof_enabled") == "0" and not ran_on(source, replica)
-    return restarted or (replica.ahead_of(source) < inf and replica.uptime < 2 * replica.node_timeout)
+    return restarted or (bytes_ahead(replica, source) < inf and replica.uptime < 2 * replica.node_timeout)
 
 
 def outlived(replica: View, primary: View) -> bool:
     """Whether a replica is newer than the file that its primary has loaded, which is all it has."""
-    ahead, away = replica.ahead_of(primary), silent_seconds(replica)
+    ahead, away = bytes_ahead(replica, primary), silent_seconds(replica)
     # Without a common history: the replica was connected until the primary stopped, and is not stale.
     connected = ahead == inf and away is not None and away >= primary.uptime - 1
     return _unwritten(primary) and (0 < ahead < inf or (connected and primary.info.get("aof_enabled") == "0"))

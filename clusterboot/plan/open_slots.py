@@ -14,6 +14,7 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from clusterboot.errors import Problem, refusal
+from clusterboot.nodes.history import was_promoted
 from clusterboot.nodes.versions import cannot_move
 from clusterboot.nodes.views import Item, Views
 from clusterboot.plan.steps import AddSlots, MoveSlots
@@ -263,8 +264,8 @@ class _Settling:
             return
         # A node that still claims the slot deletes its keys when it hears of the owner.
         holders = [name for name in self._holders(slot, owner) if not self._lists(name, slot, name)]
-        promoted = [name for name in holders if self._views[name].promoted]
-        if promoted and self._views[owner].promoted:
+        promoted = [name for name in holders if was_promoted(self._views[name])]
+        if promoted and was_promoted(self._views[owner]):
             # Both ends of a move may have failed over, and lost their marks with it.
             self._decided[MoveSlots, owner, promoted[0]].append(slot)
             holders.remove(promoted[0])

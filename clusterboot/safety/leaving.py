@@ -12,6 +12,7 @@ from typing import NamedTuple
 from clusterboot.command_lines import DOWN, REBALANCE
 from clusterboot.errors import Cause, Exit, Kind, Problem, Remedy, refusal, warning
 from clusterboot.nodes.addressing import listed_at
+from clusterboot.nodes.history import was_promoted
 from clusterboot.nodes.lost_primaries import LOST, all_lost, heir_of
 from clusterboot.nodes.versions import can_replicate
 from clusterboot.nodes.views import Peer, View, Views
@@ -258,7 +259,7 @@ def _slots_lost(entry: Retire, node_id: str, lines: Mapping[str, Peer], views: V
     elif holder := next(importers, None):
         copies = f"{holder} has keys of them, maybe not all"
         remedy = give_up(node_id, views, f"give {holder} these slots, without the keys that it lacks:")
-    elif heir := next((name for name, view in views.items() if view.promoted and view.keys), None):
+    elif heir := next((name for name, view in views.items() if was_promoted(view) and view.keys), None):
         # Its replica knows nothing of slots that came to it by a SETSLOT NODE at their source only.
         copies = f"{heir}, which was a replica, may have their keys"
         remedy = give_up(node_id, views, "give the slots to who has their keys, without those that it lacks:")

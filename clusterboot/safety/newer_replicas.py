@@ -14,6 +14,7 @@ from typing import NamedTuple
 from clusterboot.command_lines import LOOK_AGAIN, STATUS, TAKEOVER, call
 from clusterboot.errors import Lasting, Problem, Remedy, Urgency, refusal
 from clusterboot.nodes.borrowed import DELAY
+from clusterboot.nodes.history import bytes_ahead
 from clusterboot.nodes.lost_primaries import heir_of
 from clusterboot.nodes.views import Difference, View, Views, number
 from clusterboot.nodes.waiting_replicas import SYNC, is_held, newest, outlived, waiting_replicas
@@ -140,7 +141,7 @@ def _newer(shards: Sequence[_Shard], remedy: Remedy) -> Problem:
     replicas = [replica for shard in shards for replica in shard.at_risk]
     facts = [_facts(replica, shard.source) for shard in shards for replica in shard.at_risk]
     source = shards[0].source
-    given_away = replicas[0].given_away and replicas[0].ahead_of(source) == inf
+    given_away = replicas[0].given_away and bytes_ahead(replicas[0], source) == inf
     message = f"{'; '.join(facts[:3])}{f'; and {len(facts) - 3} more replicas' if facts[3:] else ''}"
     message += f": a full sync will overwrite {agree('its', replicas)} data {_when(source)}."
     if given_away:

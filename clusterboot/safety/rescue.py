@@ -13,6 +13,7 @@ from types import MappingProxyType
 from clusterboot.addresses import Endpoint
 from clusterboot.command_lines import LOOK_AGAIN, REBALANCE, TAKEOVER, call, send
 from clusterboot.errors import Cause, Problem, Remedy, steps
+from clusterboot.nodes.history import created_aof
 from clusterboot.nodes.lost_primaries import (
     LostPrimary,
     all_lost,
@@ -133,7 +134,7 @@ def merge_unchecked(why: Problem) -> Problem:
 
 def _rdb_ignored(views: Views) -> Iterator[Problem]:
     """Yield a problem if primaries have restarted with `appendonly yes`, and so have ignored dump.rdb."""
-    primaries = [view for view in views.primaries if view.me.slots and view.created_aof]
+    primaries = [view for view in views.primaries if view.me.slots and created_aof(view)]
     if not primaries:
         return
     names = [view.name for view in primaries]
@@ -143,7 +144,7 @@ def _rdb_ignored(views: Views) -> Iterator[Problem]:
     )
     # Replicas that wait for their first copy still have their own dump.rdb, which may be newer.
     ids = {view.id for view in primaries}
-    names += [name for name, view in views.items() if view.me.primary in ids and view.created_aof]
+    names += [name for name, view in views.items() if view.me.primary in ids and created_aof(view)]
     if unheld := not_held(views.values()):
         remedy = hold_first(unheld, "copy dump.rdb of these nodes to a safe place now, and hold all copies")
         yield danger("rdb-ignored", message, names[0], **remedy)

@@ -8,6 +8,7 @@ import pytest
 
 from clusterboot.diagnosis.priority import in_order
 from clusterboot.errors import node_problem
+from clusterboot.nodes.history import was_promoted
 from clusterboot.nodes.views import Difference
 from clusterboot.nodes.waiting_replicas import may_be_newer
 from clusterboot.safety.held_copies import copies_held, release_first
@@ -123,5 +124,5 @@ def test_keys_of_slots_that_were_given_away_are_merged() -> None:
 
 def test_a_restart_with_an_rdb_file_is_not_a_promotion() -> None:
     """Its old values would count as those of a slot that was half moved to it."""
-    assert not waiting(None)["a"].promoted
-    assert waiting(None, {"total_net_repl_input_bytes": "70"})["a"].promoted
+    assert not was_promoted(waiting(None)["a"])
+    assert was_promoted(waiting(None, {"total_net_repl_input_bytes": "70"})["a"])

@@ -1,0 +1,58 @@
+"""Where the data of a server comes from, by its replication ids, offsets and counters. Pure."""
+
+from __future__ import annotations
+
+from math import inf
+
+from clusterboot.nodes.views import View, number
+
+
+def has_replicated(view: View) -> bool:
+    """Whether a server may have received data from a primary since its start."""
+    return view.info.get("total_net_repl_input_bytes") != "0"
+
+
+def was_promoted(view: View) -> bool:
+    """Whether a primary was a replica before.
+
+    A server that starts from an RDB file has a second replication id too, but has received nothing.
+    """
+    second_id = number(view.info.get("second_repl_offset", "")) > 0
+    return view.info.get("role") == "master" and second_id and has_replicated(view)
+
+
+def created_aof(view: View) -> bool:
+    """Whether a member has restarted with `appendonly yes`, and found no AOF to load.
+
+    Since Redis 7.0 aof_base_size is 0 only for an AOF that was created at the start. A member that has
+    neither sent nor received a MEET knows the others from nodes.conf; `survey` notes if it cannot tell.
+    """
+    if view.info.get("aof_base_size") != "0" or view.version.major < 7 or "stats_reset" in view.info:
+        return False
+    met = any(f"cluster_stats_messages_meet_{way}" in view.cluster for way in ("sent", "received"))
+    return len(view.peers) > 1 and not met
+
+
+def shares_history(replica: View, primary: View) -> bool:
+    """Whether the data of a replica is that of `primary` up to some moment."""
+    ids = (primary.info.get("master_replid"), primary.info.get("master_replid2"))
+    return replica.info.get("master_replid") in ids
+
+
+def bytes_ahead(replica: View, primary: View) -> float:
+    """Return how many bytes of replication a replica has and `primary` lacks, at most 0 if none.
+
+    It is inf where they share no history, as after a restart of one of them: then it cannot be known.
+    """
+    info = primary.info
+    ends = {
+        info.get("master_replid2"): number(info.get("second_repl_offset", "")) - 1,
+        info.get("master_replid"): number(info.get("master_repl_offset", "")),
+    }
+    return replica.received - ends.get(replica.info.get("master_replid", ""), -inf) if replica.keys else 0
+
+
+def bytes_ahead_of_replica(replica: View, other: View) -> float:
+    """Return the same as `bytes_ahead` for two replicas."""
+    common = replica.info.get("master_replid") == other.info.get("master_replid")
+    return replica.received - other.received if common else inf
