@@ -240,6 +240,10 @@ class _Inquiry:
             await asyncio.sleep(self.seconds * _PAUSE)
 
     async def _forgot(self, name: str) -> None:
+        view = self._views[name]
+        # Redis 6.2 does not count subcommands, but it sends a MEET only when it is told to.
+        if view.version.major == 6 and "cluster_stats_messages_meet_sent" in view.cluster:
+            self.evidence.met.add(name)
         with suppress(NodeFailed):
             (stats,) = await self._fleet.ask(name, ("INFO", "commandstats"))
             for command, nodes in (("forget", self.evidence.forgot), ("meet", self.evidence.met)):

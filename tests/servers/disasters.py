@@ -202,7 +202,7 @@ def _damaged_aof(world: World) -> str:
     _kill(world, shard)
     for index in shard:
         world.on_disk(index)
-        file = max(world.servers.home(index).rglob("*.incr.aof"))
+        file = max(world.servers.home(index).rglob("*.aof"))  # since Redis 7.0 the last incr file
         whole = file.read_bytes()
         file.write_bytes(whole + b"\0garbage\0\r\n*1\r\n$4\r\nPING\r\n")
         world.repairs[index] = partial(file.write_bytes, whole)

@@ -20,6 +20,7 @@ import time
 import traceback
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
@@ -241,7 +242,8 @@ class Person:
             world.heal() if cut else None
             return cut and stop
         if re.match(r"(if .* data of a cluster, |then )?start .* with (its|their) data", sentence):
-            self.options = below.split()
+            older = "Redis 6.2 without the last" in sentence and self.servers.kind == "redis62"
+            self.options = below.split()[: -2 if older else None]
             self.start(index for index in named if index not in world.lost_disks)
         elif "its log says why" in sentence:
             broken = [index for index in self.tried if index in world.repairs]
@@ -265,8 +267,8 @@ class Person:
     def _other_step(self, sentence: str, command: str, named: Sequence[int]) -> bool:
         """Take one of the rarer steps; return whether it applied."""
         if "with redis-cli on" in sentence:
-            running = filter(self.world.runs, named)
-            assert all(self.servers.call(index, *command.split()) == "OK" for index in running)
+            for index, line in product(filter(self.world.runs, named), command.splitlines()):
+                assert self.servers.call(index, *line.split()) == "OK"
         elif _COMMAND.match(command):
             self.think()
             self.type(command)
@@ -344,6 +346,8 @@ def missing(needed: Versions, present: Versions) -> list[str]:
 def play(name: str, kind: str, pace: tuple[float, float] = SLOW, *, screen: bool = False) -> Result:
     """Let a case or the disasters of a seed happen, and the robot save what is left."""
     chosen = CASES[name]._replace(from_screen=screen) if name in CASES else scenario(int(name), kind)
+    if kind == "redis62" and chosen.disasters == CASES["appendonly-switched-on"].disasters:
+        return Result(name, "skipped", "skipped: Redis 6.2 does not show that it has found no AOF")
     world = World(kind, chosen.setup, int(name) if name.isdigit() else 0)
     world.journal.append(f"{chosen.setup}, from the {'screen' if chosen.from_screen else 'JSON'}")
     try:

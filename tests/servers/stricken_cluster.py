@@ -33,7 +33,7 @@ PERSISTENCE = {
 PASSWORD_VARIABLE, _PASSWORD = "CLUSTER_PASSWORD", "not for the screen"
 # A copy of some gigabytes takes this long. Servers that come back before anybody looks get this delay: within
 # the default of 5 s no person is in time. All others keep the default, so wrong advice does cost keys.
-SLOW_COPY = ("--repl-diskless-sync-delay", "45")
+SLOW_COPY = ("--repl-diskless-sync", "yes", "--repl-diskless-sync-delay", "45")
 _MAX_NEW_KEYS = 600
 
 Versions = dict[str, int]
