@@ -164,4 +164,6 @@ def _misses_primaries(view: View, views: Views) -> bool:
     """Whether a node with keys has yet to hear that another member has the slots of its shard."""
     primary = view.knows(view.me.primary or "") or view.me
     rivals = (other for other in views.primaries if other.id != primary.id and view.knows(other.id))
-    return bool(view.keys) and any(other.me.slots & primary.slots for other in rivals)
+    # A claim with a lower epoch takes no slot from anybody (clusterUpdateSlotsConfigWith).
+    claims = (other.me.slots for other in rivals if other.me.epoch >= primary.epoch)
+    return bool(view.keys) and any(slots & primary.slots for slots in claims)

@@ -115,6 +115,17 @@ def test_copies_stay_held_for_a_replica_outside_the_topology_and_while_a_node_is
     assert [problem.commands for problem in problems] == [(), ()]
 
 
+@pytest.mark.parametrize(("epoch", "step"), [(4, "release"), (5, "wait"), (6, "wait")])
+def test_copies_stay_held_while_a_primary_may_lose_its_slots_to_another_claim(epoch, step) -> None:
+    """A has lost nodes.conf and claims slots of a, whose epoch is 5. It does not know a, but a knows it."""
+    views = living(shards())
+    rival = views["A"].me._replace(flags=views["a"].me.flags, primary=None, slots=views["a"].me.slots)
+    views["A"] = replace(views["A"], peers=(rival._replace(epoch=epoch),), info={"role": "master"})
+    peers = tuple(peer._replace(epoch=5) for peer in views["a"].peers)
+    views["a"] = replace(views["a"], peers=peers)
+    assert next_step(held(views)) == step
+
+
 def test_keys_of_slots_that_were_given_away_are_merged() -> None:
     views = waiting(Difference(9, missing=9, others=4, complete=True), WRITTEN, {"master_replid": "another"})
     views["A"] = replace(views["A"], given_away=9)
