@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import os
+import shlex
 import tempfile
 import threading
 from collections.abc import Callable, Coroutine, Iterator, Mapping
@@ -18,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from clusterboot.background import within
-from clusterboot.errors import Exit, Problem, from_problems, usage_error
+from clusterboot.errors import from_problems, not_ready, usage_error
 
 if TYPE_CHECKING:
     from ssl import SSLContext
@@ -72,8 +73,10 @@ def _running(file: Path) -> tuple[tuple[str, ...], str, Mapping[str, Any], Turns
         message = f"the cluster has not answered within {_LOOK_SECONDS:g} s."
         raise usage_error(message, f"run 'clusterboot status {file}'") from None
     if not result.ready:
-        head = Problem("not-ready", "the cluster of the topology is not Ready.", exit=Exit.NOT_READY)
-        raise from_problems((head, *result.verdict.reasons))
+        hint = f"run 'clusterboot status {shlex.quote(str(file))}' for the next step"
+        head = not_ready("not-ready", "the cluster of the topology is not Ready.", hint=hint)
+        # Their advice has commands to paste, which only the command line shows.
+        raise from_problems((head, *(reason.with_hint() for reason in result.verdict.reasons)))
     first = next(row.address for row in result.nodes if row.role == "primary")
     username, password = credentials[topology.nodes[0].name]
     options: dict[str, Any] = {"username": username, "password": password} if password else {}

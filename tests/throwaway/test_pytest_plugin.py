@@ -268,8 +268,9 @@ def test_a_topology_of_live_nodes_is_used_when_ready(tmp_path: Path, monkeypatch
     with Servers(any_kind(), 2, password="canary") as servers:
         file = tmp_path / "live.yaml"
         file.write_text(servers.topology(auth={"password_env": "SECRET_OF_TEST"}))
-        with pytest.raises(ClusterbootError, match="the cluster of the topology is not Ready"):
+        with pytest.raises(ClusterbootError, match="the cluster of the topology is not Ready") as failed:
             use(file, work)
+        assert failed.value.problems[0].hint == f"run 'clusterboot status {file}' for the next step"
         assert clusterboot("up", file).exit == 0
         use(file, work)
         assert servers.call(0, "PING") == "PONG"
