@@ -52,7 +52,7 @@ from clusterboot.wire.replies import loading
 from clusterboot.wording import agree, count, shortened
 
 _PAUSE = 0.1
-_HINTS = {
+_SERVER_STEPS = {
     Cause.NOT_LISTENING: "look at its log, and start it again with its data",
     # The other nodes log in there with the old password, and a roll needs all of them.
     Cause.WRONG_LOGIN: "a restart must not change the password: start it again with that of the other nodes",
@@ -325,8 +325,8 @@ async def _why_away(fleet: Asker, before: View) -> tuple[Problem, int] | None:
         server, data = await fleet.ask(name, ("INFO", "server"), PERSISTENCE)
     except NodeFailed as failed:
         [problem] = failed.problems
-        if problem.cause in _HINTS:
-            problem = problem.with_hint(_HINTS[problem.cause])
+        if problem.cause in _SERVER_STEPS:
+            problem = problem.with_hint(unless=_SERVER_STEPS[problem.cause])
         return problem.with_remarks(_needed_to_start(before, problem)), 0
     fields = parse_fields(text(server)) | parse_fields(text(data))
     if fields.get("run_id", before.run_id) == before.run_id:

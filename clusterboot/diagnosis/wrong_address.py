@@ -17,7 +17,7 @@ from clusterboot.addresses import BUS_OFFSET, Endpoint, is_loopback_address
 from clusterboot.command_lines import UP, call, configure
 from clusterboot.diagnosis.blocked import cannot_reach, observed, stuck
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, bus_problem
-from clusterboot.errors import Lasting, Problem, Remedy, Urgency
+from clusterboot.errors import Lasting, Problem, Remedy, Urgency, steps
 from clusterboot.nodes.addressing import BUS_PORT, IP, PORT, PUBLISH
 from clusterboot.nodes.views import View, grouped, number
 from clusterboot.safety.held_copies import not_held
@@ -188,20 +188,21 @@ def other_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem
     view = bus.views[name]
     real = _real(bus, name)
     assert real is not None, "wrong_port has found it"
-    how = f"let {name} announce its own, and take {BUS_PORT} out of its configuration file"
-    commands: tuple[str, ...] = (call([name], f"CONFIG SET {BUS_PORT} 0"),)
+    remove = f"take {BUS_PORT} out of the configuration of {name}"
+    remedy: Remedy = {
+        "unless": remove,
+        "hint": f"let {name} announce its own; {evidence.rerun}",
+        "commands": (call([name], f"CONFIG SET {BUS_PORT} 0"),),
+    }
     if view.kind == "redis" and view.version.major < 7:
         # It takes its own announced port only when it starts (clusterInit).
-        how = f"take {BUS_PORT} out of the configuration of {name}, run 'SHUTDOWN SAVE' and start it again"
-        commands = ()
+        restart = f"run 'SHUTDOWN SAVE' on {name}, and start it again"
+        remedy = {"unless": steps(remove, restart), "hint": evidence.rerun.removeprefix("then ")}
     message = (
         f"{cannot_reach(bus, gaps)} {name} at {at}, the bus port that it announces ({BUS_PORT} {at.port}): "
         f"its bus is at port {real.port}; {observed(gaps, evidence)}."
     )
-    hint = f"{how}; {evidence.rerun}"
-    return bus_problem(
-        "announced-bus-port", message, name, hint=hint, commands=commands, lasting=Lasting.SETTING
-    )
+    return bus_problem("announced-bus-port", message, name, **remedy, lasting=Lasting.SETTING)
 
 
 def refused(bus: BusView, evidence: Evidence) -> dict[str, list[str]]:

@@ -26,6 +26,7 @@ from clusterboot.nodes.views import View
 from clusterboot.plan.contents import balanced
 from clusterboot.plan.open_slots import half_moved
 from clusterboot.results import BoostReport, Looked, Note, UpResult
+from clusterboot.safety.absent_nodes import look_before_start
 from clusterboot.settings.grace import GRACE
 from clusterboot.settings.restore import Configurator
 from clusterboot.wire.ask import Asker, now
@@ -99,6 +100,7 @@ def with_outcome(run: Run, ended: BaseException) -> BaseException:
         ended.waiting = _waiting(run)
     run.warn(run.boost.warnings)
     if isinstance(ended, ClusterbootError):
+        ended.problems = tuple(look_before_start(problem, run.views) for problem in ended.problems)
         ended.warnings = tuple(run.warned)
         done = run.goal is not None and (run.actor.done or run.rebalance.moved.slots)
         ended.outcome = outcome(run) if done else run.rebalance.taken_over

@@ -13,7 +13,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
-from clusterboot.errors import Problem, refusal
+from clusterboot.command_lines import STATUS
+from clusterboot.errors import Problem, refusal, steps
 from clusterboot.nodes.history import was_promoted
 from clusterboot.nodes.versions import cannot_move
 from clusterboot.nodes.views import Item, Views
@@ -30,9 +31,13 @@ def _unowned(owner: str, others: Sequence[str], owner_id: str, slots: Slots) -> 
         f"{join_words(others)} may have the keys, and {agree('does', others)} not answer.",
         owner,
         others[0],
-        f"start {join_words(others)} again, with the data; if that is not possible, send {owner} 'CLUSTER "
-        f"BUMPEPOCH', and 'CLUSTER SETSLOT n NODE {owner_id}' for each of these slots; after that, run the "
-        "same command again",
+        "run the same command again",
+        unless=steps(
+            f"if {join_words(others)} still {agree('has its', others)} data, list {it_or_them(others)} under "
+            f"'nodes', stop here and run '{STATUS}': it says how to start {it_or_them(others)} safely",
+            f"send {owner} 'CLUSTER BUMPEPOCH'",
+            f"send {owner} 'CLUSTER SETSLOT n NODE {owner_id}' for each of these slots",
+        ),
     )
 
 
@@ -45,11 +50,15 @@ def _unclear(owner: str, others: Sequence[str], owner_id: str, slots: Slots) -> 
         f"{agree('holds', others)} some too.",
         owner,
         others[0],
-        f"send {owner} 'CLUSTER SETSLOT {slot} STABLE'. Then bring it all keys, in a redis-cli on "
-        f"{join_words(others)}: 'CLUSTER SETSLOT {slot} IMPORTING {owner_id}', 'CLUSTER GETKEYSINSLOT {slot} "
-        "1000' to list them, and 'MIGRATE HOST PORT KEY 0 5000' for each, with the host and port of "
-        f"{owner}. If that says BUSYKEY, {owner} has the key too: note the other value if it may count, and "
-        "delete it, with 'ASKING' before 'GET' and 'DEL'. After that, run the same command again",
+        "run the same command again",
+        unless=steps(
+            f"send {owner} 'CLUSTER SETSLOT {slot} STABLE'",
+            f"in a redis-cli on {join_words(others)}, send 'CLUSTER SETSLOT {slot} IMPORTING {owner_id}'",
+            f"list the keys there with 'CLUSTER GETKEYSINSLOT {slot} 1000'",
+            f"send 'MIGRATE HOST PORT KEY 0 5000' for each key, with the host and port of {owner}",
+            f"if that says BUSYKEY, {owner} has the key too: note the other value if it may count, and "
+            "delete it, with 'ASKING' before 'GET' and 'DEL'",
+        ),
     )
 
 
@@ -61,8 +70,12 @@ def _unreachable(owner: str, others: Sequence[str], owner_id: str, slots: Slots)
         "that it has got are nowhere else.",
         owner,
         others[0],
-        f"start that node again; if it is gone for good, send {owner} 'CLUSTER SETSLOT n STABLE' for each of "
-        "these slots, which gives up the keys",
+        "run the same command again",
+        unless=steps(
+            "start that node again with its data",
+            f"only if its data is lost, send {owner} 'CLUSTER SETSLOT n STABLE' for each of these slots, "
+            "which gives up the keys",
+        ),
     )
 
 

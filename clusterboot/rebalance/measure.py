@@ -193,4 +193,4 @@ def _no_database(source: View, target: View, database: int, reply: str) -> Probl
     message = f"{source.name} has keys in database {database}, which {target.name} does not have: {reply}"
     hint = f"set cluster-databases on {target.name} to {database + 1} or more, run 'SHUTDOWN SAVE' there, "
     hint += "which keeps its keys, and start it again"
-    return refusal("too-few-databases", message, source.name, target.name, hint)
+    return refusal("too-few-databases", message, source.name, target.name, hint).as_server_step()

@@ -51,7 +51,7 @@ async def unreadable(fleet: Asker, source: View, target: View, slots: Slots) -> 
     message += f"the {lacks}: it could not read them."
     hint = f"load the same modules on {target.name} (loadmodule in its configuration) and start it again, or "
     hint += "give it no slots (slots: none in the topology)"
-    return [refusal("module-missing", message, target.name, source.name, hint)]
+    return [refusal("module-missing", message, target.name, source.name, hint).as_server_step()]
 
 
 async def _module_type(fleet: Asker, view: View, slots: Slots) -> str:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from clusterboot.command_lines import LOOK_AGAIN, REBALANCE
+from clusterboot.command_lines import LOOK_AGAIN, REBALANCE, STATUS
 from clusterboot.errors import Cause, Problem, Remedy, Urgency, steps
 from clusterboot.nodes.borrowed import DELAY
 from clusterboot.nodes.lost_primaries import all_lost, electable, find_lost_primaries, majority
@@ -106,6 +106,20 @@ def with_way_out(away: Mapping[str, Problem], ids: Mapping[str, str], views: Vie
     problems = {node.name: _advised(node, remedy, views) for node in first}
     problems |= {node.name: _advised(node, later, views) for node in stopped if node not in first}
     return problems | {name: problem for name, problem in away.items() if name not in problems}
+
+
+def look_before_start(problem: Problem, views: Views) -> Problem:
+    """Return the problem of a member that has stopped during a run, without the plain advice to start it.
+
+    `views` are from before it stopped, so only a new look can tell how it comes back without costing a key.
+    """
+    stopped = problem.cause in Cause.NOT_LISTENING | Cause.HUNG_UP and problem.node in views
+    advised = problem.unless or problem.urgency is Urgency.SERVER_STEP
+    copied = any(view.keys and view.me.replica for view in views.values())
+    if not (stopped and copied) or advised:
+        return problem
+    hint = "do not start it yet: with older data it would overwrite newer keys. Run this for the next step:"
+    return problem.with_hint(hint, commands=(STATUS,))
 
 
 def _advised(node: _Away, remedy: Remedy, views: Views) -> Problem:

@@ -114,15 +114,15 @@ def _modules_differ(views: Views) -> Iterator[Problem]:
                 f"{clause(older, 'has')} an older version of the module {module} than other nodes: a replica "
                 "ends if it gets data that its module cannot read."
             )
-            hint = "finish the upgrade of the module soon, replicas first"
-            yield warning("modules-differ", message, older[0], hint=hint)
+            upgrade = "finish the upgrade of the module soon, replicas first"
+            yield warning("modules-differ", message, older[0], unless=upgrade)
         if without := [name for name in modules_of if name not in versions]:
             message = (
                 f"{clause(without, 'lacks')} the module {module} of other nodes: a replica that gets its "
                 "data ends, and its keys cannot move there."
             )
-            hint = "load the module on all nodes (loadmodule in their configuration), and start them again"
-            yield warning("modules-differ", message, without[0], hint=hint)
+            load = "load the module on all nodes (loadmodule in their configuration), and start them again"
+            yield warning("modules-differ", message, without[0], unless=load)
 
 
 def _databases_differ(views: Views) -> Iterator[Problem]:

@@ -16,7 +16,7 @@ from functools import cached_property, partial
 from typing import NamedTuple
 
 from clusterboot.addresses import Endpoint, is_loopback_address
-from clusterboot.command_lines import REBALANCE
+from clusterboot.command_lines import REBALANCE, STATUS
 from clusterboot.errors import Kind, Problem, Remedy, refusal
 from clusterboot.nodes.lost_primaries import all_lost
 from clusterboot.nodes.views import Peer, View, Views
@@ -101,8 +101,7 @@ def unsafe_to_replace(
                 hint = (
                     "wait until a replica has taken over, which may take half a minute, and run this again"
                     if name in restarted
-                    else "start it again with its data; or wait until a replica was promoted, list another "
-                    f"node instead and this one under 'retire', and run '{REBALANCE}'"
+                    else f"run '{STATUS}': it says how to start or replace it without losing keys"
                 )
                 message = (
                     f"{name} does not run and is a primary of the cluster by the view of {teller}: an empty "

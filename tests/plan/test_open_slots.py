@@ -202,7 +202,7 @@ def test_a_slot_without_owner_waits_for_nodes_that_may_have_its_keys() -> None:
     for listed, keys, heir in (("a 0-6 7->b f=7 | b 10-19", "", "a"), ("a 0-6 f=7 | b 7-<a", "b7", "b")):
         (problem,) = settle(views(listed), counted(keys)).problems
         assert (problem.node, problem.peer) == (heir, IDS["f"])
-        assert f"'CLUSTER SETSLOT n NODE {IDS[heir]}'" in (problem.hint or "")
+        assert f"'CLUSTER SETSLOT n NODE {IDS[heir]}'" in str(problem.unless)
     # A replica that is about to be elected gets them all.
     assert described(settle(views("a 0-9 f=20-29 | b 10-19 f=20-29"), {})) == ""
 

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
-from clusterboot.command_lines import REBALANCE
+from clusterboot.command_lines import REBALANCE, STATUS
 from clusterboot.errors import Problem
-from clusterboot.safety.absent_nodes import with_way_out
+from clusterboot.safety.absent_nodes import look_before_start, with_way_out
 from clusterboot.safety.preflight import ids_of_away, know_only_members
 from clusterboot.safety.unlisted_nodes import Unlisted
 from clusterboot.slots import NONE
@@ -97,6 +97,16 @@ def test_a_server_starts_only_once_all_copies_are_held_and_its_log_comes_before_
         assert "its log says why" in log
         assert empty.startswith("only if the data of")
         assert not problem.commands, "nothing gives up keys while a disk may have them"
+
+
+def test_a_server_that_stops_during_a_run_is_not_just_started_again() -> None:
+    """The views of the run are from before it stopped."""
+    views, stopped = living(shards()), _DOWN._replace(node="a")
+    problem = look_before_start(stopped, views)
+    assert (problem.advice.partition(":")[0], problem.commands) == ("do not start it yet", (STATUS,))
+    assert look_before_start(stopped, views.only("abc")) == stopped, "no replica would copy it"
+    advised = way_out(shards("a"), "a", why=stopped)["a"]
+    assert look_before_start(advised, views) == advised
 
 
 def test_a_primary_without_a_living_copy_says_so() -> None:

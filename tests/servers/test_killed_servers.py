@@ -139,6 +139,8 @@ def _wrong_end(outcome: Outcome, away: int | None) -> list[str]:
     """Return what is wrong with the end of a run; a server that stays away must be its only reason."""
     errors = outcome.json()["errors"]
     others = {error["node"] for error in errors} - {None, f"n{away}"}
+    # With an older file it would overwrite the keys of its replica.
+    others |= {error["node"] for error in errors if re.match("start |look at its log", error["hint"] or "")}
     if outcome.exit == (0 if away is None else 4) and not others:
         return []
     return [f"exit {outcome.exit}: " + " ".join(f"{error['code']}: {error['message']}" for error in errors)]
