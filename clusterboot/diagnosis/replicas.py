@@ -202,6 +202,11 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
     )
     log = f"if it still waits then, look at the log of {name}"
     problem = replica.because("replica-waits", why, f"wait for it: --wait 60 does that{sooner}; {log}")
+    if source is not None and not source.config:
+        problem = problem.with_remarks(
+            f"{primary} refuses CONFIG, so a held copy does not show: if you have held it, back up the data "
+            f"folder of {name}, then restart {primary} with 'SHUTDOWN SAVE' and without the extra options"
+        )
     # A delay of an hour is there on purpose.
     for held in copies_held(replica.views) if delay > LONG_DELAY else ():
         problem = replica.because(

@@ -247,6 +247,15 @@ def test_a_replica_out_of_sync_has_a_cause(evidence: dict[str, Any], code: str, 
     assert "--timeout" not in str(problem.hint), "only --wait lets 'status' wait"
 
 
+@pytest.mark.parametrize("config", [{}, {"repl-diskless-sync-delay": "5"}])
+def test_a_primary_that_refuses_config_may_hold_its_copies_unseen(config: dict[str, str]) -> None:
+    both = views(2)
+    both = both.updated({"a": replace(both["a"], config=config)})
+    evidence = Evidence(replication={"a": {"slave0": "ip=10.0.0.2,port=6379,state=wait_bgsave"}})
+    problem = behind(both, {"master_host": "10.0.0.1", "master_port": "6379"}, evidence)
+    assert ("back up the data folder of b, then restart a" in problem.advice) == (not config)
+
+
 @pytest.mark.parametrize(("syncs", "passes"), [(1, True), (2, False)])
 def test_a_failed_save_may_succeed_next_time_unless_syncs_keep_failing(syncs: int, passes: bool) -> None:
     problem = behind(views(2), {}, Evidence(unsaved={"a": True}, syncs={"a": syncs}))
