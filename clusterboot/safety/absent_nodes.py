@@ -34,10 +34,13 @@ from clusterboot.wording import agree, duration, join_words
 READ_LOG = (
     "if a server exits right after it starts, its log says why: an older version than before, a missing "
     "module, a damaged nodes.conf (delete it), or a damaged AOF (copy the folder, then run redis-check-aof "
-    "--fix on the file that the log names, but never after a downgrade); correct that and start it again"
+    "or valkey-check-aof with --fix on the .aof file that the log names, but never after a downgrade); "
+    "correct that and start it again"
 )
+STOP_IF_STARTED = f"if any of them is running now, stop here and {LOOK_AGAIN}"
 HOLD_BEFORE_START = (
-    "do not start any server yet: one with older data would overwrite newer keys. First hold all copies"
+    "do not start any server yet: one with older data would overwrite newer keys. First hold all copies, "
+    "so that no replica begins a full sync"
 )
 # Seconds after the delay of its primary by which a replica has asked for its sync, and has got it.
 _SYNCED_SECONDS = 5
@@ -143,7 +146,7 @@ def _maybe_new(nodes: Sequence[_Away], views: Views) -> dict[str, Problem]:
         f"{has_data}, hold the copies of the empty nodes first:{holds}" if holds else "",
         f"{'then' if holds else f'{has_data},'} {start_held(names, views.values())}",
         READ_LOG,
-        f"if a server has started, stop here and {LOOK_AGAIN}",
+        STOP_IF_STARTED,
     )
     return {node.name: node.problem.with_other_case(unless, "if a node has no data") for node in nodes}
 
@@ -215,7 +218,7 @@ def _start_former(nodes: Sequence[_Away], views: Views) -> Remedy:
         return detach([view.name for view in followers], views)
     unless = steps(
         repair_network([node.name for node in nodes if not node.down], views),
-        f"{delete_nodes_conf(names)}: with that file a former primary drops writes that its successor lacks",
+        f"{delete_nodes_conf(names)}: otherwise a former primary drops writes that its successor lacks",
         f"start {join_words(names)} with {agree('its', names)} data",
         READ_LOG,
         f"only if the data of {' or '.join(names)} is lost, start an empty server in its place",
@@ -224,5 +227,7 @@ def _start_former(nodes: Sequence[_Away], views: Views) -> Remedy:
         return {"unless": unless, "hint": LOOK_AGAIN}  # `up` would wait for a copy that is held
     ids = tuple(node.id for node in nodes)
     entries = '", "'.join(ids)
-    hint = f"write 'retire: [\"{entries}\"]' into the topology, and run '{REBALANCE}'"
+    old_ids = "its old id" if len(ids) == 1 else "their old ids"
+    hint = f"""in any case, write 'retire: ["{entries}"]' ({old_ids}) into the topology"""
+    hint += f", and run '{REBALANCE}'"
     return {"unless": unless, "hint": hint, "retire": ids, "commands": (REBALANCE,)}

@@ -124,9 +124,9 @@ def copies_held(views: Views) -> Iterator[Problem]:
         yield warning("copies-held", message, names[0], hint=f"keep them held for now: {why}")
         return
     hint = (
-        "the copies can begin now without costing a key. Once the cluster is Ready, restore your old "
-        "settings; extra options only have to be left out at the next start. Run this, then "
-        f"{LOOK_AGAIN}:"
+        "the copies can begin now without costing a key (later, once the cluster is Ready, restore any old "
+        "settings that you have noted, and leave the extra options out at the next start). Run this now, "
+        f"then {LOOK_AGAIN}:"
     )
     commands = configure({name: {DELAY: DEFAULTS[DELAY]} for name in names})
     yield warning("copies-held", message, names[0], hint=hint, commands=commands, kind=Kind.ENDS_HOLD)

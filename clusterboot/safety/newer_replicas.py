@@ -15,7 +15,7 @@ from clusterboot.command_lines import LOOK_AGAIN, STATUS, TAKEOVER, call
 from clusterboot.errors import Lasting, Problem, Remedy, Urgency, refusal
 from clusterboot.nodes.borrowed import DELAY
 from clusterboot.nodes.history import bytes_ahead
-from clusterboot.nodes.lost_primaries import heir_of
+from clusterboot.nodes.lost_primaries import heir_of, silent_seconds
 from clusterboot.nodes.views import Difference, View, Views, number
 from clusterboot.nodes.waiting_replicas import SYNC, is_held, newest, outlived, waiting_replicas
 from clusterboot.safety.held_copies import detach, hold_first, hold_lines, not_held, old_settings
@@ -69,6 +69,8 @@ def replicas_in_danger(views: Views) -> Iterator[Problem]:
     elif promotable := [shard for shard in shards if shard.promotable]:
         names = [shard.best.name for shard in promotable]
         why = f"no other copy has a write that {agree('it lacks', names)}"
+        if any(silent_seconds(shard.best) is None for shard in promotable):
+            why += " (after a restart a merge may follow, because the servers forget their common history)"
         yield _newer(promotable, promote(names, [], f"promote {join_words(names)}, since {why}"))
     elif unfinished := [shard for shard in shards if all(map(_unfinished, shard.at_risk))]:
         longer = f"{STATUS} --timeout 3000"

@@ -24,7 +24,7 @@ from clusterboot.nodes.lost_primaries import (
 )
 from clusterboot.nodes.ports import port, redis_cli
 from clusterboot.nodes.views import View, Views
-from clusterboot.safety.absent_nodes import HOLD_BEFORE_START, READ_LOG
+from clusterboot.safety.absent_nodes import HOLD_BEFORE_START, READ_LOG, STOP_IF_STARTED
 from clusterboot.safety.held_copies import (
     delete_nodes_conf,
     hold,
@@ -250,7 +250,7 @@ def _replace_or_start(gone: Sequence[LostPrimary], views: Views, names: Mapping[
         return hold_first(unheld, HOLD_BEFORE_START)
     elif startable:
         start = start_held(startable, views.values())
-        unless = steps(network, start, READ_LOG, f"if a server has started, stop here and {LOOK_AGAIN}", off)
+        unless = steps(network, start, READ_LOG, STOP_IF_STARTED, off)
     else:
         unless = off
     hint = f"let {join_words(heirs)} take over:"

@@ -172,11 +172,11 @@ def _copies(views: Views) -> Problem | None:
     if not copies:
         return None
     keys = {name: count(view.keys, "key") for name, view in views.items()}
-    pairs = [f"{name} ({keys[name]}) those of {owner} ({keys[owner]})" for name, owner in copies.items()]
+    pairs = [f"{name} ({keys[name]}) has keys of {owner} ({keys[owner]})" for name, owner in copies.items()]
     first, originals = next(iter(copies)), list(dict.fromkeys(copies.values()))
     return refusal(
         "slots-overlap",
-        f"nodes that know no other have keys twice, as after they lost nodes.conf: {shortened(pairs)}.",
+        f"some keys are on two separate nodes, as after the loss of nodes.conf: {shortened(pairs)}.",
         first,
         copies[first],
         f"join them: {join_words(originals)} {agree('keeps its', originals)} keys, and "

@@ -255,7 +255,7 @@ class Person:
             for index in (dead := [index for index in named if not world.runs(index)]):
                 world.lose(index)
             self.start(dead)
-        elif sentence.startswith("if a server has started"):
+        elif sentence.startswith("if any of them is running now"):
             return self.started
         elif sentence.startswith("delete nodes.conf"):
             for index in (index for index in named if not world.runs(index)):
@@ -312,7 +312,9 @@ class Person:
         return {json.loads(line)["key"] for file in files for line in file.read_text().splitlines()}
 
     def lost(self, present: Versions) -> list[str]:
-        excused = set() if self.scenario.exact else self.set_aside() & present.keys()
+        # Redis 6.2 forgets its history at a restart, so only a merge is left.
+        exact = self.scenario.exact and self.servers.kind != "redis62"
+        excused = set() if exact else self.set_aside() & present.keys()
         return [key for key in missing(self.world.confirmed, present) if key not in excused]
 
     def check(self) -> None:
