@@ -47,11 +47,13 @@ def urgent_problems(
     names = {node_id: name for name, node_id in ids.items()}
     # Whatever else is wrong with a server that answers, it is not dead.
     alive = {ids[name] for name, why in (away or {}).items() if why.cause not in Cause.MAYBE_DEAD}
+    stopped = (ids[name] for name, why in (away or {}).items() if why.cause is Cause.NOT_LISTENING)
     kinds = (
         replicas_in_danger(views),
         _rdb_ignored(views),
         _half_promoted(views),
-        _no_election(views, names, alive),
+        # Until the others have missed a primary that has just stopped, a takeover would leave it out.
+        () if any(_unnoticed(node_id, views) for node_id in stopped) else _no_election(views, names, alive),
     )
     return next(filter(None, map(tuple, kinds)), ())
 
@@ -180,6 +182,12 @@ def _half_promoted(views: Views) -> Iterator[Problem]:
                 hint=LOOK_AGAIN,
                 unless=steps(stop_with_data([name], [view]), start_held([name], [view])),
             )
+
+
+def _unnoticed(node_id: str, views: Views) -> bool:
+    """Whether a stopped node has slots, and some members have not found out yet that it is gone."""
+    lines = views.lines_about(node_id).values()
+    return any(line.slots for line in lines) and not all_lost(lines)
 
 
 def _no_election(views: Views, names: Mapping[str, str], alive: Collection[str]) -> Iterator[Problem]:

@@ -93,6 +93,17 @@ def test_keys_that_are_lost_in_seconds_come_before_dead_primaries() -> None:
     assert [problem.code for problem in urgent_problems(living(shards("ab", "c")), {})] == ["primary-emptied"]
 
 
+def test_no_takeover_is_advised_before_the_others_have_missed_all_stopped_primaries() -> None:
+    """It would not name c, and be refused because of that."""
+    world = shards("ab")
+    away = dict.fromkeys("abc", Problem("connection-refused", "it does not run."))
+    assert urgent_problems(living(world).only("ABC"), ids(world, "abc"), away) == ()
+    world = shards("abc")
+    assert [problem.code for problem in urgent_problems(living(world), ids(world, "abc"), away)] == [
+        "no-election"
+    ]
+
+
 def test_a_primary_that_one_node_does_not_miss_is_not_replaced() -> None:
     views = living(shards("ab"))
     lines = (peer._replace(flags=peer.flags - {"fail"}) for peer in views["c"].peers)
