@@ -84,6 +84,15 @@ class _Away(NamedTuple):
             if view.me.primary == self.id or any(may_dial(view, line) for line in self.lines)
         ]
 
+    def stranded(self, views: Views) -> list[str]:
+        """Return its replicas with keys that do not list its slots: promoted, they would get none.
+
+        A cut-off primary ends up so if it hears of its successor only after that has died.
+        """
+        owns = any(line.slots - views.served for line in self.lines) and all_lost(self.lines)
+        lines = ((view.name, view.knows(self.id)) for view in self.followers(views))
+        return [name for name, line in lines if owns and line and not line.slots]
+
     def outdated(self, views: Views) -> bool:
         """Whether it is a replica that was in sync with its primary, which has run ever since."""
         primaries = {views.names.get(line.primary or "") for line in self.lines}
@@ -160,6 +169,8 @@ def _next_steps(nodes: Sequence[_Away], stopped: Sequence[_Away], views: Views) 
         return wait
     if (unheld := not_held(views.values())) and not (former and all(node.down for node in nodes)):
         return hold_first(unheld, HOLD_BEFORE_START)
+    if stranded := [name for node in nodes for name in node.stranded(views)]:
+        return detach(stranded, views)
     if nodes[0].standalone:
         names = [node.name for node in nodes]
         enable = f"set 'cluster-enabled yes' in the configuration of {join_words(names)}"
@@ -185,6 +196,17 @@ def _failover_first(nodes: Sequence[_Away], views: Views) -> Remedy | None:
     }
 
 
+def _if_running(nodes: Sequence[_Away], views: Views) -> str:
+    """Return the steps for servers that may still run: they are stuck, or cut off."""
+    silent = join_words([node.name for node in nodes if node.problem.cause is Cause.SILENT])
+    return steps(
+        silent
+        and f"if {silent} may only be paused or overloaded, resume or wait for the process, and stop here",
+        silent and f"only if it stays stuck, kill {silent} with 'kill -9', which loses what is not on disk",
+        repair_network([node.name for node in nodes if not node.down], views),
+    )
+
+
 def _start(nodes: Sequence[_Away], views: Views, *, held: bool = True) -> Remedy:
     """Return how members start with their nodes.conf, and how those are replaced whose data is lost."""
     names = [node.name for node in nodes]
@@ -199,7 +221,7 @@ def _start(nodes: Sequence[_Away], views: Views, *, held: bool = True) -> Remedy
     replaceable = [node.name for node in nodes if not node.followers(views)]
     empty = f"only if the data of {' or '.join(replaceable)} is lost, start an empty server in its place"
     unless = steps(
-        repair_network([node.name for node in nodes if not node.down], views),
+        _if_running(nodes, views),
         backup if uncertain else "",
         needs,
         start_held(names, views.values()) if held else start,
@@ -217,7 +239,7 @@ def _start_former(nodes: Sequence[_Away], views: Views) -> Remedy:
             return {"hint": f"leave it off while a replica still connects to its address, and {LOOK_AGAIN}"}
         return detach([view.name for view in followers], views)
     unless = steps(
-        repair_network([node.name for node in nodes if not node.down], views),
+        _if_running(nodes, views),
         f"{delete_nodes_conf(names)}: otherwise a former primary drops writes that its successor lacks",
         f"start {join_words(names)} with {agree('its', names)} data",
         READ_LOG,

@@ -126,6 +126,21 @@ def test_no_empty_server_starts_at_an_address_that_a_replica_with_keys_follows()
     assert "empty server" not in str(way_out(world, "a", held(living(world)))["a"].unless)
 
 
+def test_a_replica_that_does_not_list_the_slots_of_its_dead_primary_restarts_with_its_keys() -> None:
+    world = shards("a")
+    views = held(living(world))
+    peers = (peer._replace(slots=NONE) if peer.id == world["a"].id else peer for peer in views["A"].peers)
+    views = views.updated({"A": replace(views["A"], peers=tuple(peers))})
+    assert str(way_out(world, "a", views)["a"].unless).startswith("save and stop A ")
+
+
+def test_a_server_that_is_stuck_is_killed_only_as_a_last_resort() -> None:
+    world, silent = shards("aA"), Problem("not-answering", "it does not answer.")
+    wait, kill, *_ = str(way_out(world, "aA", held(living(world)), silent)["a"].unless).splitlines()
+    assert wait.endswith("resume or wait for the process, and stop here")
+    assert kill.startswith("only if it stays stuck, kill a and A with 'kill -9'")
+
+
 def test_a_former_primary_starts_last_and_without_nodes_conf() -> None:
     world = failed_over("aB")
     problems = way_out(world, "aB")

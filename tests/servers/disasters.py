@@ -142,6 +142,15 @@ def _partition(world: World) -> str:
     return _cut(world, world.choose(1, 4), console=True)
 
 
+def _successor_dies(world: World) -> str:
+    """Both cut-off nodes learn of the failover from others, and the primary follows a node that is gone."""
+    shards = world.shards()
+    primary, successor = shards[1][:2]
+    cut = _cut(world, [primary, shards[2][1]], console=True)
+    wait_until(lambda: world.servers.call(successor, "ROLE")[0] == "master", "it is elected")
+    return f"{cut}; {_lost_disks(world, [shards[0][1], successor])}"
+
+
 def _killed(world: World) -> str:
     return _kill(world, world.choose(1, 4))
 
@@ -338,6 +347,7 @@ CASES = {
     "start-with-its-data-is-older": Scenario(_RDB, [_most_primaries_die], exact=True),
     "two-overlaps-at-once": Scenario(Setup(size=9, replicas=2), [_two_overlaps], exact=True),
     "two-clusters-merged": Scenario(Setup(second_cluster=True), [_wrong_meet], exact=True),
+    "successor-dies-behind-a-cut": Scenario(Setup(hosts=True), [_successor_dies], exact=True),
 }
 # In this order they happen: first those that need a working cluster, and the most urgent one last.
 _RANDOM = (

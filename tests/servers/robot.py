@@ -38,6 +38,10 @@ PATIENCE = 100.0
 # Seconds for one command of the advice.
 _LIMIT = 200.0
 GOOD = ("ready", "true loss", "skipped")
+_UNPLAYABLE = {
+    ("appendonly-switched-on", "redis62"): "it does not show that it has found no AOF",
+    ("successor-dies-behind-a-cut", "redis8"): "it may hang forever when two nodes replicate each other",
+}
 _SERVER = re.compile(r"[\w.]+:\d{4,5}")
 _COMMAND = re.compile(r"(clusterboot|redis-cli|REDISCLI_AUTH=)")
 # There is no backup, all nodes of a cluster are in its file, and each start has cluster-enabled yes.
@@ -128,6 +132,11 @@ class Person:
 
     def note(self, text: str) -> None:
         self.world.journal.append(f"{time.monotonic() - self.began:6.1f} s  {text}")
+
+    def note_cluster(self) -> None:
+        """Note how things stand after a fault: the same seed may take another course next time."""
+        for line in ("status {}", "call {} -- CLUSTER NODES", "call {} -- ROLE"):
+            self.note(self.shell(f"clusterboot {line.format(self.cluster.file)}").stdout)
 
     def think(self) -> None:
         time.sleep(self.world.random.uniform(*self.pace))
@@ -273,7 +282,7 @@ class Person:
             self.think()
             self.type(command)
             wait_until(lambda: "SHUTDOWN" not in command or not any(map(self.world.runs, named)), "stopped")
-        elif re.match(r"kill |make sure that .* off", sentence):
+        elif re.match(r"(only if it stays stuck, )?kill |make sure that .* off", sentence):
             for index in named:
                 self.servers.kill(index)
         elif sentence == "wait a minute":
@@ -348,14 +357,20 @@ def missing(needed: Versions, present: Versions) -> list[str]:
 def play(name: str, kind: str, pace: tuple[float, float] = SLOW, *, screen: bool = False) -> Result:
     """Let a case or the disasters of a seed happen, and the robot save what is left."""
     chosen = CASES[name]._replace(from_screen=screen) if name in CASES else scenario(int(name), kind)
-    if kind == "redis62" and chosen.disasters == CASES["appendonly-switched-on"].disasters:
-        return Result(name, "skipped", "skipped: Redis 6.2 does not show that it has found no AOF")
+    for (case, server), why in _UNPLAYABLE.items():
+        if kind.startswith(server) and chosen.disasters == CASES[case].disasters:
+            return Result(name, "skipped", f"skipped: {name} on {kind}: {why}")
     world = World(kind, chosen.setup, int(name) if name.isdigit() else 0)
     world.journal.append(f"{chosen.setup}, from the {'screen' if chosen.from_screen else 'JSON'}")
     try:
         with world:
             world.journal += [disaster(world) for disaster in chosen.disasters]
-            outcome = Person(world, chosen, pace).save()
+            person = Person(world, chosen, pace)
+            try:
+                outcome = person.save()
+            except BadAdvice:
+                person.note_cluster()
+                raise
     except BadAdvice as fault:
         outcome = fault.outcome
         world.journal.append(f"{outcome}: {fault}")
