@@ -13,6 +13,7 @@ from types import MappingProxyType
 from clusterboot.addresses import Endpoint
 from clusterboot.command_lines import LOOK_AGAIN, REBALANCE, TAKEOVER, call, send
 from clusterboot.errors import Cause, Problem, Remedy, steps
+from clusterboot.nodes.borrowed import BARRIER
 from clusterboot.nodes.history import created_aof
 from clusterboot.nodes.lost_primaries import (
     LostPrimary,
@@ -23,7 +24,7 @@ from clusterboot.nodes.lost_primaries import (
     silent_seconds,
 )
 from clusterboot.nodes.ports import port, redis_cli
-from clusterboot.nodes.views import View, Views
+from clusterboot.nodes.views import View, Views, number
 from clusterboot.safety.absent_nodes import HOLD_BEFORE_START, READ_LOG, STOP_IF_STARTED
 from clusterboot.safety.held_copies import (
     delete_nodes_conf,
@@ -38,6 +39,9 @@ from clusterboot.safety.held_copies import (
 from clusterboot.safety.newer_replicas import costs_keys, danger, replicas_in_danger
 from clusterboot.topology import Auth
 from clusterboot.wording import agree, clause, count, duration, it_or_them, join_words
+
+# A replica migrates only from a primary that keeps this many others. It is the most that a mark can keep.
+_NO_MIGRATION = 7
 
 
 def urgent_problems(
@@ -80,14 +84,19 @@ def merged_clusters(
     clients = {name: redis_cli(view.ip, port(view, tls=False), auth) for name, view in others.items()}
     unheld, unheld_others = not_held(ours.values()), not_held(others.values())
     remedy: Remedy
-    if unheld or unheld_others:
+    mobile = _may_migrate(others)
+    if unheld or unheld_others or mobile:
         settings = old_settings([*unheld, *unheld_others])
+        if mobile:
+            barriers = join_words(sorted({view.config[BARRIER] for view in mobile}))
+            settings += f", and keep replicas in their shards (restore {BARRIER} {barriers} later too)"
         ours_held = send(
             {view.name: hold(view) for view in unheld}, everyone=not away and len(unheld) == len(ours)
         )
         lines = (f"{clients[view.name]} {command}" for view in unheld_others for command in hold(view))
+        pinned = (f"{clients[view.name]} CONFIG SET {BARRIER} {_NO_MIGRATION}" for view in mobile)
         hint = f"hold the copies in both clusters at once{settings}. Run this, then {LOOK_AGAIN}:"
-        remedy = {"hint": hint, "commands": (*ours_held, *lines)}
+        remedy = {"hint": hint, "commands": (*ours_held, *lines, *pinned)}
     else:
         off = f"make sure that {join_words([*away])} {agree('is', away)} off too" if away else ""
         # Until they are promoted, the other cluster's nodes would copy whatever starts at our addresses.
@@ -106,6 +115,15 @@ def merged_clusters(
         f"{clause(losing, 'loses its')} keys {when}."
     )
     yield costs_keys("clusters-merged", message, losing[0], next(iter(others)), **remedy)
+
+
+def _may_migrate(others: Views) -> list[View]:
+    """Return the nodes that may move to a primary without replicas before a person promotes them.
+
+    Valkey would delete their keys then, as keys of another shard.
+    """
+    barriers = ((view, view.config.get(BARRIER)) for view in others.values() if view.kind == "valkey")
+    return [view for view, barrier in barriers if view.keys and barrier and number(barrier) < _NO_MIGRATION]
 
 
 def _separate(

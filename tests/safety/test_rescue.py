@@ -183,6 +183,19 @@ def test_of_two_merged_clusters_one_stops_before_the_other_takes_over(
     assert problem.commands[-1] == f"{clients[0]} CLUSTER FORGET {ours['b'].id}"
 
 
+@pytest.mark.parametrize(("barrier", "stopped"), [("1", False), ("7", True)])
+def test_valkey_is_promoted_only_once_no_replica_can_migrate(barrier: str, stopped: bool) -> None:
+    """A replica that moves after the look would delete its keys when it takes over another shard."""
+    view = held(living(shards()))["A"]
+    config = {**view.config, "cluster-migration-barrier": barrier}
+    others = Views({"A": replace(view, info={**view.info, "valkey_version": "9.1.2"}, config=config)})
+    [problem] = merged_clusters(held(living(shards())), others, ["A"])
+    assert (problem.unless is not None) == stopped
+    assert (
+        "redis-cli -h 10.0.0.1 -p 8001 CONFIG SET cluster-migration-barrier 7" in problem.commands
+    ) != stopped
+
+
 def test_a_line_for_a_node_outside_the_topology_has_the_login_and_not_the_password() -> None:
     assert redis_cli("h", 1, None) == "redis-cli -h h -p 1"
     logins = (Auth("ops", password_env="PW"), Auth(password_file=Path("my file")), Auth(password=Secret("x")))
