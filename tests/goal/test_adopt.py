@@ -243,7 +243,7 @@ def test_keys_of_a_member_without_slots_are_refused_except_by_a_rebalance() -> N
     [refusal] = adopt(THREE, views).refusals
     assert refusal.code == "keys-without-slots"
     assert "up TOPOLOGY --rebalance" in str(refusal.hint)
-    assert refusal.commands == (REBALANCE,)
+    assert (refusal.unless, refusal.commands) == (None, (REBALANCE,))
     assert adopt(THREE, views, rebalance=True).refusals == ()
     # A node that joins with keys becomes a primary: as a replica it would lose them.
     four = file("a b c d", replicas=1)
