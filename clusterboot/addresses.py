@@ -43,3 +43,8 @@ def is_loopback_address(ip: str) -> bool:
 def is_loopback(host: str) -> bool:
     """Return whether `host`, a name or an address, can only mean the machine that dials it."""
     return host.lower().removesuffix(".") == "localhost" or is_loopback_address(host)
+
+
+def is_socket(host: str) -> bool:
+    """Return whether `host` is the path of a Unix socket, which only clusterboot's own servers have."""
+    return host.startswith("/")

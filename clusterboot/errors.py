@@ -33,6 +33,7 @@ class Exit(IntEnum):
 
 
 SIGNALS = (Exit.SIGINT, Exit.SIGTERM, Exit.SIGHUP, Exit.SIGQUIT, Exit.SIGUSR1)
+RESUME = "continue with:"
 
 
 class Cause(Flag):
@@ -252,6 +253,15 @@ class Problem(NamedTuple):
     def as_server_step(self) -> Problem:
         """Return the problem with its hint in `unless`, where scripts look for steps on a server."""
         return self._replace(unless=self.hint, hint=None)
+
+    def resumed_with(self, command: str) -> Problem:
+        """Return the problem of a run that has stopped halfway, with the `command` that continues it."""
+        if self.exit in SIGNALS or not self.advice:
+            return self.with_hint(RESUME, extra_lines=(command,))
+        # Other lines to paste may save keys: nothing comes between them and their hint.
+        if self.extra_lines or self.commands_below:
+            return self
+        return self.with_remarks(f"then {RESUME}")._replace(extra_lines=(command,))
 
     def with_remarks(self, *remarks: str) -> Problem:
         """Return the problem with more to say after its hint."""

@@ -14,6 +14,7 @@ from clusterboot.slots import Slots
 
 if TYPE_CHECKING:
     from clusterboot.diagnosis.verdict import Verdict
+    from clusterboot.manifest import Shard
     from clusterboot.nodes.views import Views
     from clusterboot.plan.contents import Balanced
     from clusterboot.plan.placement import Placement
@@ -94,7 +95,7 @@ class UpResult(NamedTuple):
     `plan` is what was missing at first, `steps` what was done, `started` how many local servers were started.
     `moved` and `retired` (names) are what `--rebalance` did, `transfers` what a dry run would move, and
     `half_moved` how many open slots it would finish before. `balanced` is there where it has measured what
-    slots contain.
+    slots contain. `repaired`: it has finished open slots, or restored settings.
     """
 
     topology: Topology
@@ -114,6 +115,13 @@ class UpResult(NamedTuple):
     transfers: tuple[Transfer, ...] = ()
     half_moved: int = 0
     balanced: Balanced | None = None
+    repaired: bool = False
+
+    @property
+    def changed(self) -> bool:
+        """Whether anything was changed, or in a dry run would be."""
+        done = self.steps or self.started or self.moved.slots or self.retired or self.repaired
+        return self.missing if self.dry_run else bool(done or (self.boost and self.boost.used))
 
     @property
     def missing(self) -> bool:
@@ -240,10 +248,47 @@ class Answer(NamedTuple):
 
 
 class CallResult(NamedTuple):
-    """The different answers to one command, and why other nodes have none."""
+    """The different answers to one command, why other nodes have none, and if it may have `changed` any."""
 
     answers: tuple[Answer, ...]
     errors: tuple[Problem, ...] = ()
+    changed: bool = False
+
+
+class BackupResult(NamedTuple):
+    """A complete backup in `folder`."""
+
+    folder: str
+    shards: tuple[Shard, ...]
+    seconds: float
+    warnings: tuple[Problem, ...] = ()
+
+
+Existing = Literal["keep", "replace"]
+"""What `restore` does with a key that the cluster has already."""
+
+
+class RestoreResult(NamedTuple):
+    """What was restored from some `files` into some `primaries`, or with `dry_run` would be.
+
+    `keys` were written, with `size` bytes, and include those that `replaced` others. The `expired` and `kept`
+    ones were not. `libraries` of functions were loaded. `memory` is about how many bytes the primaries need
+    more, and `fullest` the highest percentage of its maxmemory that one of them reaches.
+    """
+
+    files: int
+    primaries: int = 0
+    keys: int = 0
+    size: int = 0
+    expired: int = 0
+    kept: int = 0
+    replaced: int = 0
+    libraries: int = 0
+    memory: int = 0
+    fullest: int | None = None
+    seconds: float = 0.0
+    dry_run: bool = False
+    warnings: tuple[Problem, ...] = ()
 
 
 class DownResult(NamedTuple):
@@ -287,7 +332,20 @@ class LsResult(NamedTuple):
 
 
 PhaseName = Literal[
-    "look", "lower", "meet", "mesh", "replicate", "ready", "restore", "move", "retire", "down", "roll"
+    "look",
+    "lower",
+    "meet",
+    "mesh",
+    "replicate",
+    "ready",
+    "restore",
+    "move",
+    "retire",
+    "down",
+    "roll",
+    "backup",
+    "check",
+    "copy",
 ]
 
 
@@ -330,6 +388,15 @@ class Moved(NamedTuple):
     seconds: float
 
 
+class Copied(NamedTuple):
+    """How far a backup or a restore has got: `keys` of about `all_keys`, with `size` bytes, in `seconds`."""
+
+    keys: int
+    all_keys: int
+    size: int
+    seconds: float
+
+
 class Warned(NamedTuple):
     """A problem that does not stop the run."""
 
@@ -342,7 +409,7 @@ class Note(NamedTuple):
     text: str
 
 
-Event = Phase | Planned | Done | Looked | Moved | Warned | Note
+Event = Phase | Planned | Done | Looked | Moved | Copied | Warned | Note
 
 
 Reporter = Callable[[Event], None]

@@ -160,10 +160,13 @@ def divide(wants: Mapping[str, Slots | float]) -> dict[str, Slots]:
 
 
 def slot_of(key: str) -> int:
+    """Return the slot of a key whose bytes were decoded with "surrogateescape"."""
+    return slot_of_bytes(key.encode(errors="surrogateescape"))
+
+
+def slot_of_bytes(data: bytes) -> int:
     """Return the slot of a key: of the part between the first { and the next }, unless that is empty."""
-    data = key.encode(errors="surrogateescape")
     start = data.find(b"{")
-    end = data.find(b"}", start + 1)
-    if start >= 0 and end > start + 1:
+    if start >= 0 and (end := data.find(b"}", start + 1)) > start + 1:
         data = data[start + 1 : end]
     return crc_hqx(data, 0) % COUNT

@@ -20,6 +20,11 @@ def duration(number: float) -> str:
     return f"{round(number, 1 if number >= 1 else 2):g} s"
 
 
+def megabytes(size: float) -> str:
+    """Return a number of bytes as text: "1,200 MB"."""
+    return f"{size / 1e6:,.0f} MB"
+
+
 def beginning(text: str, length: int) -> str:
     """Return `text`; if it is too long, its first `length` characters and how many more there are."""
     more = len(text) - length

@@ -25,6 +25,7 @@ ROOMS: dict[str, str] = {
     "addresses": "",
     "command_lines": "",
     "slots": "errors",
+    "manifest": "slots",
     "wording": "",
     "background": "",
     "deadline": "",
@@ -36,7 +37,7 @@ ROOMS: dict[str, str] = {
     "results": f"{GROUND} nodes plan diagnosis",
     "goal": f"{GROUND} nodes plan safety diagnosis results",
     "wire": "errors wording topology",
-    "disk": "errors wording background topology",
+    "disk": "errors slots manifest wording background topology",
     "local": "errors wording topology disk",
     "settings": "errors wording background topology nodes results wire",
     "jobs": "errors slots wording nodes plan wire",
@@ -45,10 +46,14 @@ ROOMS: dict[str, str] = {
     "bootstrap": f"{PURE_ROOMS} wire settings jobs loop rebalance",
     "roll": f"{PURE_ROOMS} deadline wire settings loop rebalance bootstrap",
     "throwaway": f"{PURE_ROOMS} background deadline wire disk local loop bootstrap",
+    "transfer": f"{PURE_ROOMS} manifest deadline wire disk local jobs loop rebalance throwaway",
+    "backup": f"{PURE_ROOMS} manifest wire disk transfer",
+    "restore": f"{PURE_ROOMS} wire disk local loop throwaway transfer",
     "pytest_plugin": "errors throwaway",
     "render": PURE_ROOMS,
     "commands": (
-        f"{PURE_ROOMS} background deadline wire disk local settings loop bootstrap roll throwaway render"
+        f"{PURE_ROOMS} background deadline wire disk local settings loop bootstrap roll throwaway "
+        "transfer backup restore render"
     ),
     "cli": "errors commands",
     "__main__": "cli",
@@ -69,8 +74,8 @@ MODULES: dict[str, str] = {
     ),
     "diagnosis": ("verdict bus blocked wrong_address lasting gaps priority reasons replicas diagnose"),
     "goal": "stages situation refusals standalone differences adopt examine describe",
-    "wire": "node_commands replies ask traffic connection resolve failures client",
-    "disk": "records kept_values installation topology_file log",
+    "wire": "node_commands replies traffic raw ask connection resolve failures client",
+    "disk": "records kept_values installation topology_file log new_backup rdb_files",
     "local": "process binary server spawned spawn_plan launch shutdown clusters",
     "settings": "restore boost grace helper helper_client",
     "jobs": "arrival job valkey redis running",
@@ -85,12 +90,16 @@ MODULES: dict[str, str] = {
         "target_memory claims successors modules functions measure copying resurrected_keys balance atomic "
         "move half_moved_slots retire take_over rebalance"
     ),
-    "throwaway": "remains guardian_client guardian cluster fixture",
+    "throwaway": "remains guardian_client guardian cluster fixture rdb_server",
+    "transfer": "session shards snapshot router batches target_checks inventory key_writer libraries",
     "render": (
         "troubleshooting words github page problems tables plan_text reporter deferred text live json script"
     ),
-    "commands": ("process node_arguments connect shell run status call plan explain init down roll spawn up"),
-    "cli": "app flags main",
+    "commands": (
+        "process node_arguments connect shell run status call plan explain init down roll spawn up "
+        "backup restore"
+    ),
+    "cli": "app parameters flags main",
 }
 # The rooms and modules that may use the connections. All others get the nodes as `wire/ask.Asker`.
 DOORS = {"wire/client": {"wire", "settings/helper", "throwaway", "commands"}, "wire/connection": {"wire"}}
@@ -107,6 +116,7 @@ PACKAGES = {
 PURE = {
     *PURE_ROOMS.split(),
     *ANYWHERE,
+    "manifest",
     "wire/node_commands",
     "wire/replies",
     "wire/traffic",
@@ -327,7 +337,7 @@ def test_the_picture_of_the_rooms_shows_the_table() -> None:
     """Each arrow of docs/architecture.md is in the table, and each entry of the table follows from arrows."""
     text = (ROOT.parent / "docs" / "architecture.md").read_text()
     drawn = re.findall(r"^    (\w+)(?:\[.*?\])? --> (\w+)", text, re.MULTILINE)
-    ground = {name for name, allowed in ROOMS.items() if allowed in ("", "errors")}
+    ground = {name for name, allowed in ROOMS.items() if allowed in ("", "errors", "slots")}
 
     def reach(name: str) -> set[str]:
         ends = {end for start, end in drawn if start == name}

@@ -1,61 +1,32 @@
-"""The flags of each command, shared ones first. Commands import what they need when they are called."""
+"""The flags of each command. Commands import what they need when they are called."""
 # ruff: noqa: B008 - typer reads options from the defaults of parameters
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Literal
 
 import typer
 
-from clusterboot.cli.app import app, command, flag, option, shell, shell_script, variable
-from clusterboot.commands.connect import ConnectOptions, default_file
-from clusterboot.commands.down import files_and_clusters, topology_files
-from clusterboot.commands.explain import codes
-
-
-def argument(
-    text: str, complete: Callable[[str], list[str]] = topology_files, metavar: str = "TOPOLOGY"
-) -> Any:
-    """Return an argument with this help; `complete` returns what shells offer."""
-    return typer.Argument(metavar=metavar, help=text, show_default=False, autocompletion=complete)
-
-
-def _seconds(limit: str, *, more: str = "") -> Any:
-    text = f"{limit} Default: one second per node, at least 60{more}."
-    return variable("timeout", text, default=None, metavar="SECONDS", least=0.1)
-
-
-# Without a file, all commands but `run` and `down` read topology.yaml.
-File = Annotated[Path | None, argument("The YAML file; - is stdin. Default: topology.yaml.")]
-NamedFile = Annotated[Path, argument("The YAML file; - is stdin.")]
-Files = Annotated[list[Path] | None, argument("The YAML files; - is stdin. Default: topology.yaml.")]
-FileOrMember = Annotated[
-    Path | None,
-    argument(
-        "The topology file (YAML; - is stdin), by default topology.yaml, or any member of a cluster.",
-        metavar="TOPOLOGY|HOST:PORT",
-    ),
-]
-FileOrName = Annotated[
-    Path,
-    argument(
-        "The topology file (YAML; - is stdin), or the name of a spawned cluster as 'ls' shows it.",
-        files_and_clusters,
-    ),
-]
-Strategy = Literal["star", "chain"]
-STRATEGY = option("--strategy", "How the nodes meet; overrides the file.")
-TIMEOUT = _seconds("Time limit for the run.")
-WAIT = variable(
-    "wait",
-    "Wait for what passes by itself, such as nodes that do not answer yet.",
-    default=0.0,
-    metavar="SECONDS",
-    least=0.0,
+from clusterboot.cli.app import app, command, flag, option, shell, shell_script
+from clusterboot.cli.parameters import (
+    ASK_PASS,
+    PROGRESS_TIMEOUT,
+    STRATEGY,
+    TIMEOUT,
+    WAIT,
+    File,
+    FileOrMember,
+    FileOrName,
+    Files,
+    NamedFile,
+    Strategy,
+    any_path,
+    argument,
+    time_limit,
 )
-ASK_PASS = flag("--ask-pass", "Prompt for the password of nodes without one in the topology.")
+from clusterboot.commands.connect import ConnectOptions, default_file
+from clusterboot.commands.explain import codes
 
 
 @command("clusterboot init", "clusterboot init orders.yaml 10.0.0.{1..6}:6379")
@@ -148,7 +119,7 @@ def up(
         "NODE",
     ),
     wait: float = WAIT,
-    timeout: float | None = _seconds(
+    timeout: float | None = time_limit(
         "Time limit for the run.", more=", and --wait; with --rebalance only while nothing moves"
     ),
     ask_pass: bool = ASK_PASS,
@@ -179,7 +150,7 @@ def status(
         "--interval", "With --watch: the time between two looks. Default: 1.", "SECONDS", least=0.1
     ),
     wait: float = WAIT,
-    timeout: float | None = _seconds(
+    timeout: float | None = time_limit(
         "Time limit for the run; with --watch, for each look.", more=", and --wait"
     ),
     username: str | None = option("--username", "With HOST:PORT: the ACL user of the nodes.", "NAME"),
@@ -204,7 +175,7 @@ def roll(
         "--since", "Leave out nodes that have started after this time, as the first run prints it.", "TIME"
     ),
     dry_run: bool = flag("--dry-run", "Print the steps; change nothing."),
-    timeout: float | None = _seconds("Time limit for each wait while nothing moves; not for the command."),
+    timeout: float | None = time_limit("Time limit for each wait while nothing moves; not for the command."),
     ask_pass: bool = ASK_PASS,
 ) -> int:
     """Restart or upgrade all nodes, one after the other. Clients go on meanwhile.
@@ -240,6 +211,44 @@ def call(
 
     return call.call(
         shell, topology, context.obj, connect, primaries=primaries, replicas=replicas, nodes=nodes or ()
+    )
+
+
+@command("clusterboot backup topology.yaml backups/monday")
+def backup(
+    topology: NamedFile,
+    folder: Annotated[Path, argument("A new or empty folder.", any_path, "DIR")],
+    timeout: float | None = PROGRESS_TIMEOUT,
+    ask_pass: bool = ASK_PASS,
+) -> int:
+    """Save all keys into a folder, as one RDB file per shard."""
+    from clusterboot.commands import backup
+
+    return backup.backup(shell, topology, folder, ConnectOptions(timeout, ask_pass))
+
+
+@command(
+    "clusterboot restore backups/monday topology.yaml --dry-run",
+    "clusterboot restore backups/monday topology.yaml",
+)
+def restore(
+    sources: Annotated[list[Path], argument("A backup folder, or RDB files.", any_path, "SOURCE")],
+    topology: NamedFile,
+    existing: Literal["keep", "replace"] | None = option(
+        "--existing",
+        "Allow a cluster that has keys: keep its keys, or replace those that the backup has too.",
+    ),
+    server: str | None = option("--server", "The server program that reads the files.", "PATH"),
+    dry_run: bool = flag("--dry-run", "Print what would be restored and whether it fits; change nothing."),
+    timeout: float | None = PROGRESS_TIMEOUT,
+    ask_pass: bool = ASK_PASS,
+) -> int:
+    """Write the keys of a backup into a cluster of any shape."""
+    from clusterboot.commands import restore
+
+    connect = ConnectOptions(timeout, ask_pass)
+    return restore.restore(
+        shell, sources, topology, connect, existing=existing, server=server, dry_run=dry_run
     )
 
 
@@ -331,7 +340,7 @@ def run(
     settings: list[str] | None = option("--set", "A setting of all servers; can be repeated.", "K=V"),
     info: Path | None = option("--info", "Write the nodes to this file as JSON.", "FILE"),
     keep_logs: Path | None = option("--keep-logs", "Copy the servers' logs there if the run fails.", "DIR"),
-    timeout: float | None = _seconds("Time limit for forming the cluster."),
+    timeout: float | None = time_limit("Time limit for forming the cluster."),
 ) -> int:
     """Run a command with a cluster that is removed afterwards.
 

@@ -20,6 +20,10 @@ from clusterboot.errors import Exit, Problem
 
 _GLOBAL_FLAGS = frozenset({"-q", "--quiet", "-v", "--verbose", "--debug", "--no-color"})
 _GLOBAL_OPTIONS = frozenset({"-o", "--output", "--log"})
+_TWO_PATHS = {
+    "backup": "backup topology.yaml backups/monday",
+    "restore": "restore backups/monday topology.yaml",
+}
 _UNEXPECTED = "unexpected argument"
 # The messages of typer are foreign: it has no codes for them, so that their text has to be read.
 _PLAIN_ENGLISH = (
@@ -101,6 +105,8 @@ def _refuse(message: str, command: str, given: Sequence[str]) -> int:
     hint = f"run 'clusterboot {command} --help'" if command in COMMANDS else "run 'clusterboot --help'"
     if without_dashes:
         hint = f"the command follows two dashes: clusterboot {command} topology.yaml -- COMMAND"
+    elif message.startswith("Missing argument") and command in _TWO_PATHS:
+        hint = "name both, as in: clusterboot " + _TWO_PATHS[command]
     elif "'TOPOLOGY'" in message:
         example = f"{command} topology.yaml{' -- COMMAND' if command in WITH_COMMAND else ''}"
         hint = f"name the file: clusterboot {example}; 'clusterboot init' writes one"

@@ -117,6 +117,12 @@ def read_access(
     return Access(topology, credentials, deadline, security_warnings(topology, file))
 
 
+def limit_only_standstill(deadline: Deadline) -> None:
+    """Let a deadline limit only the time without progress: moving or copying keys may take hours."""
+    deadline.bounded = False
+    limit_output(lambda: deadline.seconds, results=False)
+
+
 def access_to(member: Topology, username: str | None, options: ConnectOptions) -> Access:
     """Read the password of the only node of a topology, which options describe."""
     from clusterboot.disk.topology_file import read_passwords

@@ -96,7 +96,12 @@ def _reset(shell: Shell, file: Path, access: connect.Access, *, yes: bool, flush
                     records.forget_lowered_settings(topology, await set_marks(fleet, recorded))
                 seconds = deadline.left()
                 helper = HelperClient(topology, access.credentials, seconds + OVERTIME, tap=shell.log_file)
-                return await reset(topology, fleet, report, helper, flush=flush, timeout=seconds, sure=sure)
+                try:
+                    return await reset(
+                        topology, fleet, report, helper, flush=flush, timeout=seconds, sure=sure
+                    )
+                finally:
+                    shell.changed = report.phase is not None and report.phase.name == "down"
 
     if not yes:
         # What is refused anyway is refused before the question.

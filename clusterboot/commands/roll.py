@@ -19,7 +19,7 @@ from clusterboot.commands.connect import OVERTIME, ConnectOptions, connected, re
 from clusterboot.commands.process import limit_output, run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.disk.kept_values import KeptValues
-from clusterboot.errors import ClusterbootError, Exit, Interrupted, Kind, usage_error
+from clusterboot.errors import RESUME, ClusterbootError, Exit, Interrupted, Kind, usage_error
 from clusterboot.results import RollResult
 from clusterboot.settings.helper_client import HelperClient
 from clusterboot.throwaway import guardian_client
@@ -27,7 +27,6 @@ from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import until
 from clusterboot.wording import count
 
-_RESUME = "continue with:"
 _FIELDS = ("host", "port", "name", "zone")
 # Runs a command and exits with its status; after a signal with the number that shells use.
 _RUN = """
@@ -101,12 +100,7 @@ def _fail(shell: Shell, failed: ClusterbootError, restarts: _Restarts) -> Exit:
     if number := sum(step.kind == "restart" for step in failed.outcome.steps):
         shell.note(f"{count(number, 'node')} restarted before this")
     first, *others = failed.problems
-    if isinstance(failed, Interrupted) or not first.advice:
-        first = first.with_hint(_RESUME, extra_lines=(restarts.resume,))
-    # Other lines to paste may save keys: nothing comes between them and their hint.
-    elif not (first.extra_lines or first.commands_below):
-        first = first.with_remarks(f"then {_RESUME}")._replace(extra_lines=(restarts.resume,))
-    problems = (first, *others)
+    problems = (first.resumed_with(restarts.resume), *others)
     return shell.fail("roll", problems, render.json.roll(failed.outcome, problems))
 
 
@@ -122,8 +116,8 @@ class _Restarts:
     async def restart(self, node: Node, descriptors: Sequence[int]) -> int:
         """Run the command for a node, with these descriptors open, and return its exit status."""
         if not self.begun:
-            self._shell.note(f"If this run is killed, {_RESUME}\n{self.resume}")
-        self.begun = True
+            self._shell.note(f"If this run is killed, {RESUME}\n{self.resume}")
+        self.begun = self._shell.changed = True
         process = _start(_filled(self._command, node), descriptors)
 
         async def running() -> bool:

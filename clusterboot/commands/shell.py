@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from clusterboot.wire.traffic import Exchange, OnExchange
 
 # Commands that talk to nodes: what --verbose and --log are about.
-_TALKING = frozenset({"up", "status", "down", "roll", "call", "run", "init"})
+_TALKING = frozenset({"up", "status", "down", "roll", "call", "run", "init", "backup", "restore"})
 
 
 @dataclass
@@ -46,6 +46,8 @@ class Shell:
     # What learns of each command that is sent to a node, and the part of it that is the file of --log.
     tap: OnExchange | None = None
     log_file: LogFile | None = None
+    # A command sets this at its first change, so that its JSON says so however it fails.
+    changed: bool = False
 
     def without(self, option: Literal["output", "quiet"]) -> None:
         """Ignore an option that comes from a variable; an option on the command line stays."""
@@ -107,6 +109,7 @@ class Shell:
         if self.json:
             try:
                 failure = document or render.json.failure(command, problems)
+                failure["changed"] |= self.changed
                 write(render.json.dumps(failure, line=self.json_line) + "\n")
             except ClusterbootError as unwritten:
                 # A command that failed for the same reason has reported it.

@@ -13,8 +13,15 @@ from typing import TYPE_CHECKING
 
 from clusterboot import render
 from clusterboot.command_lines import DOWN
-from clusterboot.commands.connect import OVERTIME, Access, ConnectOptions, connected, read_access
-from clusterboot.commands.process import limit_output, run_async
+from clusterboot.commands.connect import (
+    OVERTIME,
+    Access,
+    ConnectOptions,
+    connected,
+    limit_only_standstill,
+    read_access,
+)
+from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import ClusterbootError, Exit, from_problems, usage_error
 from clusterboot.loop.request import Request
@@ -51,14 +58,13 @@ def up(
     access = read_access(file, options, strategy, _check_slots if rebalance else lambda topology: None)
     warnings, local, keep = access.warnings, None, None
     if rebalance and options.timeout is None:
-        # While slots move, the default bounds only the time without progress.
-        access.deadline.bounded = False
-        limit_output(lambda: access.deadline.seconds, results=False)
+        limit_only_standstill(access.deadline)
     if spawn:
         from clusterboot.commands.spawn import start_servers
 
         local = start_servers(shell, file, access)
         warnings += local.warnings
+        shell.changed = bool(local.names)
     if rebalance:
         from clusterboot.disk.kept_values import KeptValues
 

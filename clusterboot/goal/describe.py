@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import pairwise
+from pathlib import Path
 
 from clusterboot.addresses import BUS_OFFSET, Endpoint, is_numeric
 from clusterboot.command_lines import REBALANCE, STATUS
@@ -17,7 +18,8 @@ from clusterboot.nodes.addressing import contradictions
 from clusterboot.nodes.views import Peer, View, Views, grouped
 from clusterboot.plan.shares import moves
 from clusterboot.slots import COUNT, NONE, Slots
-from clusterboot.topology import Announce, Node, Retire, Topology
+from clusterboot.topology import Announce, Auth, Node, Retire, Topology
+from clusterboot.topology.model import Secret
 from clusterboot.wording import agree, it_or_them, shortened
 
 Answers = Mapping[str, tuple[Endpoint, View]]
@@ -55,6 +57,33 @@ def describe(answers: Answers) -> Topology:
         retire=tuple(Retire(id_, id_) for id_ in gone),
         warnings=tuple(_warnings(silent, gone)),
     )
+
+
+def describe_with_access(topology: Topology, views: Views, folder: Path) -> Topology:
+    """Return the running cluster of a topology, with the names, zones, logins and TLS of that file.
+
+    It has a variable in place of each password. Its paths are absolute: relative ones start at `folder`.
+    """
+    # `describe` names a node that does not answer by its address.
+    listed = {key: node for node in topology.reached for key in (node.address, node.name)}
+    known = (view for view in views.values() if view.name in listed)
+    answers = {view.id: (Endpoint(listed[view.name].host, listed[view.name].port), view) for view in known}
+    variables: dict[Secret, str] = {}
+
+    def absolute(path: Path | None) -> Path | None:
+        return path and folder / path
+
+    def completed(node: Node) -> Node:
+        own = listed.get(node.name, topology.nodes[0]._replace(zone=None))
+        auth = own.auth and own.auth._replace(password_file=absolute(own.auth.password_file))
+        if auth and auth.password:
+            unused = f"REDIS_PASSWORD_{len(variables) + 1}" if variables else "REDIS_PASSWORD"
+            auth = Auth(auth.username, password_env=variables.setdefault(auth.password, unused))
+        return node._replace(zone=own.zone, auth=auth)
+
+    running, tls = describe(answers), topology.tls
+    tls = tls and tls._replace(ca=absolute(tls.ca), cert=absolute(tls.cert), key=absolute(tls.key))
+    return running._replace(nodes=tuple(map(completed, running.nodes)), tls=tls)
 
 
 def _members(answers: Answers) -> tuple[dict[str, Peer], list[str]]:

@@ -48,7 +48,7 @@ def exited(server: Server, status: int, offset: int = 0) -> Problem:
     if (taken := _IN_USE.search(log)) is not None:
         return in_use(server, int(taken[1]))
     how = f"exit status {status}" if status >= 0 else f"killed by signal {-status}"
-    lines = _last_lines(log)
+    lines = last_lines(log)
     output = f": {lines}" if lines else " with no output"
     # Servers write only "can't update cluster config file", or nothing at all.
     hint = "correct servers.config or --set, or choose another server"
@@ -72,7 +72,7 @@ def with_open_bus(server: Server, offset: int = 0) -> Server | None:
 
 def not_answering(server: Server, timeout: float) -> Problem:
     """Return the problem of a server that runs and has not answered within `timeout` seconds."""
-    lines = _last_lines(_log(server, 0))
+    lines = last_lines(_log(server, 0))
     log = f"; its log ends with: {lines}" if lines else ""
     message = f"the server runs but does not answer on port {server.port} after {round(timeout, 1):g} s{log}."
     hint = "check servers.config or --set (bind, unixsocket), or give it more time with --timeout"
@@ -90,7 +90,7 @@ def _log(server: Server, offset: int) -> str:
     return text
 
 
-def _last_lines(log: str) -> str:
+def last_lines(log: str) -> str:
     """Return the last lines of a log as one line without control characters and final full stop.
 
     If there are errors, only these: the lines before them report progress, or give advice for this machine.

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from clusterboot.errors import Cause, NodeFailed, Problem, node_problem
 from clusterboot.results import Answer, CallResult
 from clusterboot.wire.ask import ROLE, Asker, ask_all, ask_or_raise
-from clusterboot.wire.node_commands import name_of
+from clusterboot.wire.node_commands import name_of, only_reads
 from clusterboot.wire.replies import CHECK_PROCESS, Command, Rejected, Reply, explain, harmless, items
 from clusterboot.wording import agree, shortened
 
@@ -77,4 +77,6 @@ async def call(fleet: Asker, names: Sequence[str], command: Command, seconds: fl
         else:
             answers.append(Answer(tuple(nodes), first))
         replies = {name: reply for name, reply in replies.items() if name not in nodes}
-    return CallResult(tuple(answers), tuple(problems))
+    # A node that has not answered may have run the command all the same.
+    ran = bool(answers) or any(problem.cause in Cause.SILENT | Cause.HUNG_UP for problem in silent.values())
+    return CallResult(tuple(answers), tuple(problems), changed=ran and not only_reads(command))

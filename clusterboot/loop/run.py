@@ -60,6 +60,7 @@ class NoRebalance:
         self.contents: Contents | None = None
         self.transfers: tuple[Transfer, ...] = ()
         self.moved = MoveReport()
+        self.repaired = False
         self.retired: tuple[str, ...] = ()
         self.unfinished: Problem | None = None
         self.all_moved = False
@@ -294,5 +295,6 @@ def outcome(run: Run, plan: Plan | None = None) -> UpResult:
         warnings=tuple(run.warned),
         moved=rebalance.moved,
         retired=rebalance.retired,
+        repaired=rebalance.repaired or bool(boost.restored),
         transfers=rebalance.transfers if run.dry_run else (),
     )

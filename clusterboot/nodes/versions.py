@@ -81,6 +81,11 @@ def reads(sent: Format, reader: Format) -> bool:
     return sent <= reader and not foreign
 
 
+def server_title(view: View) -> str:
+    """Return the server of a node as its makers write it: "Valkey 9.1.2"."""
+    return _version(view).capitalize()
+
+
 def can_replicate(primary: View, replica: View) -> bool:
     """Return whether the version of `replica` can replicate that of `primary`, whatever data it has."""
     return reads(format_of(primary), format_of(replica))

@@ -25,7 +25,7 @@ _MEMBERS = {
     "array": ("ARCOUNT", 0.25e-6),  # since Redis 8.10
 }
 # A member takes at least 24 bytes if a value is not one piece of memory, and an element of an array 8.
-_MAX_SECONDS_PER_BYTE = _SECONDS_PER_BYTE + 1e-6 / 24
+MAX_SECONDS_PER_BYTE = _SECONDS_PER_BYTE + 1e-6 / 24
 # MEMORY USAGE can be told to walk through this many members, and needs up to 0.2 µs for each on an idle
 # machine. A source that needs longer, because it is slow or busy, needs longer for MIGRATE too.
 _WALKED, _SECONDS_PER_STEP, _WALKS = 100_000, 0.2e-6, 3
@@ -76,7 +76,7 @@ async def too_big(
     Raises NodeFailed.
     """
     allowed = node_timeout / 2
-    light = allowed / _MAX_SECONDS_PER_BYTE
+    light = allowed / MAX_SECONDS_PER_BYTE
     if 0 < number(source.info.get("used_memory_dataset", "")) < light:
         return []
     biggest = Weight("")

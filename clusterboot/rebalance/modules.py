@@ -39,7 +39,7 @@ async def unreadable(fleet: Asker, source: View, target: View, slots: Slots) -> 
     if not lacks or not source.keys:
         return []
     try:
-        kind = await _module_type(fleet, source, slots)
+        kind = await module_type(fleet, source, slots)
     except NodeFailed as failed:
         # On Valkey the user does not need access to keys: a job whose key is refused fails, and loses none.
         if source.kind == "valkey" and failed.problems[0].cause is Cause.NO_PERMISSION:
@@ -54,7 +54,7 @@ async def unreadable(fleet: Asker, source: View, target: View, slots: Slots) -> 
     return [refusal("module-missing", message, target.name, source.name, hint).as_server_step()]
 
 
-async def _module_type(fleet: Asker, view: View, slots: Slots) -> str:
+async def module_type(fleet: Asker, view: View, slots: Slots) -> str:
     """Return the type of a key in `slots` that is of a module, or ""."""
     [sizes] = await fleet.ask(view.name, _SIZES)
     counted = [number(size.partition("=")[2]) for size in ",".join(_COUNTED.findall(text(sizes))).split(",")]

@@ -254,7 +254,7 @@ class Rebalance(NoRebalance):
             run.report(Note("there are keys that no client finds: watching whether somebody moves slots"))
         self._mover.joined = frozenset()
         if await settle(run.fleet, run.names, goal.views, self._mover, lost):
-            self.transfers = ()
+            self.transfers, self.repaired = (), True
             return await next_goal(run)
         return goal
 

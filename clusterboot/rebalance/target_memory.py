@@ -13,6 +13,7 @@ from clusterboot.nodes.views import View, Views, number
 from clusterboot.results import Transfer
 from clusterboot.slots import Slots
 from clusterboot.wire.ask import Asker
+from clusterboot.wording import megabytes
 
 # Keys need more room if their tables grow, and clients continue to write.
 _RESERVE = 1.1
@@ -33,15 +34,11 @@ def too_little_memory(transfers: Sequence[Transfer], views: Views) -> list[Probl
     for name, extra in needed.items():
         used, most = (number(views[name].info.get(key, "")) for key in ("used_memory", "maxmemory"))
         if most and used + extra > most:
-            would = f"would use about {_mb(used + extra)} of memory once the slots are there"
-            message = f"{name} {would}, and its maxmemory is {_mb(most)}."
+            would = f"would use about {megabytes(used + extra)} of memory once the slots are there"
+            message = f"{name} {would}, and its maxmemory is {megabytes(most)}."
             hint = f"raise maxmemory on {name}, or give it fewer slots (weight in the topology)"
             problems.append(refusal("too-little-memory", message, name, hint=hint))
     return problems
-
-
-def _mb(size: float) -> str:
-    return f"{size / 1e6:,.0f} MB"
 
 
 @asynccontextmanager

@@ -56,6 +56,14 @@ _EMPTY: Mapping[str, Document] = {
     "status": {"ready": False, "mesh": False, "reasons": [], "nodes": []},
     "roll": {"steps": [], "left": [], "nodes": [], "seconds": 0.0, "dry_run": False},
     "call": {"answers": []},
+    "backup": {"folder": None, "shards": [], "keys": 0, "bytes": 0, "seconds": 0.0},
+    "restore": {
+        "source": [],
+        **dict.fromkeys(("keys", "expired", "kept", "replaced", "bytes", "libraries"), 0),
+        "memory": None,
+        "seconds": 0.0,
+        "dry_run": False,
+    },
     "down": {"stopped": [], "gone": [], "reset": [], "left": [], "kept": False},
     "ls": {"clusters": []},
     "explain": {"entries": []},
@@ -75,7 +83,8 @@ def failure(command: str, errors: Sequence[Problem], warnings: Sequence[Problem]
 
 def init(result: results.InitResult) -> Document:
     """Return the document of `init`."""
-    return _document("init", warnings=result.warnings, file=result.file, topology=result.text)
+    fields = {"changed": result.file is not None, "file": result.file, "topology": result.text}
+    return _document("init", (), result.warnings, None, **fields)
 
 
 def validated(result: results.Validated, command: str = "validate") -> Document:
@@ -102,6 +111,7 @@ def up(result: results.UpResult, errors: Sequence[Problem] = (), status: Exit | 
     """Return the document of `up`, with the `errors` that ended it; `status` takes the place of theirs."""
     boost, moved = result.boost, result.moved
     fields: Document = {
+        "changed": result.changed,
         "ready": result.ready,
         "mesh": result.verdict.mesh,
         "nodes": nodes(result.nodes, result.topology),
@@ -145,17 +155,36 @@ def roll(result: results.RollResult, errors: Sequence[Problem] = ()) -> Document
     fields = _fields(result, *_EMPTY["roll"])
     fields |= {"steps": list(map(step, result.steps)), "nodes": nodes(result.nodes, result.topology)}
     fields["seconds"] = round(result.seconds, 3)
-    return _document("roll", errors, result.warnings, **fields)
+    return _document("roll", errors, result.warnings, changed=bool(result.steps), **fields)
 
 
 def call(result: results.CallResult) -> Document:
     """Return the document of `call`."""
-    return _document("call", result.errors, answers=[answer._asdict() for answer in result.answers])
+    answers = [answer._asdict() for answer in result.answers]
+    return _document("call", result.errors, changed=result.changed, answers=answers)
+
+
+def backup(result: results.BackupResult) -> Document:
+    """Return the document of `backup`."""
+    shards = [shard.fields for shard in result.shards]
+    fields: Document = {"changed": True, "folder": result.folder, "shards": shards}
+    fields |= {total: sum(shard[total] for shard in shards) for total in ("keys", "bytes")}
+    return _document("backup", (), result.warnings, **fields, seconds=round(result.seconds, 3))
+
+
+def restore(result: results.RestoreResult, source: Sequence[str], errors: Sequence[Problem] = ()) -> Document:
+    """Return the document of `restore`, with the `errors` that ended it."""
+    fields = _EMPTY["restore"] | _fields(result, "keys", "expired", "kept", "replaced", "libraries")
+    fields |= {"memory": result.memory} if result.dry_run else {}
+    fields |= {"source": [*source], "bytes": result.size, "seconds": round(result.seconds, 3)}
+    fields |= {"dry_run": result.dry_run, "changed": bool(result.keys or result.libraries)}
+    return _document("restore", errors, result.warnings, **fields)
 
 
 def down(result: results.DownResult) -> Document:
     """Return the document of `down`."""
-    return _document("down", **_fields(result, *_EMPTY["down"]))
+    changed = bool(result.stopped or result.reset or (result.gone and not result.kept))
+    return _document("down", changed=changed, **_fields(result, *_EMPTY["down"]))
 
 
 def ls(result: results.LsResult) -> Document:
@@ -212,6 +241,7 @@ def _document(
         "exit": int(status),
         "errors": [problem(error) for error in errors],
         "warnings": [problem(warning) for warning in warnings],
+        "changed": False,
         **fields,
     }
 

@@ -18,7 +18,7 @@ from clusterboot.render import text, words
 from clusterboot.render.page import BAD, DIM, GOOD, HEAD, OPTIONAL, WARN, Column, Page, Part
 from clusterboot.render.reporter import GONE, Clock, Lines, RunReporter, warn
 from clusterboot.render.words import clean
-from clusterboot.results import Event, StatusResult, Warned
+from clusterboot.results import Event, Moved, StatusResult, Warned
 
 if TYPE_CHECKING:
     from rich.live import Live
@@ -71,7 +71,7 @@ class Screen(RunReporter):
                 page.line((spent, DIM), hang=0)
             # The result of a failed run says how much it moved; an interrupted run has no result.
             moved = self.speed.last
-            if any(exc) and not isinstance(exc[1], ClusterbootError) and moved is not None:
+            if any(exc) and not isinstance(exc[1], ClusterbootError) and isinstance(moved, Moved):
                 page.line(f"{moved.slots:,} of {moved.all_slots:,} slots moved")
             page.print()
 
@@ -97,7 +97,7 @@ class Screen(RunReporter):
         links, nodes = bars.add_task("links"), bars.add_task("nodes")
         moved = TextColumn("{task.completed:,} of {task.total:,}")
         moves = Progress(label, BarColumn(), moved, console=console, get_time=self.clock)
-        slots = moves.add_task("slots")
+        bar = moves.add_task("")
 
         def draw() -> Page:
             page = Page(console)
@@ -108,9 +108,10 @@ class Screen(RunReporter):
             page.parts.append(title)
             verdict, last = self.verdict, self.speed.last
             if last is not None:
-                moves.update(slots, completed=last.slots, total=last.all_slots)
+                number, total, noun = self.speed.share
+                moves.update(bar, completed=number, total=total, description=noun)
                 page.parts.append(moves)
-                _, *details = self.speed.parts()  # the bar shows the slots
+                _, *details = self.speed.parts()  # the bar shows the first
                 page.line(f"  {', '.join(details)}", hang=2)
             elif verdict is not None:
                 bars.update(links, completed=verdict.links, total=verdict.total)

@@ -20,7 +20,7 @@ from clusterboot.plan.placement import Placement
 from clusterboot.render import problems, words
 from clusterboot.render.page import DIM, WARN, Page
 from clusterboot.render.words import clean
-from clusterboot.results import Done, Event, Looked, Moved, Note, Phase, PhaseName, Planned, Warned
+from clusterboot.results import Copied, Done, Event, Looked, Moved, Note, Phase, PhaseName, Planned, Warned
 from clusterboot.wording import beginning
 
 if TYPE_CHECKING:
@@ -30,15 +30,14 @@ if TYPE_CHECKING:
 _WINDOW = 30.0
 # A rate over fewer seconds means nothing.
 _LEAST_SECONDS = 0.5
-_START = Moved(0, 0, 0, 0, 0.0)
 
 
 class Speed(NamedTuple):
-    """How fast slots move: the `events` of the last `_WINDOW` seconds, and the one before them."""
+    """How fast slots move or keys are copied: the `events` of the last `_WINDOW` seconds, and one more."""
 
-    events: tuple[Moved, ...] = ()
+    events: tuple[Moved | Copied, ...] = ()
 
-    def after(self, event: Moved) -> Speed:
+    def after(self, event: Moved | Copied) -> Speed:
         """Return the speed with one more event; if its time is earlier, another move has started."""
         if self.events and event.seconds < self.events[-1].seconds:
             return Speed((event,))
@@ -47,39 +46,55 @@ class Speed(NamedTuple):
         return Speed((*self.events[start:], event))
 
     @property
-    def last(self) -> Moved | None:
+    def last(self) -> Moved | Copied | None:
         """The last event, or None when nothing has moved yet."""
         return self.events[-1] if self.events else None
 
-    def rates(self) -> tuple[float, float]:
-        """Return slots and keys per second; zeros as long as they are unknown."""
-        last = self.last or _START
-        for first in (*self.events[:1], _START):
-            if (seconds := last.seconds - first.seconds) >= _LEAST_SECONDS:
-                return (last.slots - first.slots) / seconds, (last.keys - first.keys) / seconds
-        return 0.0, 0.0
+    def rate(self, field: str) -> float:
+        """Return by how much a field of the events grows per second; 0 as long as that is unknown."""
+        points = [(event.seconds, getattr(event, field)) for event in self.events] or [(0.0, 0)]
+        end, last = points[-1]
+        for start, first in (points[0], (0.0, 0)):
+            if end - start >= _LEAST_SECONDS:
+                return float((last - first) / (end - start))
+        return 0.0
 
     def seconds_left(self) -> float | None:
-        """Return about how many seconds the move still takes, by slots or keys; None if not known."""
-        last = self.last or _START
-        pairs = zip((last.all_slots - last.slots, last.all_keys - last.keys), self.rates(), strict=True)
+        """Return about how many seconds it still takes, by slots or keys; None if not known."""
+        last = self.last
+        left = {} if last is None else {"keys": last.all_keys - last.keys}
+        left |= {"slots": last.all_slots - last.slots} if isinstance(last, Moved) else {}
+        pairs = ((number, self.rate(field)) for field, number in left.items())
         return max((number / rate for number, rate in pairs if number > 0 and rate > 0), default=None)
 
+    @property
+    def share(self) -> tuple[int, int, str]:
+        """How much is done of how much, and of what: "slots" or "keys"."""
+        last = self.events[-1]
+        return (
+            (last.slots, last.all_slots, "slots")
+            if isinstance(last, Moved)
+            else (last.keys, last.all_keys, "keys")
+        )
+
     def parts(self) -> Iterator[str]:
-        """Yield what a line says: slots, keys, rate and, until all slots are moved, the time left."""
+        """Yield what a line says: the `share`, keys or bytes, the rate and the time left."""
         last = self.last
         if last is None:
             return
-        yield f"{last.slots:,} of {last.all_slots:,} slots"
-        done = last.slots >= last.all_slots
-        if last.keys or last.all_keys:
+        number, total, noun = self.share
+        yield f"{number:,} of {total:,} {noun}"
+        done = number >= total
+        if isinstance(last, Copied):
+            rate = self.rate("size")
+            yield words.size(last.size) + (f" ({words.size(int(rate))}/s)" if rate else "")
+        elif last.keys or last.all_keys:
             about = "" if done else f" of about {max(last.keys, last.all_keys):,}"
             yield f"{last.keys:,}{about} keys"
-        slots, keys = self.rates()
-        if last.all_keys and keys:
+        if last.all_keys and (keys := self.rate("keys")):
             yield f"{keys:,.0f} keys/s"
-        elif slots:
-            yield f"{slots:,.0f} slots/s"
+        elif rate := self.rate(noun):
+            yield f"{rate:,.0f} {noun}/s"
         seconds = self.seconds_left()
         if seconds is not None and not done:
             yield f"about {_rounded(seconds)} left"
@@ -104,7 +119,7 @@ _LABELS: dict[PhaseName, str] = {
     "restore": "restore timers",
     "move": "rebalance",
 }
-_STAGES = frozenset({"move", "retire", "roll"})
+_STAGES = frozenset({"move", "retire", "roll", "check"})
 
 # What a closed pipe or stream raises; rich turns a broken pipe into SystemExit, which must not end a run
 # that still has timers to restore.
@@ -156,7 +171,7 @@ class RunReporter:
                 self.verdict, self.away, self._looked = event.verdict, event.away, True
                 self.ready = [*words.states(event.verdict.nodes).values()].count("ready")
                 self.most_ready = max(self.most_ready, self.ready)
-            case Moved():
+            case Moved() | Copied():
                 self.speed = self.speed.after(event)
             case Note():
                 self.note = clean(event.text, 400)
@@ -242,7 +257,7 @@ class Lines(RunReporter):
             self._line(f"plan: {words.count_steps(event.plan.steps) or 'nothing is missing'}")
         elif isinstance(event, Note):
             # A run notes the same in every round; a log needs it once.
-            if self.note not in self._notes:
+            if self.note and self.note not in self._notes:
                 self._notes.add(self.note)
                 self._line(f"  {self.note}")
         elif not isinstance(event, Phase) and self.clock() - self._written_at >= INTERVAL:

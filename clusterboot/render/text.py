@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
@@ -53,8 +54,7 @@ def up(page: Page, result: results.UpResult, *, verbose: bool = False, connect: 
 def _done(page: Page, result: results.UpResult, *, verbose: bool) -> None:
     shape = words.shape(result.topology, result.target, meet_only=result.mesh_only)
     mesh_only = result.mesh_only or result.topology.slots == "none"
-    changed = result.steps or result.started or result.moved.slots or result.retired
-    idle = not (changed or (result.boost and result.boost.used))
+    idle = not result._replace(repaired=False).changed
     head = _verdict(ready=result.verdict.ready, mesh_only=mesh_only, already=idle)
     took = words.seconds(result.seconds)
     shape += tables.same_version(result.nodes)
@@ -187,6 +187,43 @@ def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) ->
                 page.line((f"      {clean(commands[step.node], MAX_MESSAGE)}", DIM), hang=8)
     elif len(result.nodes) <= tables.MAX_NODES:
         tables.actual(page, result.topology, result.nodes)
+
+
+def backup(page: Page, result: results.BackupResult) -> None:
+    """Add what a backup has, where it is, and how to restore it."""
+    keys, size = (sum(getattr(shard, field) for shard in result.shards) for field in ("keys", "bytes"))
+    what = f"{words.large(keys, 'key')} from {words.count(len(result.shards), 'shard')}, {words.size(size)}"
+    page.line(("● Backed up", f"bold {GOOD}"), f" in {words.seconds(result.seconds)}: {what}")
+    restore_it = f"clusterboot restore {clean(shlex.quote(result.folder), MAX_MESSAGE)} TOPOLOGY"
+    page.line(("  → ", DIM), f"to restore it into a cluster: {restore_it}", hang=4)
+
+
+def restore(page: Page, result: results.RestoreResult) -> None:
+    """Add how many keys were restored and why others were not; for a dry run, also how they fit."""
+    what = (
+        f"{words.large(result.keys, 'key')} from {words.count(result.files, 'shard')} into {result.primaries}"
+    )
+    if result.libraries:
+        what += f", and {words.count(result.libraries, 'function library', 'function libraries')}"
+    if result.dry_run:
+        page.line(("Would restore", HEAD), f" {what}; nothing was changed")
+    else:
+        page.line(("● Restored", f"bold {GOOD}"), f" in {words.seconds(result.seconds)}: {what}")
+
+    def were(number: int) -> str:
+        return "would be" if result.dry_run else "was" if number == 1 else "were"
+
+    others = (
+        (result.expired, "had expired since the backup"),
+        (result.kept, f"already existed and {were(result.kept)} kept"),
+        (result.replaced, f"already existed and {were(result.replaced)} replaced"),
+    )
+    if line := ", ".join(f"{number:,} {fate}" for number, fate in others if number):
+        page.line(f"  {line}", hang=4)
+    if result.dry_run:
+        fits = f"they fit: the fullest primary would use {result.fullest} % of its maxmemory"
+        fits = "no primary has a maxmemory" if result.fullest is None else fits
+        page.line(f"  the keys need about {words.size(result.memory)} of memory; {fits}", hang=4)
 
 
 def call(page: Page, result: results.CallResult, *, closed: bool = False) -> None:

@@ -64,20 +64,25 @@ def described(topology: Topology, source: str, auth: Auth | None = None, tls: Tl
 
 def _access(auth: Auth | None, tls: Tls | None) -> Iterator[str]:
     if auth is not None:
-        keys = ("username", "password_env", "password_file")
-        yield f"auth: {flow({key: getattr(auth, key) for key in keys})}"
+        yield f"auth: {flow(_login(auth))}"
     if tls is not None:
-        files = {key: getattr(tls, key) for key in ("ca", "cert", "key")}
-        yield f"tls: {flow(files) if any(files.values()) else 'true'}"
+        given = {key: value for key, value in tls._asdict().items() if value != getattr(Tls(), key)}
+        yield f"tls: {flow(given) if given else 'true'}"
+
+
+def _login(auth: Auth) -> dict[str, object]:
+    return {key: getattr(auth, key) for key in ("username", "password_env", "password_file")}
 
 
 def _keys(node: Node) -> dict[str, object]:
     announce = node.announce
     return {
-        **{key: getattr(node, key) for key in ("host", "port", "bus_port", "replica_of")},
+        "name": None if node.name == node.address else node.name,
+        **{key: getattr(node, key) for key in ("host", "port", "bus_port", "zone", "replica_of")},
         "role": None if node.replica_of else node.role,
         "slots": None if node.slots is None else str(node.slots) or "none",
         "announce": announce and {key: getattr(announce, key) for key in ("host", "port", "bus_port")},
+        "auth": node.auth and _login(node.auth),
     }
 
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import AbstractContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from math import inf
 from typing import Any, Protocol, TypeVar
 
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.topology import Node
+from clusterboot.wire.raw import RawConnection
 from clusterboot.wire.replies import Command, Rejected, Reply, raise_errors, with_command
 
 CLUSTER_INFO: Command = ("CLUSTER", "INFO")
@@ -57,6 +58,9 @@ class Asker(Protocol):
 
     def apart(self) -> AbstractContextManager[Asker]:
         """Yield the same nodes over connections of their own, which are closed at the end of the block."""
+
+    def raw(self, name: str) -> AbstractAsyncContextManager[RawConnection]:
+        """Yield another connection to a node, for bytes; it is closed at the end of the block."""
 
 
 async def together(fleet: Asker, name: str, *commands: Command) -> list[Reply]:

@@ -10,17 +10,19 @@ import resource
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from copy import copy
+from functools import partial
 from itertools import chain
 from typing import Any
 
 from redis.exceptions import RedisError, ResponseError
 
-from clusterboot.addresses import is_numeric
+from clusterboot.addresses import is_numeric, is_socket
 from clusterboot.errors import Cause, NodeFailed, Problem
 from clusterboot.topology import Credential, Node, Topology
 from clusterboot.wire import failures
 from clusterboot.wire.ask import now
 from clusterboot.wire.connection import Connection, exchange, tls_context
+from clusterboot.wire.raw import RawConnection
 from clusterboot.wire.replies import Command, Login, Rejected, Reply, hide
 from clusterboot.wire.resolve import probe, resolve
 from clusterboot.wire.traffic import OnExchange, Record
@@ -33,6 +35,8 @@ _PROBE_SECONDS = 0.3
 _GREETING_SECONDS = 0.05
 # Over how many connections `spread` sends.
 _SPREAD = 16
+# Max raw connections to a node, and files that they write to.
+_RAW_FILES = 3
 # Open files besides the connections: streams, event loop, records, probes of bus ports, name servers.
 _OTHER_FILES = 100
 
@@ -128,6 +132,21 @@ class Fleet:
             yield fleet
         finally:
             fleet._drop()
+
+    @asynccontextmanager
+    async def raw(self, name: str) -> AsyncIterator[RawConnection]:
+        """Yield another connection to a node, for bytes; it is closed at the end of the block."""
+        allow_open_files(len(self._links) * (1 + _RAW_FILES))
+        link = self._links[name].sibling()
+        record = None if self._tap is None else Record(self._tap, name, (), now)
+        async with self._dropped_on_failure(link, record):
+            await self._connect(link, record)
+        assert link.connection is not None, "it is connected"
+        try:
+            explain = partial(self._explain, link=link)
+            yield RawConnection(link.connection.streams, name, link.connection.user, explain, self._tap)
+        finally:
+            link.drop()
 
     def descriptors(self) -> list[int]:
         """Return the file descriptors of the open connections."""
@@ -272,8 +291,8 @@ class Fleet:
             record.connecting(node.address, *(["TLS"] if self._tls else []), *login)
         try:
             async with asyncio.timeout(self._within(CONNECT_SECONDS, link)):
-                numeric = is_numeric(node.host)
-                addresses = (node.host,) if numeric else await resolve(node.host, node.port)
+                known = is_numeric(node.host) or is_socket(node.host)
+                addresses = (node.host,) if known else await resolve(node.host, node.port)
         except TimeoutError as slow:
             raise NodeFailed(failures.unresolved(node)) from slow
         seconds = self._within(CONNECT_SECONDS, link)
@@ -323,7 +342,7 @@ class Fleet:
 
     async def _explain(self, error: Exception, link: _Link) -> Problem:
         problem = failures.explain(error, link.node, link.ip, self._tls)
-        if problem.cause is not Cause.HUNG_UP:
+        if problem.cause is not Cause.HUNG_UP or is_socket(link.ip):
             return problem
         if await probe(link.ip, link.node.port, _PROBE_SECONDS) == "refused":
             return failures.died(link.node, link.ip)

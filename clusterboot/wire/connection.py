@@ -22,6 +22,7 @@ from typing import Any
 from redis.asyncio.connection import AbstractConnection
 from redis.exceptions import ResponseError
 
+from clusterboot.addresses import is_socket
 from clusterboot.errors import NodeFailed, Problem, UsageError
 from clusterboot.topology import Tls
 from clusterboot.wire.node_commands import name_of
@@ -54,7 +55,7 @@ class Connection(AbstractConnection):
     def __init__(
         self, ip: str, port: int, username: str | None, password: str | None, tls: dict[str, Any]
     ) -> None:
-        """Take a numeric address, and for TLS the arguments of `asyncio.open_connection`."""
+        """Take a numeric address or the path of a Unix socket, and the TLS arguments of `open_connection`."""
         super().__init__(
             # Without a user name the old form of AUTH is sent, which servers before 6 understand too.
             username=username if password else None,
@@ -71,7 +72,11 @@ class Connection(AbstractConnection):
         self.accepted = False
 
     async def _connect(self) -> None:
-        self._reader, self._writer = await asyncio.open_connection(**self._target)
+        host = self._target["host"]
+        opening = (
+            asyncio.open_unix_connection(host) if is_socket(host) else asyncio.open_connection(**self._target)
+        )
+        self.streams = self._reader, self._writer = await opening
         self._replies = ReplyReader(self._reader)
         self.accepted = True
 

@@ -58,6 +58,8 @@ _TABLE = {
     # Servers check keys only if the user may run the command.
     "MIGRATE": Row(probe="x x x x x", rules=("+migrate", "~*")),
     "RESTORE-ASKING": Row(probe="x x x"),
+    "RESTORE": Row(probe=f"{_KEY} x x", rules=("+restore", "~*")),
+    "PSYNC, REPLCONF": Row(rules=("+psync", "+replconf")),
     "DEL, WATCH": Row(probe=_TWO_KEYS),
     "SCAN": Row("command", rules=_READ),
     "MEMORY USAGE": Row(probe=_KEY, rules=(*_READ, "~*")),
@@ -68,6 +70,20 @@ _TABLE = {
 _ROWS: Mapping[str, Row] = {name: row for names, row in _TABLE.items() for name in names.split(", ")}
 # Commands with subcommands.
 _CONTAINERS = ("CLUSTER", "CONFIG", "CLIENT", "ACL", "FUNCTION", "MEMORY", "COMMAND")
+# Commands that `call` is often used for, and that change nothing.
+_READS = {
+    *("PING", "ECHO", "INFO", "ROLE", "DBSIZE", "TIME", "LASTSAVE", "CONFIG GET", "FUNCTION LIST"),
+    *("CLIENT LIST", "CLIENT INFO", "ACL LIST", "ACL USERS", "ACL GETUSER", "ACL WHOAMI", "MODULE LIST"),
+    *("CLUSTER INFO", "CLUSTER NODES", "CLUSTER MYID", "CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER LINKS"),
+    *("CLUSTER KEYSLOT", "CLUSTER COUNTKEYSINSLOT", "CLUSTER GETKEYSINSLOT", "CLUSTER SLOT-STATS"),
+    *("MEMORY USAGE", "MEMORY STATS", "MEMORY DOCTOR", "SLOWLOG GET", "SLOWLOG LEN", "LATENCY LATEST"),
+    *("GET", "EXISTS", "TYPE", "TTL", "PTTL", "SCAN", "KEYS", "RANDOMKEY"),
+}
+
+
+def only_reads(command: Sequence[str]) -> bool:
+    """Return whether a command is known to change nothing."""
+    return any(" ".join(command[:words]).upper() in _READS for words in (1, 2))
 
 
 def name_of(command: Sequence[str]) -> str:

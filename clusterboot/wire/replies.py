@@ -233,7 +233,7 @@ def explain(reply: Rejected, node: str) -> Problem:
     return node_problem("refused", message, node, hint=hint, kind=kind, passes=reply.passes)
 
 
-def raise_errors(node: str, *replies: Reply) -> None:
+def raise_errors(node: str, *replies: object) -> None:
     """Raise NodeFailed with the first error reply among `replies` of `node`, if there is one."""
     for reply in replies:
         if isinstance(reply, Rejected):

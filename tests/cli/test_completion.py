@@ -42,6 +42,11 @@ def test_topology_files_are_completed_and_other_files_are_not(folder: Path) -> N
     assert _completed(folder, "clusterboot -q up --dry-run more/") == ["more/c.yaml"]
     assert _completed(folder, "clusterboot validate a.yaml b") == ["b.yml"]
     assert _completed(folder, "clusterboot up no/such") == []
+    assert _completed(folder, "clusterboot backup a") == ["a.yaml"]
+    # Without an offer the shell completes all files and folders.
+    assert (
+        _completed(folder, "clusterboot backup a.yaml ") == _completed(folder, "clusterboot restore ") == []
+    )
 
 
 def test_a_name_in_which_a_shell_would_run_something_is_not_offered(folder: Path) -> None:
@@ -54,6 +59,7 @@ def test_commands_options_and_values_are_completed(folder: Path) -> None:
     assert _completed(folder, "clusterboot s") == ["status", "schema"]
     assert _completed(folder, "clusterboot up a.yaml --dr") == ["--dry-run"]
     assert _completed(folder, "clusterboot plan --format m") == ["mermaid"]
+    assert _completed(folder, "clusterboot restore monday a.yaml --existing r") == ["replace"]
     assert _completed(folder, "clusterboot explain connection-") == ["connection-lost", "connection-refused"]
 
 

@@ -142,6 +142,14 @@ def test_the_cost_of_measuring_slots_is_that_of_the_benchmark() -> None:
     assert re.findall(r"(\d+\.\d) m?s", table) == [f"{number:.1f}" for number in figures]
 
 
+def test_the_speed_of_a_restore_is_that_of_the_benchmark() -> None:
+    table = PAGES["backup"].partition("## How fast")[2]
+    for row in json.loads((ROOT / "benchmarks/results/restoring.json").read_text())["restoring"]:
+        seconds = [f"{row[command]:.1f}" for command in ("backup", "dry_run", "restore")]
+        calls = [f"{ms:.1f}" for ms in (row["idle"][2], *row["restoring"][2:])]
+        assert " | ".join([*seconds, f"{row['keys_per_second']:,}", *calls]) in table
+
+
 def test_every_message_has_one_entry_with_its_text_and_a_next_step() -> None:
     # Problems in a topology file need no entry: docs/topology.md explains the format.
     codes = {message.code for message in messages() if not message.code.startswith("topology-")}

@@ -54,8 +54,9 @@ def _inline_texts(tree: ast.Module) -> None:
             for call in ast.walk(statement):
                 if isinstance(call, ast.Call):
                     call.args = [texts.get(getattr(argument, "id", ""), argument) for argument in call.args]
-            if isinstance(statement, ast.Assign) and _text(statement.value):
-                texts[getattr(statement.targets[0], "id", "")] = statement.value
+            match statement:
+                case ast.Assign(targets=[ast.Name(id=name), *_], value=value) if _text(value):
+                    texts[name] = value
 
 
 def _makers(tree: ast.Module) -> Iterator[str]:

@@ -97,6 +97,7 @@ PROBES = (
     ("MIGRATE", "x", "x", "x", "x", "x"),
     ("RESTORE-ASKING", "x", "x", "x"),
     ("RESTORE",),
+    ("RESTORE", "{no-such-key}", "x", "x"),
     ("CLUSTER", "FORGET", "x"),
     ("CLUSTER", "FAILOVER", "x"),
     ("CLUSTER", "SETSLOT", "x", "x"),

@@ -10,21 +10,25 @@ from typing import Any
 import pytest
 
 from clusterboot.errors import SIGNALS, Exit, Problem
+from clusterboot.manifest import Shard
 from clusterboot.plan.restart_order import Restart
 from clusterboot.plan.steps import Failover, Plan
 from clusterboot.render import json
 from clusterboot.render.troubleshooting import Entry
 from clusterboot.results import (
     Answer,
+    BackupResult,
     CallResult,
     ClusterRow,
     DownResult,
     InitResult,
     LsResult,
+    RestoreResult,
     RollResult,
     ServerRow,
     StatusResult,
 )
+from clusterboot.slots import ALL
 from tests.render import moving
 from tests.render.paper import NOT_SEEN, REASONS, broken, formed, local, node_rows, valid, verdict
 
@@ -48,6 +52,8 @@ DOCUMENTS: dict[str, Any] = {
         RollResult(local(2), (Restart("b"), Failover("b", "a"), Restart("a")), (), node_rows(local(2)))
     ),
     "call": json.call(CallResult((Answer(("a",), ["maxmemory", "0"]),))),
+    "backup": json.backup(BackupResult("b", (Shard("1.rdb", ALL, "a", "Redis 7.0.15", 10, 99, "ab"),), 5.2)),
+    "restore": json.restore(RestoreResult(3, 5, keys=7), ["b"]),
     "down": json.down(DownResult(("a",), ("b",))),
     "ls": json.ls(CLUSTERS),
     "explain": json.explained([Entry("x", "Not Ready", ("… is x.",), "Do: Wait.")]),
@@ -120,12 +126,14 @@ def test_every_key_is_explained() -> None:
 
 def test_the_common_keys_come_first_and_in_every_document() -> None:
     for document in DOCUMENTS.values():
-        assert list(document)[:6] == ["schema", "command", "ok", "exit", "errors", "warnings"]
+        assert list(document)[:7] == ["schema", "command", "ok", "exit", "errors", "warnings", "changed"]
         assert document["schema"] == 1
         assert document["ok"] is (document["exit"] == 0)
 
 
-@pytest.mark.parametrize("command", ["validate", "plan", "up", "status", "roll", "call", "down", "ls"])
+@pytest.mark.parametrize(
+    "command", ["validate", "plan", "up", "status", "roll", "call", "backup", "restore", "down", "ls"]
+)
 def test_a_failure_has_all_keys_of_its_command(command: str) -> None:
     whole = next(document for document in DOCUMENTS.values() if document["command"] == command)
     if command == "validate":

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from clusterboot.render.reporter import RunReporter, Speed, printer
-from clusterboot.results import Looked, Moved, Phase
+from clusterboot.results import Copied, Looked, Moved, Phase
 from clusterboot.wire.traffic import Exchange
 from tests.render.paper import console, local, screen, verdict, written
 
@@ -38,8 +38,8 @@ def test_the_rate_is_that_of_the_last_half_minute() -> None:
     slow = [
         Moved(4000 + second, 10_000, 40_000 + 10 * second, 100_000, 40.0 + second) for second in range(1, 61)
     ]
-    assert speed(fast).rates() == (100, 1000)
-    assert speed([*fast, *slow]).rates() == (1, 10)
+    assert [speed(fast).rate(field) for field in ("slots", "keys")] == [100, 1000]
+    assert [speed([*fast, *slow]).rate(field) for field in ("slots", "keys")] == [1, 10]
     assert len(speed([*fast, *slow]).events) == 31
 
 
@@ -170,3 +170,13 @@ def test_a_terminal_that_is_not_utf8_gets_ascii() -> None:
     shown = on_terminal({"TERM": "xterm", "PYTHONUTF8": "0", "PYTHONIOENCODING": "ascii"})
     lines, _ = screen(shown, 80)
     assert lines[-1] == r"error: gr\xf6\xdfer > kaputt. [x]"
+
+
+def test_a_copy_shows_keys_bytes_rate_and_time_left() -> None:
+    events = [Copied(1000 * second, 10_000, second * 2**21, float(second)) for second in (1, 2, 3)]
+    assert [*speed(events).parts()] == [
+        "3,000 of 10,000 keys",
+        "6.0 MB (2.0 MB/s)",
+        "1,000 keys/s",
+        "about 7 s left",
+    ]

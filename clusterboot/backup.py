@@ -1,0 +1,64 @@
+"""`backup` on one screen.
+
+    look     at all nodes: each slot has one owner that answers, and no slot is being moved
+    choose   for each shard a replica that has caught up, else its primary
+    receive  the RDB files of all shards at once; when all senders have forked, look at the slots again
+    finish   add the topology and the manifest, and give the files their final names
+
+No setting of a node changes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+
+from clusterboot import manifest
+from clusterboot.disk.new_backup import NewBackup
+from clusterboot.errors import Refused
+from clusterboot.goal.describe import describe_with_access
+from clusterboot.nodes.views import Views
+from clusterboot.results import BackupResult
+from clusterboot.topology.writer import described
+from clusterboot.transfer.session import Session, run_all
+from clusterboot.transfer.shards import look_at_shards, owners, refuse_moving_slots
+from clusterboot.transfer.snapshot import Snapshot, choose_sender, report_progress
+from clusterboot.wording import count
+
+
+async def backup(session: Session, folder: NewBackup) -> BackupResult:
+    """Write a backup of the cluster into `folder`."""
+    async with session.in_time():
+        session.begin("look", count(len(session.topology.nodes), "node"), "looking at the nodes")
+        created = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        views = await look_at_shards(session)
+        await refuse_moving_slots(session.fleet, views)
+        primaries = owners(views)
+        senders = await asyncio.gather(*(choose_sender(session.fleet, view, views) for view in primaries))
+        snapshots = [
+            Snapshot(session, sender, primary.me.slots, folder.create(f"{number}.rdb"))
+            for number, (primary, sender) in enumerate(zip(primaries, senders, strict=True), 1)
+        ]
+        session.begin("backup", count(len(snapshots), "shard"), "waiting for the files")
+        files = (snapshot.receive() for snapshot in snapshots)
+        await run_all(
+            [*files, _confirm_slots(session, snapshots, views), report_progress(session, snapshots)]
+        )
+    shards = [snapshot.shard() for snapshot in snapshots]
+    topology = describe_with_access(session.topology, views, Path.cwd())
+    text = described(topology, topology.nodes[0].address, tls=topology.tls)
+    folder.finish({manifest.TOPOLOGY: text, manifest.NAME: manifest.dumps(created, shards)})
+    return BackupResult(str(folder.folder), tuple(shards), session.deadline.spent, tuple(session.warnings))
+
+
+async def _confirm_slots(session: Session, snapshots: Sequence[Snapshot], before: Views) -> None:
+    """Raise Refused if slots have moved before the last fork: their keys might be in no file."""
+    for snapshot in snapshots:
+        await snapshot.forked.wait()
+    after = await look_at_shards(session)
+    await refuse_moving_slots(session.fleet, after)
+    if [view.me.slots for view in owners(before)] != [view.me.slots for view in owners(after)]:
+        hint = "run the same command again once the move is done"
+        raise Refused.of("slots-open", "slots have moved since the backup began.", hint=hint)

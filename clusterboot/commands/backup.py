@@ -1,0 +1,39 @@
+"""`backup`: write the keys of a cluster into a folder."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from clusterboot import backup as saving
+from clusterboot import render
+from clusterboot.commands.connect import ConnectOptions, connected, limit_only_standstill, read_access
+from clusterboot.commands.process import run_async
+from clusterboot.commands.shell import Shell
+from clusterboot.disk.new_backup import NewBackup
+from clusterboot.errors import Exit, Interrupted
+from clusterboot.results import BackupResult
+from clusterboot.transfer.session import Session
+
+
+def backup(shell: Shell, file: Path, folder: Path, options: ConnectOptions) -> Exit:
+    """Back up the cluster of a topology, and print what was written."""
+    access = read_access(file, options)
+    if options.timeout is None:
+        limit_only_standstill(access.deadline)
+
+    async def work(target: NewBackup) -> BackupResult:
+        with render.live.reporter(shell.console(stderr=True), quiet=shell.quiet, groups=True) as report:
+            async with connected(access, None, tap=shell.tap) as fleet:
+                session = Session(access.topology, fleet, report, access.deadline)
+                session.warn(access.warnings)
+                return await saving.backup(session, target)
+
+    try:
+        with NewBackup(folder) as target:
+            result = run_async(work(target))
+    except Interrupted as stopped:
+        raise Interrupted(
+            stopped.problems[0].with_hint("no backup was written: run the command again")
+        ) from None
+    shell.result(lambda: render.json.backup(result), lambda page: render.text.backup(page, result))
+    return Exit.DONE

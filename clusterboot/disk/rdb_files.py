@@ -1,0 +1,161 @@
+"""The RDB files that `restore` reads: which files its sources stand for, and whether they are intact."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shlex
+import stat
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from itertools import combinations
+from pathlib import Path
+from typing import BinaryIO, NamedTuple
+
+from clusterboot import manifest
+from clusterboot.errors import Problem, Refused, UsageError, refusal
+from clusterboot.manifest import Shard
+from clusterboot.slots import ALL, Slots, union
+from clusterboot.topology.excerpts import system_reason
+
+_MAX_MANIFEST_BYTES = 16 * 2**20
+_PIECE = 4 * 2**20
+ANOTHER_COPY = "copy the backup here again, or use another backup"
+
+
+class RdbFile(NamedTuple):
+    """An RDB file and the number of its `format`; `shard` is its entry in a manifest, if it has one."""
+
+    path: Path
+    format: int
+    size: int
+    shard: Shard | None
+
+    @property
+    def slots(self) -> Slots:
+        """The slots whose keys are valid: a node may still have outdated keys of slots that it gave away."""
+        return self.shard.slots if self.shard else ALL
+
+
+def rdb_files(sources: Sequence[Path]) -> list[RdbFile]:
+    """Return the files of backup folders, and single files; reads only their first bytes.
+
+    Raises UsageError for a source that cannot be read, Refused for missing, truncated or overlapping files.
+    """
+    files: list[RdbFile] = []
+    for source in sources:
+        files += _backup(source) if os.path.isdir(source) else [_rdb_file(source, _entry(source))]  # noqa: PTH112
+    for first, second in combinations((file for file in files if file.shard), 2):
+        if both := first.slots & second.slots:
+            message = f"{first.path} and {second.path} both have the {both.named}."
+            raise Refused(refusal("backup-overlaps", message, hint="restore one backup at a time"))
+    return files
+
+
+def _backup(folder: Path) -> list[RdbFile]:
+    if not os.path.lexists(folder / manifest.NAME):
+        with _reading(folder):
+            next(folder.iterdir(), None)  # tells a missing manifest from missing permissions
+        message = f"{folder} is not a complete backup: it has no {manifest.NAME}, which is written last."
+        hint = "use another backup; for RDB files from elsewhere, name the files instead of the folder"
+        raise Refused(refusal("backup-incomplete", message, hint=hint))
+    shards = _shards(folder / manifest.NAME)
+    files: list[RdbFile] = []
+    problems: list[Problem] = []
+    for shard in shards:
+        try:
+            files.append(_rdb_file(folder / shard.file, shard))
+        except Refused as refused:
+            problems += refused.problems
+    if missing := ALL - union(shard.slots for shard in shards):
+        message = f"{folder / manifest.NAME} lists no file for the {missing.named}."
+        problems.append(refusal("backup-incomplete", message, hint=ANOTHER_COPY))
+    if problems:
+        raise Refused(*(with_other_files(problem, files) for problem in problems))
+    return files
+
+
+def with_other_files(problem: Problem, files: Sequence[RdbFile]) -> Problem:
+    """Return the problem of a file with how to restore the other `files` without it."""
+    paths = shlex.join(str(file.path) for file in files)
+    return problem.with_remarks(paths and f"to restore only the other shards, name their files: {paths}")
+
+
+def _entry(path: Path) -> Shard | None:
+    """Return what the manifest beside a single file says of it, if anything."""
+    beside = path.parent / manifest.NAME
+    shards = _shards(beside) if os.path.isfile(beside) else []  # noqa: PTH113 - which raises for long names
+    return next((shard for shard in shards if shard.file == path.name), None)
+
+
+def _shards(path: Path) -> list[Shard]:
+    with _opened(path) as stream:
+        text = stream.read(_MAX_MANIFEST_BYTES)
+    try:
+        return manifest.loads(text)
+    except manifest.NewerVersion:
+        message = f"{path} was written by a newer version of clusterboot."
+        raise Refused(refusal("versions-cannot-load", message, hint="upgrade clusterboot")) from None
+    except ValueError as error:
+        raise Refused(damaged(path, str(error))) from None
+
+
+def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
+    if shard and not os.path.lexists(path):
+        message = f"{path} is missing: it has the keys of the {shard.slots.named}."
+        raise Refused(refusal("backup-incomplete", message, hint=ANOTHER_COPY))
+    with _opened(path) as stream:
+        number, size = (
+            manifest.rdb_format(stream.read(manifest.HEADER_BYTES)),
+            os.fstat(stream.fileno()).st_size,
+        )
+    if shard and size != shard.bytes:
+        raise Refused(damaged(path, f"it has {size:,} bytes, and the manifest says {shard.bytes:,}"))
+    if number is None:
+        if shard or path.suffix == ".rdb":
+            raise Refused(damaged(path, "it does not begin like an RDB file"))
+        raise _unreadable(path, "it is neither a backup folder nor an RDB file")
+    return RdbFile(path, max(number, shard.rdb if shard else 0), size, shard)
+
+
+def verify(file: RdbFile) -> Iterator[int]:
+    """Compare a file with the checksum in its manifest, and yield the size of each piece that was read.
+
+    Raises Refused if they differ.
+    """
+    if file.shard is None:
+        return  # the server that loads it checks the file's own checksum
+    sha256 = hashlib.sha256()
+    with _opened(file.path) as stream:
+        while piece := stream.read(_PIECE):
+            sha256.update(piece)
+            yield len(piece)
+    if sha256.hexdigest() != file.shard.sha256:
+        raise Refused(damaged(file.path, "its SHA-256 is not the one in the manifest"))
+
+
+def damaged(path: Path, why: str) -> Problem:
+    """Return the refusal of a damaged file."""
+    return refusal("backup-damaged", f"{path} is damaged: {why}.", hint=ANOTHER_COPY)
+
+
+@contextmanager
+def _opened(path: Path) -> Iterator[BinaryIO]:
+    # O_NONBLOCK: opening a FIFO without a writer would wait.
+    with _reading(path), os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY), "rb") as stream:
+        if not stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
+            raise _unreadable(path, "it is not a regular file")
+        yield stream
+
+
+@contextmanager
+def _reading(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, ValueError) as error:
+        raise _unreadable(path, system_reason(error)) from None
+
+
+def _unreadable(path: Path, why: str) -> UsageError:
+    hint = "name a folder that 'clusterboot backup' has written, or RDB files, and then the topology"
+    return UsageError.of("backup-unreadable", f"cannot read {path}: {why}.", hint=hint)

@@ -1,0 +1,123 @@
+"""Writes keys into a cluster with RESTORE, counts them, and stops before a primary has to evict any."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from clusterboot.errors import Cause, NodeFailed, Problem, node_problem
+from clusterboot.nodes.memory import data_size, memory
+from clusterboot.nodes.parsing import parse_info
+from clusterboot.nodes.views import Views, number
+from clusterboot.results import Copied, Existing
+from clusterboot.throwaway.rdb_server import Loaded
+from clusterboot.transfer.batches import Batch, Value, for_each_batch
+from clusterboot.transfer.router import Router
+from clusterboot.transfer.session import Session
+from clusterboot.wire.ask import ask_all, ask_or_raise, now, text
+from clusterboot.wire.replies import Rejected, explain
+
+_RESTORE = b"*%d\r\n$7\r\nRESTORE\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n$6\r\nABSTTL\r\n%b"
+_REPLACE = b"$7\r\nREPLACE\r\n"
+_PROGRESS_SECONDS = 0.1
+# The usual hints end with "run the same command again", which a cluster with keys would refuse.
+_HINTS = {Cause.OUT_OF_MEMORY: "raise maxmemory on it", Cause.REFUSED: "correct this on the node"}
+
+
+class KeyWriter:
+    """Counts the `keys` that it has written, with their bytes (`size`); some of these `replaced` others.
+
+    It has not written the `expired` keys, nor those that the cluster had already and has `kept`.
+    """
+
+    def __init__(self, session: Session, views: Views, policy: Existing | None, all_keys: int) -> None:
+        self._session = session
+        self._views = views
+        self._limited = {name for name, view in views.items() if memory(view)[1]}
+        self._under_way: Counter[str] = Counter()  # bytes by node, of all batches
+        self._policy = policy
+        self._all_keys = all_keys
+        self._start = self._reported = now()
+        self.keys = self.size = self.expired = self.kept = self.replaced = 0
+
+    async def copy(self, loaded: Loaded) -> None:
+        """Write all keys of a file. Raises NodeFailed at the first key that a node refuses."""
+        done = self.keys + self.kept
+        outdated = await for_each_batch(self._session, self._views, loaded, self._write)
+        self.expired += max(0, loaded.keys - outdated - (self.keys + self.kept - done))
+        self._report()
+
+    def _report(self) -> None:
+        self._reported = now()
+        self._session.report(Copied(self.keys + self.kept, self._all_keys, self.size, now() - self._start))
+
+    async def _write(self, batch: Batch) -> None:
+        target, values = batch.target, await batch.values()
+        incoming: Counter[str] = Counter()
+        average = data_size(batch.loaded.view.info) // batch.loaded.view.keys
+        for _, slot, dump, _ in values if self._limited else ():
+            if (owner := target.owners[slot]) in self._limited:
+                # The command and the value that is made of it are in memory together.
+                incoming[owner] += len(dump) + max(len(dump), average)
+        self._under_way += incoming
+        await self.check_memory({name: self._under_way[name] for name in incoming})
+        # Without REPLACE first: that is how the keys that exist are counted.
+        existing = await self._restore(target, values, b"")
+        if self._policy == "replace":
+            await self._restore(target, existing, _REPLACE)
+            self.replaced += len(existing)
+        else:
+            self.kept += len(existing)
+        self._under_way -= incoming
+        if now() - self._reported >= _PROGRESS_SECONDS:
+            self._report()
+
+    async def _restore(self, target: Router, values: Sequence[Value], option: bytes) -> list[Value]:
+        """Send RESTORE for each value, and return those whose keys exist."""
+        words = 6 if option else 5
+        commands = [
+            _RESTORE % (words, len(key), key, len(time := b"%d" % expires), time, len(dump), dump, option)
+            for key, _, dump, expires in values
+        ]
+        replies = await target.ask("RESTORE", [slot for _, slot, _, _ in values], commands)
+        existing, problems = [], {}
+        for value, reply in zip(values, replies, strict=True):
+            _, slot, dump, _ = value
+            if not isinstance(reply, Rejected):
+                self.keys += 1
+                self.size += len(dump)
+            elif reply.startswith("BUSYKEY"):
+                existing.append(value)
+            elif (node := target.owners[slot]) not in problems:
+                problems[node] = _refused(reply, node)
+        if problems:
+            raise NodeFailed(*problems.values())
+        return existing
+
+    async def check_memory(self, incoming: Mapping[str, int]) -> None:
+        """Raise NodeFailed if a node has evicted keys, or has no room for its `incoming` bytes.
+
+        A node that evicts keys answers OK to every write, so only INFO shows the loss.
+        """
+
+        async def check(name: str) -> None:
+            replies = await ask_or_raise(self._session.fleet, name, ("INFO", "memory"), ("INFO", "stats"))
+            before = self._views[name]
+            view = replace(before, info=parse_info("".join(map(text, replies)))[0])
+            evicted = number(view.info.get("evicted_keys", "")) - number(before.info.get("evicted_keys", ""))
+            used, limit = memory(view)
+            if evicted > 0 or (incoming[name] and used and limit and used + incoming[name] > limit):
+                lost = f" and has evicted {evicted:,} keys" if evicted > 0 else ""
+                message = f"{name} has reached its maxmemory{lost} during the restore."
+                raise NodeFailed(
+                    node_problem("too-little-memory", message, name, hint=_HINTS[Cause.OUT_OF_MEMORY])
+                )
+
+        if problems := (await ask_all(incoming, check))[1]:
+            raise NodeFailed(*problems.values())
+
+
+def _refused(reply: Rejected, node: str) -> Problem:
+    problem = explain(reply, node)
+    return problem.with_hint(_HINTS[problem.cause]) if problem.cause in _HINTS else problem

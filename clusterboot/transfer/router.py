@@ -1,0 +1,88 @@
+"""Sends commands about keys to the owners of their slots, and follows slots that move."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from functools import partial
+
+from clusterboot.errors import NodeFailed
+from clusterboot.loop.look import look_at
+from clusterboot.nodes.views import Views
+from clusterboot.results import Note
+from clusterboot.slots import COUNT, Slots
+from clusterboot.transfer.session import Session
+from clusterboot.wire.ask import PAUSE, ask_all
+from clusterboot.wire.raw import RawConnection, RawReply
+from clusterboot.wire.replies import Rejected
+
+# A command with such a reply has not run, and is sent again once its slot has an owner that serves it.
+_NOT_NOW = ("MOVED ", "ASK ", "TRYAGAIN ", "CLUSTERDOWN ")
+# Max bytes of the reply to one command.
+_MAX_REPLY = 2**16
+
+
+class Router:
+    """Connections to the primaries, with one database selected. `owners` has the primary of each slot."""
+
+    def __init__(self, session: Session, views: Views, database: int, stack: AsyncExitStack) -> None:
+        self._session = session
+        self._names = [*views]
+        self._database = database
+        self._stack = stack
+        self._connections: dict[str, RawConnection] = {}
+        self.owners = [""] * COUNT
+        self._learn(views)
+
+    def _learn(self, views: Views) -> None:
+        # Of two claims to a slot, the one with the higher epoch wins.
+        for view in sorted(views.primaries, key=lambda view: view.me.epoch):
+            for low, high in view.me.slots.ranges:
+                self.owners[low : high + 1] = [view.name] * (high + 1 - low)
+
+    async def ask(self, name: str, slots: Sequence[int], commands: Sequence[bytes]) -> list[RawReply]:
+        """Send each command, all of this `name`, to the owner of its slot; return their replies in order."""
+        replies: list[RawReply] = [None] * len(commands)
+        places: Sequence[int] = range(len(commands))
+        while places:
+            by_owner: defaultdict[str, list[int]] = defaultdict(list)
+            for place in places:
+                by_owner[self.owners[slots[place]]].append(place)
+            sent = {node: [commands[place] for place in own] for node, own in by_owner.items()}
+            answers, problems = await ask_all(sent, partial(self._send, name, sent))
+            if problems:
+                raise NodeFailed(*problems.values())
+            places = []
+            for node, own in by_owner.items():
+                for place, reply in zip(own, answers[node], strict=False):
+                    replies[place] = reply
+                    if isinstance(reply, Rejected) and reply.startswith(_NOT_NOW):
+                        places.append(place)
+            if places:
+                await self._wait_for(Slots.from_numbers(slots[place] for place in places), replies[places[0]])
+        if self._session.waiting:
+            self._session.waiting = ""
+            self._session.report(Note(""))
+        return replies
+
+    async def _send(self, name: str, commands: dict[str, list[bytes]], node: str) -> list[RawReply]:
+        connection = self._connections.get(node)
+        # A server closes idle connections after its `timeout`.
+        if connection is None or connection.closed:
+            connection = await self._stack.enter_async_context(self._session.fleet.raw(node))
+            self._connections[node] = connection
+            await connection.select(self._database)
+        number = len(commands[node])
+        return await connection.ask(name, b"".join(commands[node]), number, number * _MAX_REPLY)
+
+    async def _wait_for(self, slots: Slots, reply: RawReply) -> None:
+        """Give the cluster a moment, and read the owners again."""
+        session = self._session
+        session.waiting = (
+            f"waiting for the {slots.named}: {self.owners[slots.ranges[0][0]]} answers {reply!s}"
+        )
+        session.report(Note("some keys wait for slots that are being moved or are not served"))
+        await asyncio.sleep(PAUSE)
+        self._learn((await look_at(session.fleet, self._names)).views)

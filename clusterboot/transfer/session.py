@@ -1,0 +1,80 @@
+"""What a run of `backup` or `restore` works with, and its time limit."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Coroutine, Iterable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+
+from clusterboot.deadline import Deadline
+from clusterboot.errors import Exit, OutOfTime, Problem, from_problems, not_ready
+from clusterboot.loop.investigate import find_away
+from clusterboot.results import Phase, PhaseName, Reporter, Warned
+from clusterboot.topology import Topology
+from clusterboot.wire.ask import Asker
+from clusterboot.wording import duration
+
+# Seconds after the deadline for finding out which nodes do not answer.
+_LATE_SECONDS = 0.5
+
+
+@dataclass
+class Session:
+    """The connections to a cluster, and the warnings so far.
+
+    The message at the deadline says what the run was `doing`, or what it was `waiting` for within that.
+    """
+
+    topology: Topology
+    fleet: Asker
+    report: Reporter
+    deadline: Deadline
+    warnings: list[Problem] = field(default_factory=list)
+    doing: str = "looking at the nodes"
+    waiting: str = ""
+
+    def begin(self, phase: PhaseName, detail: str, doing: str) -> None:
+        """Begin a phase, which counts as progress."""
+        self.report(Phase(phase, detail))
+        self.doing = doing
+        self.deadline.progress()
+
+    def warn(self, problems: Iterable[Problem]) -> None:
+        """Report each warning once."""
+        for problem in problems:
+            if problem not in self.warnings:
+                self.warnings.append(problem)
+                self.report(Warned(problem))
+
+    @asynccontextmanager
+    async def in_time(self) -> AsyncIterator[None]:
+        """Raise OutOfTime if the block does not finish by the deadline."""
+        try:
+            async with self.deadline.enforced():
+                yield
+        except TimeoutError:
+            limit = duration(self.deadline.seconds)
+            late = f"not finished within {limit}" if self.deadline.bounded else f"no progress for {limit}"
+            hint = "--timeout sets a longer limit for the whole run"
+            away = await find_away(self.fleet, [node.name for node in self.topology.nodes], _LATE_SECONDS)
+            timed_out = not_ready(
+                "out-of-time", f"{late}: stopped while {self.waiting or self.doing}.", hint=hint
+            )
+            raise OutOfTime(timed_out, *(problem._replace(exit=Exit.NOT_READY) for problem in away)) from None
+
+
+async def run_all(jobs: Iterable[Coroutine[object, object, None]]) -> None:
+    """Run jobs at the same time; the first error stops the others, and is raised."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            for job in jobs:
+                group.create_task(job)
+    except ExceptionGroup as failed:
+        raise failed.exceptions[0] from None
+
+
+def refuse(problems: Iterable[Problem | None]) -> None:
+    """Raise the problems, if there are any."""
+    if refusals := [problem for problem in problems if problem]:
+        raise from_problems(refusals)

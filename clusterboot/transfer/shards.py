@@ -1,0 +1,126 @@
+"""The shards of a serving cluster: a look that makes sure that each slot has one owner, and its replicas."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+
+from clusterboot.command_lines import REBALANCE, STATUS, UP
+from clusterboot.errors import Exit, NodeFailed, Problem, node_problem, refusal
+from clusterboot.jobs.running import running_jobs
+from clusterboot.loop.look import look_at
+from clusterboot.loop.members import find_members
+from clusterboot.loop.refuse import missing_permissions
+from clusterboot.nodes.parsing import parse_info
+from clusterboot.nodes.views import View, Views, number
+from clusterboot.safety.preflight import ids_of_away
+from clusterboot.safety.rescue import urgent_problems
+from clusterboot.slots import ALL, union
+from clusterboot.transfer.session import Session, refuse
+from clusterboot.wire.ask import REPLICATION, Asker, text, until
+
+_ASK_STATUS = f"run '{STATUS}', which says what to do"
+
+
+def owners(views: Views) -> list[View]:
+    """Return the primaries that serve slots, in the order of their slots."""
+    return sorted((view for view in views.primaries if view.me.slots), key=lambda view: view.me.slots.ranges)
+
+
+def replicas_of(primary: View, views: Views) -> list[View]:
+    """Return the replicas of a primary that answer."""
+    return [view for view in views.values() if view.me.primary == primary.id]
+
+
+async def look_at_shards(session: Session) -> Views:
+    """Return the views of the nodes that answer; raises unless each slot has exactly one owner among them.
+
+    Other nodes may be away, with a warning: a dead replica must not stop the nightly backup.
+    """
+    topology, fleet = session.topology, session.fleet
+    look = await look_at(fleet, [node.name for node in topology.nodes])
+    if not look.views:
+        raise NodeFailed(*look.away.values())
+    _, views = await find_members(fleet, topology, look.views)
+    away = {
+        node_id: look.away[name]
+        for name, node_id in ids_of_away(topology, views, look.away, fleet.ip).items()
+    }
+    refuse(_unserved(views, away))
+    refuse(_disputed(views))
+    # A primary that came back empty would make a backup without keys look complete.
+    urgent = (problem for problem in urgent_problems(views, {}) if not problem.passes)
+    refuse(
+        problem._replace(exit=Exit.REFUSED).with_hint(_ASK_STATUS, commands=(STATUS,)) for problem in urgent
+    )
+    refuse(
+        await missing_permissions(
+            fleet, [(name, ("INFO",)) for name, view in views.items() if view.hides_info]
+        )
+    )
+    session.warn(problem._replace(exit=Exit.DONE) for problem in look.away.values())
+    return views
+
+
+def _unserved(views: Views, away: Mapping[str, Problem]) -> Iterator[Problem]:
+    """Yield a problem for the slots that none of the nodes serves; `away` has the others by id."""
+    missing = ALL - views.served
+    holders = {line.id: line for line in views.lines if line.slots & missing and line.id not in views.names}
+    for node_id, line in holders.items():
+        if node_id in away:
+            name = away[node_id].node
+            message = (
+                f"the shard with the {line.slots.named} is not available: its primary {name} cannot be used."
+            )
+            yield node_problem("shard-unavailable", message, name, hint=_ASK_STATUS, commands=(STATUS,))
+            yield away[node_id].with_hint()  # starting it without a look may cost its keys
+        else:
+            message = (
+                f"the shard with the {line.slots.named} is not available: its primary {line.address} is "
+            )
+            message += "not in the topology."
+            hint = f"add it under 'nodes'; if it is dead, {_ASK_STATUS}"
+            yield node_problem("shard-unavailable", message, line.address, hint=hint)
+    if unassigned := missing - union(line.slots for line in holders.values()):
+        hint = f"run '{UP}' first" if views.fresh else _ASK_STATUS
+        yield refusal("slots-missing", f"no node serves the {unassigned.named}.", hint=hint)
+        yield from (problem for node_id, problem in away.items() if node_id not in holders)
+
+
+def _disputed(views: Views) -> Iterator[Problem]:
+    """Yield a refusal for each primary with slots that another node claims too, or has taken over."""
+    claims = {(line.id, line.epoch, line.slots, line.myself): line for line in views.lines if line.slots}
+    for view in owners(views):
+        rivals = (line for line in claims.values() if line.id != view.id)
+        rivals = (line for line in rivals if line.epoch >= view.me.epoch and line.slots & view.me.slots)
+        if rival := next(rivals, None):
+            name = views.names.get(rival.id, rival.address)
+            message = f"{view.name} and {name} both claim the {(rival.slots & view.me.slots).named}."
+            yield refusal("slots-disagree", message, view.name, name, _ASK_STATUS, commands=(STATUS,))
+
+
+async def refuse_moving_slots(fleet: Asker, views: Views) -> None:
+    """Raise Refused if slots are being moved, by copy or atomically, or were left half moved."""
+    names = [view.name for view in views.primaries if view.me.moving or view.moves]
+    if names := names or [job.node for job in await running_jobs(fleet, views)]:
+        hint = f"wait until the move is done; '{REBALANCE}' finishes one that was interrupted"
+        refuse([refusal("slots-open", f"slots are being moved to or from {names[0]}.", names[0], hint=hint)])
+
+
+async def caught_up(fleet: Asker, primary: View, replica: View, seconds: float) -> bool:
+    """Return whether a replica has, within `seconds`, all that its primary had when it was looked at."""
+
+    async def behind() -> bool:
+        [reply] = await fleet.ask(replica.name, REPLICATION)
+        now = replace(replica, info=parse_info(text(reply))[0])
+        same_history = now.info.get("master_replid") == primary.info.get("master_replid")
+        return not (
+            now.in_sync and same_history and now.received >= number(primary.info["master_repl_offset"])
+        )
+
+    with suppress(NodeFailed, TimeoutError):
+        async with asyncio.timeout(seconds):
+            return not await until(behind)
+    return False

@@ -1,0 +1,190 @@
+"""A connection that carries bytes, for whole keys and RDB files.
+
+`Fleet.ask` decodes every reply and limits its size. That halves the speed of a copy, and a key may have
+hundreds of megabytes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager
+from io import BytesIO
+from math import inf
+from typing import TypeAlias
+
+from clusterboot.errors import NodeFailed, Problem
+from clusterboot.wire.replies import Rejected, raise_errors
+from clusterboot.wire.traffic import Exchange, OnExchange
+from clusterboot.wording import count
+
+RawReply: TypeAlias = bytes | int | Rejected | None
+
+_CHUNK = 2**20
+_MAX_LINE = 2**16
+_BULK, _ARRAY, _INTEGER = b"$*:"
+
+
+def packed(*words: bytes) -> bytes:
+    """Return a command as RESP."""
+    return b"*%d\r\n%b" % (len(words), b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words))
+
+
+def as_bulks(keys: Iterable[bytes]) -> list[bytes]:
+    """Return each key as it stands in a command."""
+    return [b"$%d\r\n%b\r\n" % (len(key), key) for key in keys]
+
+
+def before_key(command: str) -> bytes:
+    """Return what comes before the key in a command that ends with one, such as "MEMORY USAGE"."""
+    return packed(*command.encode().split(), b"").removesuffix(b"$0\r\n\r\n")
+
+
+class RawConnection:
+    """An open connection to a node; every failure is NodeFailed. The caller sets the time limit."""
+
+    def __init__(
+        self,
+        streams: tuple[asyncio.StreamReader, asyncio.StreamWriter],
+        node: str,
+        user: str,
+        explain: Callable[[Exception], Awaitable[Problem]],
+        tap: OnExchange | None,
+    ) -> None:
+        """Take the streams of a connection that `user` has logged in; `explain` tells what an error means."""
+        self._reader, self._writer = streams
+        self.node = node
+        self._user = user
+        self._explain = explain
+        self._tap = tap
+
+    @property
+    def closed(self) -> bool:
+        """Whether the node has closed the connection."""
+        return self._reader.at_eof()
+
+    async def ask(self, name: str, commands: bytes, number: int, max_bytes: float = inf) -> list[RawReply]:
+        """Send `number` commands of this `name`, and return their replies; a list is replaced by its items.
+
+        Error replies are `Rejected` values. Replies of more than `max_bytes` in total are a failure.
+        """
+        start = asyncio.get_running_loop().time()
+        async with self._explained():
+            self._writer.write(commands)
+            replies = await self._replies(name, number, max_bytes)
+        if self._tap is not None:
+            # Only the codes of errors: the rest may have the name of a key.
+            errors = [reply.partition(" ")[0] for reply in replies if isinstance(reply, Rejected)]
+            answer = f"({count(len(errors), 'error')}: {', '.join(sorted({*errors}))})" if errors else "OK"
+            sent = f"{name} ({count(number, 'command')}, {len(commands):,} bytes)"
+            self._tap(
+                Exchange(self.node, sent, answer, bool(errors), asyncio.get_running_loop().time() - start)
+            )
+        return replies
+
+    async def select(self, database: int) -> None:
+        """Select a database on a new connection."""
+        if database:  # SELECT needs a permission that database 0 does not
+            raise_errors(
+                self.node, *await self.ask("SELECT", packed(b"SELECT", b"%d" % database), 1, _MAX_LINE)
+            )
+
+    async def _replies(self, name: str, number: int, max_bytes: float) -> list[RawReply]:
+        # A single loop, because a copy spends most of its time here.
+        replies: list[RawReply] = []
+        received = BytesIO()
+        while len(replies) < number:
+            line = received.readline()
+            if line[-1:] != b"\n":
+                begun, length = line, len(line) + 1
+            elif line[0] == _BULK and (size := int(line[1:])) >= 0:
+                value, end = received.read(size), received.read(2)
+                if end == b"\r\n":
+                    replies.append(value)
+                    continue
+                begun, length = line + value + end, len(line) + size + 2
+            elif line[0] == _ARRAY:
+                number += max(0, int(line[1:])) - 1
+                continue
+            else:
+                replies.append(int(line[1:]) if line[0] == _INTEGER else self._line_reply(name, line[:-2]))
+                continue
+            # Only the beginning of a reply has arrived.
+            max_bytes -= received.tell() - len(begun)
+            if not len(begun) < length <= max_bytes or len(line) > _MAX_LINE:
+                raise ValueError("a reply that is too long")
+            received = BytesIO(await self._extended(begun, length - len(begun)))
+        return replies
+
+    def _line_reply(self, name: str, line: bytes) -> RawReply:
+        if line[:1] == b"+":
+            return line[1:]
+        if line[:1] == b"-":
+            return Rejected(line[1:].decode(errors="replace"), self._user, name)
+        if line != b"$-1":
+            raise ValueError("not a reply in RESP2")
+        return None
+
+    async def _extended(self, data: bytes, missing: int) -> bytes:
+        """Return `data` with at least `missing` more bytes."""
+        parts = [data]
+        while missing > 0:
+            parts.append(await self._reader.read(_CHUNK))
+            if not parts[-1]:
+                raise ConnectionResetError("the stream ended within a reply")
+            missing -= len(parts[-1])
+        return b"".join(parts)
+
+    async def snapshot(self, waiting: Callable[[], object]) -> AsyncGenerator[bytes]:
+        """Send PSYNC, and yield the RDB file in pieces: first an empty one, once the server has forked.
+
+        A server sends a newline every second until the file begins; `waiting` is called for each of them.
+        """
+        async with self._explained():
+            start = asyncio.get_running_loop().time()
+            self._writer.write(packed(b"PSYNC", b"?", b"-1"))
+            answer = await self._line(waiting)
+            if self._tap is not None:
+                text, seconds = answer[1:].decode(errors="replace"), asyncio.get_running_loop().time() - start
+                self._tap(Exchange(self.node, "PSYNC ? -1", text, answer.startswith(b"-"), seconds))
+            self._expect(b"+FULLRESYNC", answer)
+            yield b""
+            header = await self._line(waiting)
+            self._expect(b"$", header)
+            # With repl-diskless-sync the length is unknown, and a random mark follows the file.
+            mark = header.removeprefix(b"$EOF:")
+            async for piece in self._until(mark) if mark != header else self._exactly(int(header[1:])):
+                yield piece
+
+    def _expect(self, start: bytes, line: bytes) -> None:
+        if line.startswith(b"-"):
+            raise_errors(self.node, self._line_reply("PSYNC", line))
+        if not line.startswith(start):
+            raise ValueError("not a reply to PSYNC")
+
+    async def _line(self, waiting: Callable[[], object]) -> bytes:
+        while (line := await self._reader.readline()) == b"\n":
+            waiting()
+        if not line.endswith(b"\r\n"):
+            raise ConnectionResetError("the stream ended before the file")
+        return line[:-2]
+
+    async def _exactly(self, length: int) -> AsyncIterator[bytes]:
+        while length > 0:
+            piece = (await self._extended(b"", 1))[:length]
+            length -= len(piece)
+            yield piece
+
+    async def _until(self, mark: bytes) -> AsyncIterator[bytes]:
+        tail = b""
+        while tail != mark:
+            data = await self._extended(tail, len(mark) + 1 - len(tail))
+            tail = data[-len(mark) :]
+            yield data[: -len(mark)]
+
+    @asynccontextmanager
+    async def _explained(self) -> AsyncIterator[None]:
+        try:
+            yield
+        except (OSError, ValueError) as error:
+            raise NodeFailed(await self._explain(error)) from error

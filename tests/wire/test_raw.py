@@ -1,0 +1,75 @@
+"""Replies and RDB files as bytes, however the network cuts them into pieces."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import Mock
+
+import pytest
+
+from clusterboot.errors import NodeFailed, node_problem
+from clusterboot.wire.raw import RawConnection
+
+MARK = b"0123456789" * 4
+
+
+def received(data, size, read):
+    """Return what `read` makes of a connection on which `data` arrives in pieces of `size` bytes."""
+
+    async def explain(error):
+        return node_problem(type(error).__name__, str(error))
+
+    async def main():
+        reader = asyncio.StreamReader()
+
+        async def feed():
+            for start in range(0, len(data), size):
+                reader.feed_data(data[start : start + size])
+                await asyncio.sleep(0)
+            reader.feed_eof()
+
+        connection = RawConnection((reader, Mock()), "a", "default", explain, None)
+        return (await asyncio.gather(read(connection), feed()))[0]
+
+    return asyncio.run(main())
+
+
+async def whole_file(connection):
+    return b"".join([piece async for piece in connection.snapshot(lambda: None)])
+
+
+@pytest.mark.parametrize("size", [1, 2, 3, 7, 41, 1000])
+def test_replies_and_files_are_the_same_in_pieces_of_any_size(size):
+    replies = (
+        b"*2\r\n$1\r\n7\r\n*2\r\n$4\r\n\r\n$\xff\r\n$0\r\n\r\n:-2\r\n$-1\r\n+OK\r\n-BUSYKEY no\r\n*0\r\n"
+    )
+    expected = [b"7", b"\r\n$\xff", b"", -2, None, b"OK", "BUSYKEY no"]
+    assert received(replies, size, lambda connection: connection.ask("X", b"", 6)) == expected
+    file = b"REDIS0010\n\r\n" + MARK[:-1]
+    for body in (b"$EOF:%b\r\n%b%b" % (MARK, file, MARK), b"$%d\r\n%b*1\r\n" % (len(file), file)):
+        assert received(b"\n\n+FULLRESYNC id 0\r\n\n" + body, size, whole_file) == file
+
+
+@pytest.mark.parametrize(
+    "data",
+    [b"", b"+FULLRESYNC id 0\r\n$EOF:%b\r\nREDIS%b" % (MARK, MARK[:-1]), b"+FULLRESYNC id 0\r\n$9\r\nREDIS"],
+)
+def test_a_file_that_ends_early_is_an_error(data):
+    with pytest.raises(NodeFailed, match="the stream ended"):
+        received(data, 5, whole_file)
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"$999999999999\r\n",
+        b"*999999\r\n" + b":1\r\n" * 999,
+        b"+" + b"x" * 2000,
+        b"$1\r\nxyz\r\n",
+        b"HTTP\r\n",
+    ],
+)
+def test_odd_and_endless_replies_are_errors(data):
+    with pytest.raises(NodeFailed) as raised:
+        received(data, 100, lambda connection: connection.ask("X", b"", 1, max_bytes=1000))
+    assert raised.value.problems[0].code == "ValueError"
