@@ -20,12 +20,13 @@ from rich.terminal_theme import DEFAULT_TERMINAL_THEME, SVG_EXPORT_THEME
 
 from clusterboot import bootstrap
 from clusterboot.deadline import Deadline
+from clusterboot.events import Event
 from clusterboot.local.clusters import spawn, stop
 from clusterboot.local.spawned import key_of
 from clusterboot.render import script, text
 from clusterboot.render.live import Screen
 from clusterboot.render.page import Page
-from clusterboot.results import Event, UpResult
+from clusterboot.results import UpResult
 from clusterboot.topology import Topology, load
 from clusterboot.wire.client import Fleet
 

@@ -22,13 +22,14 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 
+from clusterboot.events import Phase
 from clusterboot.goal.examine import Goal
 from clusterboot.loop.final_result import final_result, preview, why_ended, with_outcome
 from clusterboot.loop.first_goal import first_goal
 from clusterboot.loop.form import form
 from clusterboot.loop.request import Request
 from clusterboot.loop.run import Run, Work, find_lowered, next_goal
-from clusterboot.results import Phase, UpResult
+from clusterboot.results import UpResult
 from clusterboot.settings.grace import borrowing
 
 __all__ = ["Request", "dry_run", "up"]

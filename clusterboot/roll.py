@@ -32,6 +32,7 @@ from clusterboot.errors import (
     from_problems,
     node_problem,
 )
+from clusterboot.events import Event, Moved, Note, Phase, Reporter, Warned
 from clusterboot.loop.act import Actor
 from clusterboot.loop.lock import Lock, hold
 from clusterboot.loop.look import look_at, restarted_since
@@ -44,7 +45,7 @@ from clusterboot.plan import restart_order
 from clusterboot.plan.restart_order import Restart, after_upgrade
 from clusterboot.plan.steps import Failover
 from clusterboot.rebalance.role_changes import fail_over
-from clusterboot.results import Event, Moved, Note, Phase, Reporter, RollResult, UpResult, Warned
+from clusterboot.results import RollResult, UpResult
 from clusterboot.settings.boost import Helper
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import PERSISTENCE, Asker, now, text

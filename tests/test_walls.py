@@ -18,7 +18,7 @@ ROOT = Path(__file__).resolve().parents[1] / "clusterboot"
 
 # What the pure rooms are built on, and the pure rooms, in order.
 GROUND = "errors slots wording topology"
-PURE_ROOMS = f"{GROUND} nodes plan safety diagnosis results goal"
+PURE_ROOMS = f"{GROUND} nodes plan safety diagnosis events results goal"
 # Each room with the rooms that it may import, in order: nothing imports what stands further down.
 ROOMS: dict[str, str] = {
     "errors": "",
@@ -34,12 +34,13 @@ ROOMS: dict[str, str] = {
     "plan": f"{GROUND} nodes",
     "safety": f"{GROUND} nodes plan",
     "diagnosis": f"{GROUND} nodes plan safety",
+    "events": "errors",
     "results": f"{GROUND} nodes plan diagnosis",
     "goal": f"{GROUND} nodes plan safety diagnosis results",
     "wire": "errors wording topology",
     "disk": "errors slots manifest wording background topology",
     "local": "errors wording topology disk",
-    "settings": "errors wording background topology nodes results wire",
+    "settings": "errors wording background topology nodes events results wire",
     "jobs": "errors slots wording nodes plan wire",
     "loop": f"{PURE_ROOMS} deadline wire settings jobs",
     "rebalance": f"{PURE_ROOMS} deadline wire settings jobs loop",

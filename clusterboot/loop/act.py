@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 
 from clusterboot.errors import NodeFailed, Problem
+from clusterboot.events import Done, Reporter
 from clusterboot.nodes.views import View, grouped
 from clusterboot.plan import steps
-from clusterboot.results import Done, Reporter
 from clusterboot.slots import Slots
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.replies import Command, Rejected, explain

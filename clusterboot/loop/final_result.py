@@ -10,6 +10,7 @@ from contextlib import suppress
 from clusterboot.diagnosis.reasons import with_full_nodes, with_reasons
 from clusterboot.diagnosis.verdict import served_slots
 from clusterboot.errors import ClusterbootError, Exit, Interrupted, NodeFailed, OutOfTime, from_problems
+from clusterboot.events import Looked, Note
 from clusterboot.goal.examine import Goal
 from clusterboot.loop.clone_search import find_clones
 from clusterboot.loop.form import no_boost
@@ -25,7 +26,7 @@ from clusterboot.nodes.memory import is_full
 from clusterboot.nodes.views import View
 from clusterboot.plan.contents import balanced
 from clusterboot.plan.open_slots import half_moved
-from clusterboot.results import BoostReport, Looked, Note, UpResult
+from clusterboot.results import BoostReport, UpResult
 from clusterboot.safety.absent_nodes import look_before_start
 from clusterboot.settings.grace import GRACE
 from clusterboot.settings.restore import Configurator

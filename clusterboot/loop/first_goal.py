@@ -8,6 +8,7 @@ from functools import partial
 from clusterboot.addresses import is_numeric
 from clusterboot.diagnosis.priority import in_order
 from clusterboot.errors import Cause, NodeFailed, from_problems, warning
+from clusterboot.events import Phase
 from clusterboot.goal.examine import Goal
 from clusterboot.loop.clone_search import find_clones
 from clusterboot.loop.closer_look import examine_closely, find_urgent
@@ -20,7 +21,6 @@ from clusterboot.loop.run import RETRY_SECONDS, Run, assess, examined, find_lowe
 from clusterboot.nodes.addressing import meeting_point
 from clusterboot.nodes.borrowed import with_marks
 from clusterboot.nodes.views import Views
-from clusterboot.results import Phase
 from clusterboot.safety import preflight, rescue
 from clusterboot.safety.absent_nodes import with_way_out
 from clusterboot.safety.preflight import ids_of_away, know_only_members

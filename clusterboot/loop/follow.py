@@ -8,6 +8,7 @@ from math import inf
 from typing import Literal, Protocol
 
 from clusterboot.deadline import Deadline
+from clusterboot.events import Looked, Phase, PhaseName
 from clusterboot.goal.examine import Goal
 from clusterboot.loop.extra_meets import moved_meets, newcomer_meets, newcomers
 from clusterboot.loop.meets import PAIR_SECONDS
@@ -18,7 +19,6 @@ from clusterboot.loop.watch import Watch
 from clusterboot.nodes.ports import dials_old_address
 from clusterboot.nodes.views import Views, handshake_addresses
 from clusterboot.plan.steps import Meet, Replicate, connected_groups
-from clusterboot.results import Looked, Phase, PhaseName
 from clusterboot.wire.ask import now
 
 # The pause between two rounds: as long as the round itself took, on large clusters twice as long, so that

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from clusterboot.errors import from_problems
+from clusterboot.events import Phase
 from clusterboot.goal.examine import Goal, during_run
 from clusterboot.loop.clone_search import find_clones
 from clusterboot.loop.follow import follow
@@ -17,7 +18,6 @@ from clusterboot.loop.run import Run, next_goal
 from clusterboot.loop.standstill import Standstill
 from clusterboot.nodes.borrowed import handshake_seconds, why_no_boost
 from clusterboot.plan.steps import Meet, MoveSlots, Plan, Replicate
-from clusterboot.results import Phase
 from clusterboot.wording import count
 
 

@@ -13,11 +13,11 @@ from math import inf
 from typing import NamedTuple
 
 from clusterboot.errors import Cause, Lasting, NodeFailed, Problem
+from clusterboot.events import Note, Reporter
 from clusterboot.loop.key_copies import with_copies, with_shard_keys
 from clusterboot.loop.survey import SMALL, survey
 from clusterboot.nodes import parsing
 from clusterboot.nodes.views import View, Views, grouped
-from clusterboot.results import Note, Reporter
 from clusterboot.safety import rescue
 from clusterboot.wire.ask import CLUSTER_NODES, GREETING, Asker, ask_all, now, text
 from clusterboot.wire.replies import Rejected, no_permission, slow

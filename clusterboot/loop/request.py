@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from clusterboot.deadline import Deadline
     from clusterboot.errors import Problem
+    from clusterboot.events import Reporter
     from clusterboot.loop.lock import Lock
     from clusterboot.nodes.borrowed import Settings
-    from clusterboot.results import Reporter
     from clusterboot.settings.boost import Helper
     from clusterboot.topology import Topology
     from clusterboot.wire.ask import Asker

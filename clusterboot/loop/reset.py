@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from clusterboot.command_lines import REBALANCE
 from clusterboot.deadline import Deadline
 from clusterboot.errors import Exit, Kind, NodeFailed, OutOfTime, Problem, from_problems, not_ready
+from clusterboot.events import Phase, Reporter, Warned
 from clusterboot.loop.act import FLUSH_FUNCTIONS
 from clusterboot.loop.clone_search import find_clones
 from clusterboot.loop.investigate import find_away
@@ -21,7 +22,6 @@ from clusterboot.loop.refuse import missing_permissions
 from clusterboot.nodes.borrowed import handshake_seconds
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.steps import connected_groups
-from clusterboot.results import Phase, Reporter, Warned
 from clusterboot.safety import preflight
 from clusterboot.settings.boost import Boost, Helper
 from clusterboot.settings.grace import borrowing

@@ -7,10 +7,11 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import AsyncExitStack, suppress
 
-from clusterboot import results
+from clusterboot import events
 from clusterboot.addresses import Endpoint
 from clusterboot.diagnosis.verdict import Verdict
 from clusterboot.errors import Kind, NodeFailed, Problem, from_problems
+from clusterboot.events import Event
 from clusterboot.goal.examine import Goal, during_run, examine
 from clusterboot.loop.act import Actor
 from clusterboot.loop.extra_meets import one_sided_meets
@@ -26,7 +27,7 @@ from clusterboot.nodes.memory import uneven_memory
 from clusterboot.nodes.views import Views, number
 from clusterboot.plan.contents import Contents
 from clusterboot.plan.steps import Plan
-from clusterboot.results import Event, MoveReport, Transfer, UpResult, rows
+from clusterboot.results import MoveReport, Transfer, UpResult, rows
 from clusterboot.safety import preflight
 from clusterboot.settings.boost import Boost
 from clusterboot.topology import Topology
@@ -152,14 +153,14 @@ class Run:
 
     def report(self, event: Event) -> None:
         """Report an event to the user; some show that the run has come nearer."""
-        if not isinstance(event, results.Done | results.Warned):
+        if not isinstance(event, events.Done | events.Warned):
             self.last = event
         match event:
-            case results.Done(again=False, extra=False):
+            case events.Done(again=False, extra=False):
                 self.deadline.progress(1, of=event.step)
-            case results.Moved():
+            case events.Moved():
                 self.deadline.progress(event.slots, event.keys, of="moves")
-            case results.Looked():
+            case events.Looked():
                 for view in self.views.values():
                     if synced := number(view.info.get("master_sync_read_bytes", "")):
                         self.deadline.progress(synced, of=(view.id, view.me.primary))
@@ -170,7 +171,7 @@ class Run:
         for problem in problems:
             if problem not in self.warned:
                 self.warned[problem] = None
-                self.report(results.Warned(problem))
+                self.report(events.Warned(problem))
 
     async def hold(self, views: Views) -> bool:
         """Be the only run at work, unless the caller is; returns whether another one was until now."""
@@ -209,7 +210,7 @@ async def look_again(run: Run) -> Views:
         # The last views of nodes that are away are kept: without them the others would seem incomplete.
         verdict = run.goal.judge.verdict(look.views, look.away)
         run.looked(run.views.updated(look.views), look.away, verdict)
-        run.report(results.Looked(verdict, tuple(look.away)))
+        run.report(events.Looked(verdict, tuple(look.away)))
         await asyncio.sleep(RETRY_SECONDS)
 
 
@@ -254,7 +255,7 @@ def assess(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
             raise from_problems(unmeetable)
         goal = goal._replace(plan=Plan((*goal.plan.steps, *more), 1))
     if first or goal.plan.steps:
-        run.report(results.Planned(goal.target, goal.everything if first else goal.plan))
+        run.report(events.Planned(goal.target, goal.everything if first else goal.plan))
     run.looked(views, {}, goal.judge.verdict(views))
     run.follow(goal)
     return goal

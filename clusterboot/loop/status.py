@@ -14,6 +14,7 @@ from clusterboot.diagnosis.priority import in_order
 from clusterboot.diagnosis.reasons import Findings, memory_full, slots_missing
 from clusterboot.diagnosis.verdict import DEAF, Judge, lost_slots, served_slots
 from clusterboot.errors import Cause, ClusterbootError, Exit, Kind, NodeFailed, Problem, Urgency
+from clusterboot.events import Note, Phase, Reporter
 from clusterboot.goal.examine import Goal, examine
 from clusterboot.loop.closer_look import RECHECK_SECONDS, examine_closely, find_urgent
 from clusterboot.loop.compare_replicas import with_differences
@@ -31,7 +32,7 @@ from clusterboot.nodes.views import Views
 from clusterboot.plan.open_slots import lasting_marks, stale_marks
 from clusterboot.plan.placement import place
 from clusterboot.plan.steps import AddSlots
-from clusterboot.results import Note, Phase, Reporter, StatusResult, rows
+from clusterboot.results import StatusResult, rows
 from clusterboot.safety import preflight
 from clusterboot.safety.absent_nodes import with_way_out
 from clusterboot.safety.held_copies import release_first

@@ -9,13 +9,13 @@ from typing import TypeVar
 
 from clusterboot.command_lines import configure
 from clusterboot.errors import Kind, NodeFailed, Problem, Refused, refusal, warning
+from clusterboot.events import Note
 from clusterboot.goal.examine import Goal
 from clusterboot.loop.run import Run, next_goal
 from clusterboot.nodes.borrowed import COUNTING, counts_load, with_load
 from clusterboot.nodes.views import View, grouped
 from clusterboot.plan.contents import Contents, load_word, oversized
 from clusterboot.rebalance.slot_survey import count_load, read_contents, telling_key
-from clusterboot.results import Note
 from clusterboot.slots import Slots
 from clusterboot.wording import join_words
 

@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from clusterboot.errors import Problem, Refused, from_problems
+from clusterboot.events import Done
 from clusterboot.jobs.running import cancel, cancelled_job_warnings, foreign_job_refusals, running_jobs
 from clusterboot.loop.compare_values import alike, same_value
 from clusterboot.loop.look import look_at
@@ -32,7 +33,7 @@ from clusterboot.plan.open_slots import settle as decide
 from clusterboot.rebalance.conflicting_values import ConflictingValues
 from clusterboot.rebalance.move import Mover
 from clusterboot.rebalance.slot_owners import replication, set_slots, times_run, until_ok
-from clusterboot.results import Done, Transfer
+from clusterboot.results import Transfer
 from clusterboot.slots import ALL, Slots
 from clusterboot.wire.ask import PAUSE, Asker, now
 from clusterboot.wire.replies import words

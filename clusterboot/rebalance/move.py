@@ -16,6 +16,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from functools import partial
 
 from clusterboot.errors import Cause, ClusterbootError, Exit, Kind, NodeFailed, Problem, from_problems
+from clusterboot.events import Done, Moved, Note, Reporter, Warned
 from clusterboot.jobs.job import JobPace
 from clusterboot.jobs.running import pace as pace_of
 from clusterboot.loop.request import Keep
@@ -30,7 +31,7 @@ from clusterboot.rebalance.resurrected_keys import warn_of_resurrected
 from clusterboot.rebalance.schedule import Schedule
 from clusterboot.rebalance.slot_owners import agreed, until_ok
 from clusterboot.rebalance.successors import Successors
-from clusterboot.results import Done, Moved, MoveReport, Note, Reporter, Transfer, Warned
+from clusterboot.results import MoveReport, Transfer
 from clusterboot.slots import Slots, union
 from clusterboot.wire.ask import Asker, finish, now
 

@@ -16,6 +16,7 @@ from contextlib import suppress
 from itertools import chain
 
 from clusterboot.errors import ClusterbootError, Kind, NodeFailed, Problem, Refused, from_problems
+from clusterboot.events import Done, Event, Note, Phase, Warned
 from clusterboot.goal.examine import Goal
 from clusterboot.goal.stages import by_contents
 from clusterboot.jobs.running import foreign_job_refusals, running_jobs
@@ -48,7 +49,6 @@ from clusterboot.rebalance.retire import retire
 from clusterboot.rebalance.role_changes import attach, fail_over, not_rebalanced
 from clusterboot.rebalance.slot_owners import agreed
 from clusterboot.rebalance.take_over import TakingOver
-from clusterboot.results import Done, Event, Note, Phase, Warned
 from clusterboot.safety import preflight
 from clusterboot.safety.preflight import ids_of_away, know_only_members
 from clusterboot.slots import union

@@ -17,13 +17,13 @@ from functools import partial
 from itertools import compress
 
 from clusterboot.errors import Cause, NodeFailed
+from clusterboot.events import Note, Reporter
 from clusterboot.loop.look import look_at
 from clusterboot.loop.node_keys import setslot
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, Views, grouped
 from clusterboot.rebalance.conflicting_values import outdated_keys
 from clusterboot.rebalance.slot_owners import Tell, agreed, caught_up, changed, listed, set_slots
-from clusterboot.results import Note, Reporter
 from clusterboot.slots import Slots
 from clusterboot.wire.ask import REPLICATION, SHORT_PAUSE, Asker, text
 from clusterboot.wire.replies import Command, Rejected

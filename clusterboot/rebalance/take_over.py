@@ -16,6 +16,7 @@ from functools import partial
 from clusterboot.addresses import Endpoint
 from clusterboot.diagnosis.verdict import Judge, served_slots
 from clusterboot.errors import Cause, Exit, NodeFailed, Refused, refusal, usage_error, warning
+from clusterboot.events import Done, Note, Phase
 from clusterboot.goal.examine import Goal
 from clusterboot.loop.act import command
 from clusterboot.loop.look import Look, look_at
@@ -28,7 +29,6 @@ from clusterboot.nodes.views import Views, number
 from clusterboot.plan.placement import Placement, Spot
 from clusterboot.plan.steps import Plan, Replicate, TakeOver
 from clusterboot.rebalance.role_changes import attach, not_rebalanced
-from clusterboot.results import Done, Note, Phase
 from clusterboot.safety.absent_nodes import with_way_out
 from clusterboot.safety.newer_replicas import replicas_in_danger
 from clusterboot.safety.preflight import ids_of_away

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import rich  # noqa: F401 - if it is missing, nothing must be changed; its modules are what takes long
 
-from clusterboot.results import Event, Looked, Reporter
+from clusterboot.events import Event, Looked, Reporter
 
 if TYPE_CHECKING:
     from clusterboot.render.reporter import Clock, RunReporter

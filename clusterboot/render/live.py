@@ -14,11 +14,12 @@ from typing import TYPE_CHECKING, Self
 from rich.console import Console
 
 from clusterboot.errors import ClusterbootError
+from clusterboot.events import Event, Moved, Warned
 from clusterboot.render import text, words
 from clusterboot.render.page import BAD, DIM, GOOD, HEAD, OPTIONAL, WARN, Column, Page, Part
 from clusterboot.render.reporter import GONE, Clock, Lines, RunReporter, warn
 from clusterboot.render.words import clean
-from clusterboot.results import Event, Moved, StatusResult, Warned
+from clusterboot.results import StatusResult
 
 if TYPE_CHECKING:
     from rich.live import Live

@@ -16,11 +16,11 @@ from rich.console import Console
 
 from clusterboot.diagnosis.verdict import Verdict
 from clusterboot.errors import Problem
+from clusterboot.events import Copied, Done, Event, Looked, Moved, Note, Phase, PhaseName, Planned, Warned
 from clusterboot.plan.placement import Placement
 from clusterboot.render import problems, words
 from clusterboot.render.page import DIM, WARN, Page
 from clusterboot.render.words import clean
-from clusterboot.results import Copied, Done, Event, Looked, Moved, Note, Phase, PhaseName, Planned, Warned
 from clusterboot.wording import beginning
 
 if TYPE_CHECKING:

@@ -23,9 +23,10 @@ from clusterboot.wording import join_words
 if TYPE_CHECKING:
     from clusterboot.diagnosis.verdict import NodeHealth
     from clusterboot.errors import Problem
+    from clusterboot.events import Done
     from clusterboot.plan.placement import Placement
     from clusterboot.plan.steps import Step
-    from clusterboot.results import Done, UpResult
+    from clusterboot.results import UpResult
     from clusterboot.topology import Topology
 
 MAX_MESSAGE = 4000

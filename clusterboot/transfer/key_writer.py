@@ -7,10 +7,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from clusterboot.errors import Cause, NodeFailed, Problem, node_problem
+from clusterboot.events import Copied
 from clusterboot.nodes.memory import data_size, memory
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import Views, number
-from clusterboot.results import Copied, Existing
+from clusterboot.results import Existing
 from clusterboot.throwaway.rdb_server import Loaded
 from clusterboot.transfer.batches import Batch, Value, for_each_batch
 from clusterboot.transfer.router import Router

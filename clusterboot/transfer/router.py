@@ -9,9 +9,9 @@ from contextlib import AsyncExitStack
 from functools import partial
 
 from clusterboot.errors import NodeFailed
+from clusterboot.events import Note
 from clusterboot.loop.look import look_at
 from clusterboot.nodes.views import Views
-from clusterboot.results import Note
 from clusterboot.slots import COUNT, Slots
 from clusterboot.transfer.session import Session
 from clusterboot.wire.ask import PAUSE, ask_all

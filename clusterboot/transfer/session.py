@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 
 from clusterboot.deadline import Deadline
 from clusterboot.errors import Exit, OutOfTime, Problem, from_problems, not_ready
+from clusterboot.events import Phase, PhaseName, Reporter, Warned
 from clusterboot.loop.investigate import find_away
-from clusterboot.results import Phase, PhaseName, Reporter, Warned
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker
 from clusterboot.wording import duration

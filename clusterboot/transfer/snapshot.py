@@ -11,11 +11,11 @@ from contextlib import aclosing, suppress
 
 from clusterboot.disk.new_backup import PartialFile
 from clusterboot.errors import NodeFailed
+from clusterboot.events import Copied, Note
 from clusterboot.manifest import Shard, rdb_format
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.versions import server_title
 from clusterboot.nodes.views import View, Views, number
-from clusterboot.results import Copied, Note
 from clusterboot.slots import Slots
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.shards import caught_up, replicas_of

@@ -10,8 +10,9 @@ from typing import Any
 from clusterboot import bootstrap
 from clusterboot.deadline import Deadline
 from clusterboot.errors import ClusterbootError, Problem
+from clusterboot.events import Event, Note, Warned
 from clusterboot.nodes.borrowed import to_lower
-from clusterboot.results import Event, Note, UpResult, Warned
+from clusterboot.results import UpResult
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.replies import Command, Rejected, Reply
 from tests.harness import virtual

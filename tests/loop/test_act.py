@@ -11,6 +11,7 @@ import pytest
 
 from clusterboot.deadline import Deadline
 from clusterboot.diagnosis.verdict import Judge
+from clusterboot.events import Done, Event, Looked, Moved, Note, Phase
 from clusterboot.loop.act import Actor
 from clusterboot.loop.look import look_at
 from clusterboot.loop.refuse import keys_elsewhere
@@ -18,7 +19,6 @@ from clusterboot.loop.request import Request
 from clusterboot.loop.run import Run
 from clusterboot.plan.placement import place
 from clusterboot.plan.steps import AddSlots, Meet, Replicate
-from clusterboot.results import Done, Event, Looked, Moved, Note, Phase
 from clusterboot.slots import Slots
 from clusterboot.wire.replies import Command, Reply
 from tests.harness.scripted import ScriptedFleet

@@ -15,11 +15,12 @@ from clusterboot import bootstrap
 from clusterboot.commands.connect import Access, ConnectOptions, connected
 from clusterboot.deadline import Deadline
 from clusterboot.errors import Exit, Lasting, NodeFailed, Problem, not_ready, refusal
+from clusterboot.events import Event, Note
 from clusterboot.loop.investigate import find_away
 from clusterboot.loop.look import look_at
 from clusterboot.loop.reset import reset
 from clusterboot.loop.status import status
-from clusterboot.results import Event, Note, UpResult
+from clusterboot.results import UpResult
 from clusterboot.safety import rescue
 from clusterboot.wire import client
 from clusterboot.wire.ask import now

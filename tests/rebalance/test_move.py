@@ -16,6 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from clusterboot.errors import NodeFailed, Problem
+from clusterboot.events import Event, Moved, Note, Warned
 from clusterboot.jobs import redis, valkey
 from clusterboot.jobs.job import Job, JobPace
 from clusterboot.loop.request import Keep
@@ -28,7 +29,7 @@ from clusterboot.rebalance.conflicting_values import outdated_keys
 from clusterboot.rebalance.move import Mover
 from clusterboot.rebalance.schedule import Schedule
 from clusterboot.rebalance.successors import Successors
-from clusterboot.results import Event, Moved, Note, Transfer, Warned
+from clusterboot.results import Transfer
 from clusterboot.slots import NONE, Slots, slot_of, union
 from clusterboot.wire.replies import Rejected
 from tests.harness import by_jobs

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from clusterboot.errors import Interrupted, Kind, NodeFailed, OutOfTime, Problem
+from clusterboot.events import Moved
 from clusterboot.rebalance.rebalance import Rebalance
-from clusterboot.results import Moved
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.replies import Command, Reply
 from tests.loop.model import Fleet, Run, up

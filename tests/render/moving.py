@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from clusterboot import results
+from clusterboot import events, results
 from clusterboot.plan.contents import Balanced
 from clusterboot.plan.placement import Placement, Spot
 from clusterboot.plan.steps import Failover, Forget, Meet, MoveSlots, Plan, Replicate, Reset, Step
@@ -117,7 +117,7 @@ def balanced() -> results.UpResult:
 def rebalanced(count: int = 8) -> results.UpResult:
     topology = grown(count)
     return formed(topology)._replace(
-        steps=tuple(results.Done(step) for step in steps(topology)),
+        steps=tuple(events.Done(step) for step in steps(topology)),
         boost=None,
         seconds=8.3,
         moved=results.MoveReport(4096, 50_000, 2.04),
@@ -125,20 +125,20 @@ def rebalanced(count: int = 8) -> results.UpResult:
     )
 
 
-def moving(seconds: int = 4, *, keys: int = 50_000) -> list[tuple[float, results.Event]]:
+def moving(seconds: int = 4, *, keys: int = 50_000) -> list[tuple[float, events.Event]]:
     """Seconds after the one before, and the event: 4,096 slots move at an even pace, then two nodes leave."""
     result = valid(local(8, replicas=1))
-    told: list[tuple[float, results.Event]] = [
-        (0.0, results.Phase("look", "8 nodes")),
-        (0.1, results.Planned(result.placement, Plan(steps(grown()), 1))),
-        (0.0, results.Looked(verdict(local(8)))),
-        (0.0, results.Phase("move", "4,096 slots")),
+    told: list[tuple[float, events.Event]] = [
+        (0.0, events.Phase("look", "8 nodes")),
+        (0.1, events.Planned(result.placement, Plan(steps(grown()), 1))),
+        (0.0, events.Looked(verdict(local(8)))),
+        (0.0, events.Phase("move", "4,096 slots")),
     ]
     ticks = 4 * seconds
     told += [
-        (0.25, results.Moved(4096 * at // ticks, 4096, keys * at // ticks, keys, at / 4))
+        (0.25, events.Moved(4096 * at // ticks, 4096, keys * at // ticks, keys, at / 4))
         for at in range(1, ticks + 1)
     ]
-    told.append((0.0, results.Phase("retire", f"{D}, {E}")))
-    told += [(0.1, results.Done(step)) for step in steps(grown()) if isinstance(step, Forget | Reset)]
+    told.append((0.0, events.Phase("retire", f"{D}, {E}")))
+    told += [(0.1, events.Done(step)) for step in steps(grown()) if isinstance(step, Forget | Reset)]
     return told

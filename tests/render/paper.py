@@ -12,10 +12,11 @@ from rich.console import Console
 
 from clusterboot.diagnosis.verdict import NodeHealth, Verdict
 from clusterboot.errors import Exit, Problem
+from clusterboot.events import Done
 from clusterboot.plan.placement import place
 from clusterboot.plan.steps import plan
 from clusterboot.render.page import Page
-from clusterboot.results import BoostReport, Done, NodeRow, StatusResult, UpResult, Validated
+from clusterboot.results import BoostReport, NodeRow, StatusResult, UpResult, Validated
 from clusterboot.slots import ALL, NONE
 from clusterboot.topology import Announce, Node, Topology
 

@@ -7,9 +7,9 @@ from importlib import import_module
 
 import pytest
 
+from clusterboot.events import Event, Note, Phase
 from clusterboot.render.deferred import deferred_reporter
 from clusterboot.render.reporter import Clock, RunReporter
-from clusterboot.results import Event, Note, Phase
 
 
 class Screen(RunReporter):

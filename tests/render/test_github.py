@@ -13,10 +13,11 @@ from clusterboot import render
 from clusterboot.commands.shell import Shell
 from clusterboot.disk.log import LogFile
 from clusterboot.errors import Exit, Problem
+from clusterboot.events import Note, Phase, Warned
 from clusterboot.render import github, live
 from clusterboot.render.page import console
 from clusterboot.render.words import Defused
-from clusterboot.results import Note, Phase, UpResult, Warned
+from clusterboot.results import UpResult
 from clusterboot.wire.traffic import Exchange
 from tests.harness.cli import clusterboot
 from tests.render import moving, paper

@@ -14,9 +14,9 @@ from rich.console import Console
 
 from clusterboot.diagnosis.verdict import NodeHealth, Verdict
 from clusterboot.errors import NodeFailed, Problem
+from clusterboot.events import Done, Event, Looked, Moved, Note, Phase, Planned, Warned
 from clusterboot.render import live
 from clusterboot.render.reporter import RunReporter
-from clusterboot.results import Done, Event, Looked, Moved, Note, Phase, Planned, Warned
 from clusterboot.slots import ALL
 from clusterboot.topology import Topology
 from tests.render.moving import moving

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from clusterboot.events import Copied, Looked, Moved, Phase
 from clusterboot.render.reporter import RunReporter, Speed, printer
-from clusterboot.results import Copied, Looked, Moved, Phase
 from clusterboot.wire.traffic import Exchange
 from tests.render.paper import console, local, screen, verdict, written
 

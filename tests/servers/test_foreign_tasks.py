@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from clusterboot.errors import Refused
-from clusterboot.results import Event, Phase
+from clusterboot.events import Event, Phase
 from tests.conftest import need
 from tests.harness import shards
 from tests.harness.asking import failing_rebalance

@@ -8,7 +8,7 @@ import pytest
 from _pytest.mark import ParameterSet
 
 from clusterboot.errors import Interrupted
-from clusterboot.results import Event, Phase
+from clusterboot.events import Event, Phase
 from tests.harness import resp, shards
 from tests.harness.asking import failing_rebalance
 from tests.harness.servers import AOF
