@@ -1,4 +1,4 @@
-"""`backup` on one screen.
+"""The steps of `backup`.
 
     look     at all nodes: each slot has one owner that answers, and no slot is being moved
     choose   for each shard a replica that has caught up, else its primary
@@ -10,7 +10,6 @@ No setting of a node changes.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -23,23 +22,21 @@ from clusterboot.nodes.views import Views
 from clusterboot.results import BackupResult
 from clusterboot.topology.writer import described
 from clusterboot.transfer.session import Session, run_all
-from clusterboot.transfer.shards import look_at_shards, owners, refuse_moving_slots
-from clusterboot.transfer.snapshot import Snapshot, choose_sender, report_progress
+from clusterboot.transfer.shards import look_at_shards, owners, refuse_moving_slots, replicas_of
+from clusterboot.transfer.snapshot import Snapshot, report_progress
 from clusterboot.wording import count
 
 
 async def backup(session: Session, folder: NewBackup) -> BackupResult:
     """Write a backup of the cluster into `folder`."""
-    async with session.in_time():
+    async with session.running():
         session.begin("look", count(len(session.topology.nodes), "node"), "looking at the nodes")
         created = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         views = await look_at_shards(session)
         await refuse_moving_slots(session.fleet, views)
-        primaries = owners(views)
-        senders = await asyncio.gather(*(choose_sender(session.fleet, view, views) for view in primaries))
         snapshots = [
-            Snapshot(session, sender, primary.me.slots, folder.create(f"{number}.rdb"))
-            for number, (primary, sender) in enumerate(zip(primaries, senders, strict=True), 1)
+            Snapshot(session, primary, replicas_of(primary, views), folder.create(f"{number}.rdb"))
+            for number, primary in enumerate(owners(views), 1)
         ]
         session.begin("backup", count(len(snapshots), "shard"), "waiting for the files")
         files = (snapshot.receive() for snapshot in snapshots)

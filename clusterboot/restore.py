@@ -1,4 +1,4 @@
-"""`restore` on one screen.
+"""The steps of `restore`.
 
     look     at the target: it serves all slots, none is being moved, and its versions read the files
     check    the files: their checksums, and then their keys, in a local server that loads one file at a time
@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from clusterboot.command_lines import STATUS
 from clusterboot.disk.rdb_files import RdbFile, verify, with_other_files
-from clusterboot.errors import Refused, node_problem, warning
+from clusterboot.errors import ClusterbootError, Interrupted, Refused, node_problem, warning
 from clusterboot.local.binary import Binary
 from clusterboot.loop.refuse import missing_permissions
 from clusterboot.nodes.views import Views
@@ -40,7 +40,7 @@ _CATCH_UP_SECONDS = 10.0
 
 
 class Request(NamedTuple):
-    """What to restore. The first suitable of `binaries` reads the files; `begin` comes before any change."""
+    """What to restore. The first suitable of `binaries` reads the files; `begin` precedes the first write."""
 
     files: Sequence[RdbFile]
     binaries: Iterable[Binary]
@@ -50,13 +50,23 @@ class Request(NamedTuple):
     tap: OnExchange | None = None
 
 
-class Restore:
-    """One run."""
+async def restore(session: Session, request: Request) -> RestoreResult:
+    """Restore all files, and return what was restored. An error has that as its `outcome`."""
+    run = _Restore(session, request)
+    try:
+        await run.run()
+    except (ClusterbootError, asyncio.CancelledError) as ended:
+        error = ended if isinstance(ended, ClusterbootError) else Interrupted()
+        error.outcome = run.result
+        raise error from ended.__cause__
+    return run.result
 
+
+class _Restore:
     def __init__(self, session: Session, request: Request) -> None:
         self._session = session
         self._request = request
-        self._planned = RestoreResult(len(request.files))
+        self._planned = RestoreResult(len(request.files), dry_run=request.dry_run)
         self._writer: KeyWriter | None = None
 
     @property
@@ -67,14 +77,13 @@ class Restore:
         )
         if (done := self._writer) is None:
             return result
-        return result._replace(
-            keys=done.keys, size=done.size, expired=done.expired, kept=done.kept, replaced=done.replaced
-        )
+        counts = ("keys", "size", "expired", "outdated", "kept", "replaced")
+        return result._replace(**{name: getattr(done, name) for name in counts})
 
     async def run(self) -> None:
         """Restore all files."""
         session, request = self._session, self._request
-        async with session.in_time():
+        async with session.running():
             session.begin("look", count(len(session.topology.nodes), "node"), "looking at the nodes")
             views = await self._look()
             binary = target_checks.choose_server(request.binaries, request.files, views)
@@ -132,7 +141,7 @@ class Restore:
         return inventory
 
     async def _load(self, server: RdbServer, file: RdbFile) -> Loaded:
-        attempt = object()
+        attempt = object()  # each load counts its bytes from zero
         return await server.load(file, lambda size: self._session.deadline.progress(size, of=attempt))
 
     def _plan(
@@ -148,6 +157,7 @@ class Restore:
             keys=inventory.keys - kept,
             size=sum(file.size for file in request.files),
             expired=inventory.expired,
+            outdated=inventory.outdated,
             kept=kept,
             replaced=replaced,
             libraries=len({load for loads in functions.values() for load in loads}),
@@ -161,14 +171,12 @@ class Restore:
         session = self._session
         session.doing = "waiting for the replicas"
         after = await look_at_shards(session)
-        for view in owners(before):
-            later = after.get(view.name)
-            if later is None or later.me.replica or later.run_id != view.run_id:
-                message = (
-                    f"{view.name} has failed over or restarted during the restore, so keys may be missing."
-                )
-                refuse([node_problem("primary-changed", message, view.name)])
-        await writer.check_memory({view.name: 0 for view in owners(before)})
+        for name in sorted(writer.receivers):
+            later = after.get(name)
+            if later is None or later.me.replica or later.run_id != before[name].run_id:
+                message = f"{name} has failed over or restarted during the restore, so keys may be missing."
+                refuse([node_problem("primary-changed", message, name)])
+        await writer.check_evictions()
         pairs = [(primary, replica) for primary in owners(after) for replica in replicas_of(primary, after)]
         with session.deadline.extended(_CATCH_UP_SECONDS):
             done = await asyncio.gather(

@@ -272,9 +272,10 @@ Existing = Literal["keep", "replace"]
 class RestoreResult(NamedTuple):
     """What was restored from some `files` into some `primaries`, or with `dry_run` would be.
 
-    `keys` were written, with `size` bytes, and include those that `replaced` others. The `expired` and `kept`
-    ones were not. `libraries` of functions were loaded. `memory` is about how many bytes the primaries need
-    more, and `fullest` the highest percentage of its maxmemory that one of them reaches.
+    `keys` were written, with `size` bytes, and include those that `replaced` others. Left out were the
+    `expired` keys, the `outdated` ones, whose slots are not those of their file, and those that the cluster
+    has `kept`. `libraries` of functions were loaded. `memory` is about how many more bytes the primaries
+    need, and `fullest` the highest percentage of its maxmemory that one of them reaches.
     """
 
     files: int
@@ -282,6 +283,7 @@ class RestoreResult(NamedTuple):
     keys: int = 0
     size: int = 0
     expired: int = 0
+    outdated: int = 0
     kept: int = 0
     replaced: int = 0
     libraries: int = 0

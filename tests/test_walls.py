@@ -92,7 +92,7 @@ MODULES: dict[str, str] = {
         "move half_moved_slots retire take_over rebalance"
     ),
     "throwaway": "remains guardian_client guardian cluster fixture rdb_server",
-    "transfer": "session shards snapshot router batches target_checks inventory key_writer libraries",
+    "transfer": "session shards snapshot router batches target_checks libraries inventory key_writer",
     "render": (
         "troubleshooting words github page problems tables plan_text reporter deferred text live json script"
     ),

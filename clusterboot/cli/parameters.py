@@ -54,7 +54,7 @@ TIMEOUT = time_limit("Time limit for the run.")
 PROGRESS_TIMEOUT = time_limit("Time limit for the run.", more=", counted from the last progress")
 WAIT = variable(
     "wait",
-    "Wait for what passes by itself, such as nodes that do not answer yet.",
+    "Wait for temporary problems to clear, such as nodes that do not answer yet.",
     default=0.0,
     metavar="SECONDS",
     least=0.0,

@@ -10,13 +10,15 @@ from clusterboot.commands.connect import ConnectOptions, connected, limit_only_s
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.disk.new_backup import NewBackup
-from clusterboot.errors import Exit, Interrupted
+from clusterboot.errors import Exit, Interrupted, usage_error
 from clusterboot.results import BackupResult
 from clusterboot.transfer.session import Session
 
 
 def backup(shell: Shell, file: Path, folder: Path, options: ConnectOptions) -> Exit:
     """Back up the cluster of a topology, and print what was written."""
+    if str(folder) == "-":
+        raise usage_error("a backup has several files, so it cannot go to stdout.", "name a folder")
     access = read_access(file, options)
     if options.timeout is None:
         limit_only_standstill(access.deadline)

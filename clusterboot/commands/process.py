@@ -30,6 +30,14 @@ _results_wait = False
 _caught: list[int] = []
 
 
+def without_option(arguments: Sequence[str], name: str) -> list[str]:
+    """Return the arguments of a command line without an option and its value."""
+    for place, word in enumerate(arguments):
+        if word.partition("=")[0] == name:
+            return [*arguments[:place], *arguments[place + (1 if "=" in word else 2) :]]
+    return [*arguments]
+
+
 def limit_output(left: Callable[[], float] | None, *, results: bool = True) -> None:
     """Let output fail if nobody reads it in the seconds that are `left`; with None it waits.
 

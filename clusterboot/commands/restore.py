@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from clusterboot import render
+from clusterboot import restore as restoring
 from clusterboot.command_lines import DOWN
 from clusterboot.commands.connect import (
     ConnectOptions,
@@ -17,17 +18,18 @@ from clusterboot.commands.connect import (
     names_node,
     read_access,
 )
-from clusterboot.commands.process import run_async, to_stderr
+from clusterboot.commands.process import run_async, to_stderr, without_option
 from clusterboot.commands.shell import Shell
 from clusterboot.disk.rdb_files import rdb_files
-from clusterboot.errors import RESUME, ClusterbootError, Exit, Problem, usage_error, warning
+from clusterboot.errors import RESUME, Cause, ClusterbootError, Exit, OutOfTime, Problem, usage_error, warning
 from clusterboot.local.binary import find_server, installed_servers
 from clusterboot.local.spawned import key_of, read_cluster
 from clusterboot.render import words
-from clusterboot.restore import Request, Restore
 from clusterboot.results import Existing, RestoreResult
 from clusterboot.topology import Topology
 from clusterboot.transfer.session import Session
+
+_HINTS = {Cause.OUT_OF_MEMORY: "raise maxmemory on it", Cause.REFUSED: "correct this on the node"}
 
 
 def restore(
@@ -44,6 +46,36 @@ def restore(
     if any(map(names_node, sources)):
         # The address is not repeated: it may have a password in it.
         raise usage_error("a source is the address of a server.", "name a backup folder, or RDB files")
+    if file.suffix == ".rdb":
+        raise usage_error("the topology file is missing.", "name it last, after the RDB files")
+    names, resume = [str(source) for source in sources], _resuming_command(sys.argv[1:], existing)
+    try:
+        result = _run(shell, sources, file, options, existing, server, resume, dry_run=dry_run)
+    except ClusterbootError as failed:
+        outcome = (
+            failed.outcome if isinstance(failed.outcome, RestoreResult) else RestoreResult(0, dry_run=dry_run)
+        )
+        if isinstance(failed, OutOfTime):  # the next run starts at the first key again
+            resume = _resuming_command(without_option(sys.argv[1:], "--timeout"), existing)
+        problems = _resumable(failed.problems, resume) if shell.changed else failed.problems
+        if shell.changed and not shell.json:
+            shell.note(f"{words.large(outcome.keys, 'key')} restored before this")
+        return shell.fail("restore", problems, render.json.restore(outcome, names, problems))
+    shell.result(lambda: render.json.restore(result, names), lambda page: render.text.restore(page, result))
+    return Exit.DONE
+
+
+def _run(
+    shell: Shell,
+    sources: Sequence[Path],
+    file: Path,
+    options: ConnectOptions,
+    existing: Existing | None,
+    server: str | None,
+    resume: str,
+    *,
+    dry_run: bool,
+) -> RestoreResult:
     access = read_access(file, options)
     if options.timeout is None:
         limit_only_standstill(access.deadline)
@@ -51,55 +83,41 @@ def restore(
     binaries = (
         [find_server(server)] if server else installed_servers(topology.servers.command, "--server PATH")
     )
-    resume = _resuming_command(existing)
     console = shell.console(stderr=True)
-    runs: list[Restore] = []
 
     def begin() -> None:
         shell.changed = True
+        line = f"If this run is killed, {RESUME}\n{words.spell(resume)}"
         if not shell.quiet:
             with to_stderr():  # through the console of the live screen, which draws below it
-                console.print(
-                    f"If this run is killed, {RESUME}\n{words.spell(resume)}", markup=False, soft_wrap=True
-                )
+                console.print(line, markup=False, soft_wrap=True)
 
-    async def work() -> None:
+    async def work() -> RestoreResult:
         with render.live.reporter(console, quiet=shell.quiet, groups=True) as report:
             async with connected(access, None, tap=shell.tap) as fleet:
                 session = Session(topology, fleet, report, access.deadline)
                 session.warn((*access.warnings, *_spawned(file, topology)))
-                runs.append(Restore(session, Request(files, binaries, existing, dry_run, begin, shell.tap)))
-                await runs[0].run()
+                request = restoring.Request(files, binaries, existing, dry_run, begin, shell.tap)
+                return await restoring.restore(session, request)
 
-    names = [str(source) for source in sources]
-    try:
-        run_async(work())
-    except ClusterbootError as failed:
-        if not shell.changed:
-            raise
-        return _fail(shell, failed.problems, runs[0].result, names, resume)
-    result = runs[0].result
-    shell.result(lambda: render.json.restore(result, names), lambda page: render.text.restore(page, result))
-    return Exit.DONE
+    return run_async(work())
 
 
-def _fail(
-    shell: Shell, problems: Sequence[Problem], result: RestoreResult, names: list[str], resume: str
-) -> Exit:
-    """Print why a run failed after its first write, and how to continue."""
-    if not shell.json:
-        shell.note(f"{words.large(result.keys, 'key')} restored before this")
+def _resumable(problems: Sequence[Problem], resume: str) -> tuple[Problem, ...]:
+    """Return why a run failed after its first write, with the command that continues it."""
+    first, *others = map(_after_writes, problems)
+    return first.resumed_with(resume)._replace(commands=(*first.commands, resume)), *others
+
+
+def _after_writes(problem: Problem) -> Problem:
+    # The usual hints end with "run the same command again", which a cluster with keys would refuse.
+    problem = problem.with_hint(_HINTS[problem.cause]) if problem.cause in _HINTS else problem
     # Exit status 3 would promise that nothing was changed.
-    first, *others = (
-        problem._replace(exit=Exit.NODE) if problem.exit is Exit.REFUSED else problem for problem in problems
-    )
-    problems = (first.resumed_with(resume)._replace(commands=(*first.commands, resume)), *others)
-    return shell.fail("restore", problems, render.json.restore(result, names, problems))
+    return problem._replace(exit=Exit.NODE) if problem.exit is Exit.REFUSED else problem
 
 
-def _resuming_command(existing: Existing | None) -> str:
+def _resuming_command(arguments: Sequence[str], existing: Existing | None) -> str:
     """Return the command line that continues the run. After `replace`, it has to replace the rest too."""
-    arguments = sys.argv[1:]
     place = arguments.index("--") if "--" in arguments else len(arguments)
     option = [] if existing else ["--existing", "keep"]
     return shlex.join(["clusterboot", *arguments[:place], *option, *arguments[place:]])

@@ -16,7 +16,7 @@ from pathlib import Path
 from clusterboot import render
 from clusterboot import roll as rolling
 from clusterboot.commands.connect import OVERTIME, ConnectOptions, connected, read_access
-from clusterboot.commands.process import limit_output, run_async
+from clusterboot.commands.process import limit_output, run_async, without_option
 from clusterboot.commands.shell import Shell
 from clusterboot.disk.kept_values import KeptValues
 from clusterboot.errors import RESUME, ClusterbootError, Exit, Interrupted, Kind, usage_error
@@ -158,11 +158,7 @@ def _filled(command: Sequence[str], node: Node) -> list[str]:
 
 def _resuming_command(command: Sequence[str], since: float) -> str:
     """Return the command line with which another run continues: this one, with another --since."""
-    words = list(takewhile(lambda word: word != "--", sys.argv[1:]))
-    for place, word in enumerate(words):
-        if word.partition("=")[0] == "--since":
-            del words[place : place + (1 if "=" in word else 2)]
-            break
+    words = without_option([*takewhile(lambda word: word != "--", sys.argv[1:])], "--since")
     return shlex.join(["clusterboot", *words, "--since", _written(since), "--", *command])
 
 

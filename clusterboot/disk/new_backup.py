@@ -87,7 +87,7 @@ class NewBackup:
         paths = [*self.folder.iterdir()]
         if not all(locked and _is_partial(path.name) for path in paths):
             raise self._exists(
-                "has a backup already" if self.folder / manifest.NAME in paths else "is not empty"
+                "already contains a backup" if self.folder / manifest.NAME in paths else "is not empty"
             )
         for path in paths:
             path.unlink()
@@ -116,15 +116,20 @@ class NewBackup:
         self._finished = True
 
     def __exit__(self, *exc: object) -> None:
-        for file in reversed(self._files):
+        for file in self._files:
             file.close()
-            for path in () if self._finished else (file.path, file.partial):
+        if not self._finished:
+            self._remove()
+        os.close(self._descriptor)
+
+    def _remove(self) -> None:
+        for file in reversed(self._files):
+            for path in (file.path, file.partial):
                 with suppress(OSError):
                     path.unlink()
-        for path in () if self._finished else self._created:
+        for folder in self._created:
             with suppress(OSError):
-                path.rmdir()
-        os.close(self._descriptor)
+                folder.rmdir()
 
 
 def _is_partial(name: str) -> bool:

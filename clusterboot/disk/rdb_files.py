@@ -7,7 +7,7 @@ import os
 import shlex
 import stat
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import combinations
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
@@ -20,6 +20,8 @@ from clusterboot.topology.excerpts import system_reason
 
 _MAX_MANIFEST_BYTES = 16 * 2**20
 _PIECE = 4 * 2**20
+# An RDB file ends with this byte and a checksum of eight.
+_END, _END_BYTES = b"\xff", 9
 ANOTHER_COPY = "copy the backup here again, or use another backup"
 
 
@@ -29,7 +31,16 @@ class RdbFile(NamedTuple):
     path: Path
     format: int
     size: int
+    modified: int
     shard: Shard | None
+
+    @property
+    def unchanged(self) -> bool:
+        """Whether it is still there, as it was when it was found."""
+        with suppress(OSError):
+            status = self.path.stat()
+            return (status.st_size, status.st_mtime_ns) == (self.size, self.modified)
+        return False
 
     @property
     def slots(self) -> Slots:
@@ -97,7 +108,8 @@ def _shards(path: Path) -> list[Shard]:
         message = f"{path} was written by a newer version of clusterboot."
         raise Refused(refusal("versions-cannot-load", message, hint="upgrade clusterboot")) from None
     except ValueError as error:
-        raise Refused(damaged(path, str(error))) from None
+        without = "or move the manifest away, and name the RDB files instead of the folder"
+        raise Refused(damaged(path, str(error)).with_remarks(without)) from None
 
 
 def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
@@ -105,17 +117,19 @@ def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
         message = f"{path} is missing: it has the keys of the {shard.slots.named}."
         raise Refused(refusal("backup-incomplete", message, hint=ANOTHER_COPY))
     with _opened(path) as stream:
-        number, size = (
-            manifest.rdb_format(stream.read(manifest.HEADER_BYTES)),
-            os.fstat(stream.fileno()).st_size,
-        )
-    if shard and size != shard.bytes:
-        raise Refused(damaged(path, f"it has {size:,} bytes, and the manifest says {shard.bytes:,}"))
+        number, status = manifest.rdb_format(stream.read(manifest.HEADER_BYTES)), os.fstat(stream.fileno())
+        stream.seek(max(0, status.st_size - _END_BYTES))
+        complete = stream.read(1) == _END
+    if shard and status.st_size != shard.bytes:
+        raise Refused(damaged(path, f"it is {status.st_size:,} bytes, but the manifest says {shard.bytes:,}"))
     if number is None:
         if shard or path.suffix == ".rdb":
-            raise Refused(damaged(path, "it does not begin like an RDB file"))
+            raise Refused(damaged(path, "it has no RDB header"))
         raise _unreadable(path, "it is neither a backup folder nor an RDB file")
-    return RdbFile(path, max(number, shard.rdb if shard else 0), size, shard)
+    if not (shard or complete):
+        # A server would load only the first part of an AOF, without its later commands.
+        raise Refused(damaged(path, "it is truncated, or it is an AOF and not an RDB file"))
+    return RdbFile(path, max(number, shard.rdb if shard else 0), status.st_size, status.st_mtime_ns, shard)
 
 
 def verify(file: RdbFile) -> Iterator[int]:

@@ -59,6 +59,19 @@ def data_size(info: Mapping[str, str]) -> int:
     return max(0, used - sum(others))
 
 
+def has_backlog(view: View) -> bool:
+    """Return whether a node keeps its latest writes for replicas, as it does from its first full sync on."""
+    return view.info.get("repl_backlog_active") == "1"
+
+
+def backlog_growth(view: View) -> int:
+    """Return the bytes by which its replication backlog can still grow; they count towards maxmemory."""
+    size, used = (
+        number(view.info.get(name, "")) for name in ("repl_backlog_size", "mem_replication_backlog")
+    )
+    return max(0, size - used)
+
+
 def percent(used: float, limit: int) -> int:
     """Return how full a node is; only one that has reached its limit is at 100."""
     return int(100 * used / limit)

@@ -59,7 +59,7 @@ _EMPTY: Mapping[str, Document] = {
     "backup": {"folder": None, "shards": [], "keys": 0, "bytes": 0, "seconds": 0.0},
     "restore": {
         "source": [],
-        **dict.fromkeys(("keys", "expired", "kept", "replaced", "bytes", "libraries"), 0),
+        **dict.fromkeys(("keys", "expired", "outdated", "kept", "replaced", "bytes", "libraries"), 0),
         "memory": None,
         "seconds": 0.0,
         "dry_run": False,
@@ -174,8 +174,10 @@ def backup(result: results.BackupResult) -> Document:
 
 def restore(result: results.RestoreResult, source: Sequence[str], errors: Sequence[Problem] = ()) -> Document:
     """Return the document of `restore`, with the `errors` that ended it."""
-    fields = _EMPTY["restore"] | _fields(result, "keys", "expired", "kept", "replaced", "libraries")
-    fields |= {"memory": result.memory} if result.dry_run else {}
+    fields = _EMPTY["restore"] | _fields(
+        result, "keys", "expired", "outdated", "kept", "replaced", "libraries"
+    )
+    fields |= {"memory": result.memory} if result.dry_run and not errors else {}
     fields |= {"source": [*source], "bytes": result.size, "seconds": round(result.seconds, 3)}
     fields |= {"dry_run": result.dry_run, "changed": bool(result.keys or result.libraries)}
     return _document("restore", errors, result.warnings, **fields)

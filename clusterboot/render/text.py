@@ -215,6 +215,10 @@ def restore(page: Page, result: results.RestoreResult) -> None:
 
     others = (
         (result.expired, "had expired since the backup"),
+        (
+            result.outdated,
+            f"{were(result.outdated)} left out as outdated: their shard did not serve their slots",
+        ),
         (result.kept, f"already existed and {were(result.kept)} kept"),
         (result.replaced, f"already existed and {were(result.replaced)} replaced"),
     )

@@ -15,7 +15,16 @@ from pathlib import Path
 from typing import NamedTuple
 
 from clusterboot.disk.rdb_files import RdbFile, damaged
-from clusterboot.errors import ClusterbootError, Exit, NodeFailed, Problem, UsageError, from_problems, refusal
+from clusterboot.errors import (
+    ClusterbootError,
+    Exit,
+    NodeFailed,
+    Problem,
+    Refused,
+    UsageError,
+    from_problems,
+    refusal,
+)
 from clusterboot.local.binary import Binary
 from clusterboot.local.launch import last_lines
 from clusterboot.local.server import CONFIG, LOG
@@ -30,7 +39,7 @@ from clusterboot.wire.traffic import OnExchange
 from clusterboot.wording import megabytes
 
 _SOCKET, _RDB = "socket", "dump.rdb"
-# A server refuses a file with a database that it does not have.
+# It has 1,024 databases, because a server refuses a file with a database that it does not have.
 _CONFIGURATION = f"""port 0
 unixsocket {_SOCKET}
 unixsocketperm 600
@@ -44,7 +53,8 @@ _PAUSE, _MAX_PAUSE = 0.01, 0.5
 # Seconds until the guardian has reported that a server has exited.
 _EXIT_SECONDS = 1.0
 # "… keys loaded: 7, keys expired: 2, all fields expired hashes: 1." INFO lacks some of these numbers.
-_COUNTS = re.compile(r"Done loading RDB, (.*)")
+_COUNTS = re.compile(r"(?:keys loaded|keys expired|keys skipped|expired hashes): (\d+)")
+_LOADED = "DB loaded from disk"
 _DAMAGE = re.compile(r"(?i)short read|checksum|CRC error|corrupt|RDB (reading|error)|unknown RDB|signature")
 _NO_MODULE = re.compile(r"(?i)The RDB file contains .*module.*")
 # Loaded keys take at least this many times the size of their file.
@@ -94,9 +104,15 @@ class RdbServer:
             with suppress(NodeFailed):  # it does not listen yet, or is busy with a big key
                 fields = parse_fields(text((await fleet.ask(self.name, PERSISTENCE))[0]))
                 progress(number(fields.get("loading_loaded_bytes", "")))
-        kept, databases = parse_info(text((await fleet.ask(self.name, ("INFO",)))[0]))
-        view = View(self.name, "", (), kept, databases=databases)
-        in_file = sum(map(int, re.findall(r"\d+", "".join(_COUNTS.findall(self._log())))))
+        info, databases = parse_info(text((await fleet.ask(self.name, ("INFO",)))[0]))
+        view = View(self.name, "", (), info, databases=databases)
+        log = self._log()
+        if not file.unchanged:
+            raise Refused(damaged(file.path, "it was changed or removed during this run"))
+        if _LOADED not in log:
+            hint = "a script for --server must not change the server's files, its log or 'appendonly'"
+            raise self._not_loaded("it has started without loading the file", hint)
+        in_file = sum(map(int, _COUNTS.findall(log)))
         self._loaded = Loaded(file, fleet, view, max(view.keys, in_file))
         return self._loaded
 
@@ -147,7 +163,10 @@ class RdbServer:
         elif status < 0:
             why = f"it was killed by signal {-status}"
             hint = "this machine may be out of memory: free some, or run the command on another machine"
-        message = f"{self._binary.title} cannot read {path}: {why}."
+        return self._not_loaded(why, hint)
+
+    def _not_loaded(self, why: str, hint: str) -> UsageError:
+        message = f"{self._binary.title} cannot read {self._path}: {why}."
         return UsageError(Problem("backup-not-loaded", message, hint=hint, exit=Exit.USAGE))
 
     def _log(self) -> str:

@@ -26,7 +26,10 @@ _MAX_KEYS, _BATCH_BYTES = 500, 2 * 2**20
 _AT_ONCE = 3
 
 Value = tuple[bytes, int, bytes, int]
-"""A key, its slot, its DUMP, and when it expires: in Unix milliseconds, or 0 for a key without TTL."""
+"""A key, its slot, its DUMP, and when it expires: in Unix milliseconds, or 0 for a key without TTL.
+
+Not a NamedTuple, which takes several times as long to create.
+"""
 
 
 class Batch(NamedTuple):
@@ -59,7 +62,7 @@ class Batch(NamedTuple):
 
     async def _ask(self, *names: str) -> list[RawReply]:
         """Send the first command for each key, then the next one."""
-        keys = [b"", *as_bulks(self.keys)]
+        keys = [b"", *as_bulks(self.keys)]  # so that `join` puts the command before the first key too
         commands = b"".join(before_key(name).join(keys) for name in names)
         return await _ask(self.source, names[0], commands, len(names) * len(self.keys))
 
@@ -83,6 +86,7 @@ async def for_each_batch(
                     if cursors[database] == b"0":
                         return
                     scan = packed(b"SCAN", cursors[database] or b"0", b"COUNT", b"%d" % size)
+                    # `ask` flattens the reply: the cursor, then the keys.
                     cursors[database], *keys = cast("list[bytes]", await _ask(source, "SCAN", scan, 1))
                 slots = [*map(slot_of_bytes, keys)]
                 wanted = [*map(valid.__contains__, slots)]

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from clusterboot.errors import Cause, NodeFailed, Problem, node_problem
+from clusterboot.errors import NodeFailed, node_problem
 from clusterboot.events import Copied
 from clusterboot.nodes.memory import data_size, memory
 from clusterboot.nodes.parsing import parse_info
@@ -22,14 +22,15 @@ from clusterboot.wire.replies import Rejected, explain
 _RESTORE = b"*%d\r\n$7\r\nRESTORE\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n$6\r\nABSTTL\r\n%b"
 _REPLACE = b"$7\r\nREPLACE\r\n"
 _PROGRESS_SECONDS = 0.1
-# The usual hints end with "run the same command again", which a cluster with keys would refuse.
-_HINTS = {Cause.OUT_OF_MEMORY: "raise maxmemory on it", Cause.REFUSED: "correct this on the node"}
+# Bytes of a command besides the value, and the most that one command is taken to add to a backlog.
+_OVERHEAD, _MAX_BACKLOG_SHARE = 150, 2**20
 
 
 class KeyWriter:
     """Counts the `keys` that it has written, with their bytes (`size`); some of these `replaced` others.
 
-    It has not written the `expired` keys, nor those that the cluster had already and has `kept`.
+    It leaves out `expired` and `outdated` keys, and those that the cluster has `kept`. `receivers` are the
+    nodes that it has written to.
     """
 
     def __init__(self, session: Session, views: Views, policy: Existing | None, all_keys: int) -> None:
@@ -37,15 +38,17 @@ class KeyWriter:
         self._views = views
         self._limited = {name for name, view in views.items() if memory(view)[1]}
         self._under_way: Counter[str] = Counter()  # bytes by node, of all batches
+        self.receivers: set[str] = set()
         self._policy = policy
         self._all_keys = all_keys
         self._start = self._reported = now()
-        self.keys = self.size = self.expired = self.kept = self.replaced = 0
+        self.keys = self.size = self.outdated = self.expired = self.kept = self.replaced = 0
 
     async def copy(self, loaded: Loaded) -> None:
         """Write all keys of a file. Raises NodeFailed at the first key that a node refuses."""
         done = self.keys + self.kept
         outdated = await for_each_batch(self._session, self._views, loaded, self._write)
+        self.outdated += outdated
         self.expired += max(0, loaded.keys - outdated - (self.keys + self.kept - done))
         self._report()
 
@@ -55,14 +58,9 @@ class KeyWriter:
 
     async def _write(self, batch: Batch) -> None:
         target, values = batch.target, await batch.values()
-        incoming: Counter[str] = Counter()
-        average = data_size(batch.loaded.view.info) // batch.loaded.view.keys
-        for _, slot, dump, _ in values if self._limited else ():
-            if (owner := target.owners[slot]) in self._limited:
-                # The command and the value that is made of it are in memory together.
-                incoming[owner] += len(dump) + max(len(dump), average)
+        incoming = self._memory_for(batch, values) if self._limited else Counter()
         self._under_way += incoming
-        await self.check_memory({name: self._under_way[name] for name in incoming})
+        await self._check_memory({name: self._under_way[name] for name in incoming})
         # Without REPLACE first: that is how the keys that exist are counted.
         existing = await self._restore(target, values, b"")
         if self._policy == "replace":
@@ -74,6 +72,17 @@ class KeyWriter:
         if now() - self._reported >= _PROGRESS_SECONDS:
             self._report()
 
+    def _memory_for(self, batch: Batch, values: Sequence[Value]) -> Counter[str]:
+        """Return about how many bytes a batch takes on each primary that has a maxmemory."""
+        sizes: Counter[str] = Counter()
+        average = data_size(batch.loaded.view.info) // batch.loaded.view.keys
+        for _, slot, dump, _ in values:
+            if (owner := batch.target.owners[slot]) in self._limited:
+                # The node holds the command, the decoded value, and a copy in its replication backlog.
+                command = len(dump) + _OVERHEAD
+                sizes[owner] += command + max(len(dump), average) + min(command, _MAX_BACKLOG_SHARE)
+        return sizes
+
     async def _restore(self, target: Router, values: Sequence[Value], option: bytes) -> list[Value]:
         """Send RESTORE for each value, and return those whose keys exist."""
         words = 6 if option else 5
@@ -81,7 +90,9 @@ class KeyWriter:
             _RESTORE % (words, len(key), key, len(time := b"%d" % expires), time, len(dump), dump, option)
             for key, _, dump, expires in values
         ]
-        replies = await target.ask("RESTORE", [slot for _, slot, _, _ in values], commands)
+        slots = [slot for _, slot, _, _ in values]
+        replies = await target.ask("RESTORE", slots, commands)
+        self.receivers |= {target.owners[slot] for slot in slots}
         existing, problems = [], {}
         for value, reply in zip(values, replies, strict=True):
             _, slot, dump, _ = value
@@ -91,12 +102,16 @@ class KeyWriter:
             elif reply.startswith("BUSYKEY"):
                 existing.append(value)
             elif (node := target.owners[slot]) not in problems:
-                problems[node] = _refused(reply, node)
+                problems[node] = explain(reply, node)
         if problems:
             raise NodeFailed(*problems.values())
         return existing
 
-    async def check_memory(self, incoming: Mapping[str, int]) -> None:
+    async def check_evictions(self) -> None:
+        """Raise NodeFailed if one of the `receivers` has evicted keys."""
+        await self._check_memory(dict.fromkeys(self.receivers, 0))
+
+    async def _check_memory(self, incoming: Mapping[str, int]) -> None:
         """Raise NodeFailed if a node has evicted keys, or has no room for its `incoming` bytes.
 
         A node that evicts keys answers OK to every write, so only INFO shows the loss.
@@ -112,13 +127,8 @@ class KeyWriter:
                 lost = f" and has evicted {evicted:,} keys" if evicted > 0 else ""
                 message = f"{name} has reached its maxmemory{lost} during the restore."
                 raise NodeFailed(
-                    node_problem("too-little-memory", message, name, hint=_HINTS[Cause.OUT_OF_MEMORY])
+                    node_problem("too-little-memory", message, name, hint="raise maxmemory on it")
                 )
 
         if problems := (await ask_all(incoming, check))[1]:
             raise NodeFailed(*problems.values())
-
-
-def _refused(reply: Rejected, node: str) -> Problem:
-    problem = explain(reply, node)
-    return problem.with_hint(_HINTS[problem.cause]) if problem.cause in _HINTS else problem

@@ -2,40 +2,62 @@
 
 from __future__ import annotations
 
-from clusterboot.errors import refusal, warning
+from shlex import quote
+
+from clusterboot.command_lines import call
+from clusterboot.errors import Problem, refusal, warning
 from clusterboot.loop.refuse import missing_permissions
 from clusterboot.nodes.views import Views
-from clusterboot.rebalance.functions import Libraries, libraries
+from clusterboot.rebalance.functions import Libraries, Library, libraries
 from clusterboot.results import Existing
 from clusterboot.transfer.session import Session, refuse
 from clusterboot.wire.replies import Command
 
 
+def obstacle(name: str, library: Library, present: Libraries) -> str | None:
+    """Return the library in the way: one with a function of the same name, or this one with other code."""
+    sharing = (other for other in present if other != name and present[other].functions & library.functions)
+    return next(sharing, name if present.get(name, library) != library else None)
+
+
 async def plan_libraries(
     session: Session, views: Views, incoming: Libraries, policy: Existing | None
 ) -> dict[str, list[Command]]:
-    """Return the FUNCTION LOAD commands by primary. `policy` decides about libraries with other code."""
+    """Return the FUNCTION LOAD commands by primary; `policy` decides about libraries that differ."""
     if not incoming:
         return {}
     needed = [(view.name, ("FUNCTION", verb)) for view in views.primaries for verb in ("LIST", "LOAD")]
     refuse(await missing_permissions(session.fleet, needed))
     commands: dict[str, list[Command]] = {}
-    differing: dict[str, str] = {}
+    blocked: dict[tuple[str, str], list[str]] = {}
     for view in views.primaries:
         present = await libraries(session.fleet, view)
         for name, library in incoming.items():
-            if name in present and present[name].script == library.script:
-                continue
-            if name not in present or policy == "replace":
+            other = obstacle(name, library, present)
+            if other and (other, policy) != (name, "replace"):
+                blocked.setdefault((name, other), []).append(view.name)
+            elif present.get(name) != library:
                 commands.setdefault(view.name, []).append(("FUNCTION", "LOAD", "REPLACE", library.script))
-            else:
-                differing.setdefault(name, view.name)
-    for name, node in differing.items():
-        message = f"{node} has the library {name} with other code than the backup."
-        if policy is None:
-            hint = "add '--existing keep' to keep that code, or '--existing replace' to overwrite it"
-            refuse([refusal("functions-differ", message, node, hint=hint)])
-        session.warn(
-            [warning("functions-differ", message, node, hint="it was kept: check that it fits the keys")]
-        )
+    if policy != "keep":
+        refuse(_refusal(name, other, nodes) for (name, other), nodes in blocked.items())
+    for (name, other), nodes in blocked.items():
+        message = f"the library {name} of the backup is not restored: {nodes[0]} keeps its own {other}."
+        hint = "check that its functions work with the restored keys"
+        session.warn([warning("functions-differ", message, nodes[0], hint=hint)])
     return commands
+
+
+def _refusal(name: str, other: str, nodes: list[str]) -> Problem:
+    if other == name:
+        message = f"the library {name} on {nodes[0]} differs from the one in the backup."
+        hint = "use '--existing keep' to keep that code, or '--existing replace' to overwrite it"
+        return refusal("functions-differ", message, nodes[0], hint=hint)
+    message = f"the library {other} on {nodes[0]} shares the name of a function with {name} in the backup."
+    hint = f"use '--existing keep' to leave {name} out; or save the code of {other}, and delete it:"
+    return refusal(
+        "functions-differ",
+        message,
+        nodes[0],
+        hint=hint,
+        extra_lines=(call(nodes, f"FUNCTION DELETE {quote(other)}"),),
+    )

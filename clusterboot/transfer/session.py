@@ -7,10 +7,12 @@ from collections.abc import AsyncIterator, Coroutine, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
+from clusterboot.command_lines import STATUS
 from clusterboot.deadline import Deadline
-from clusterboot.errors import Exit, OutOfTime, Problem, from_problems, not_ready
+from clusterboot.errors import Cause, Exit, NodeFailed, OutOfTime, Problem, from_problems, not_ready
 from clusterboot.events import Phase, PhaseName, Reporter, Warned
 from clusterboot.loop.investigate import find_away
+from clusterboot.nodes.views import Views
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker
 from clusterboot.wording import duration
@@ -21,7 +23,7 @@ _LATE_SECONDS = 0.5
 
 @dataclass
 class Session:
-    """The connections to a cluster, and the warnings so far.
+    """The connections to a cluster, the warnings so far, and what its nodes said last.
 
     The message at the deadline says what the run was `doing`, or what it was `waiting` for within that.
     """
@@ -31,6 +33,7 @@ class Session:
     report: Reporter
     deadline: Deadline
     warnings: list[Problem] = field(default_factory=list)
+    views: Views = field(default_factory=Views)
     doing: str = "looking at the nodes"
     waiting: str = ""
 
@@ -48,11 +51,13 @@ class Session:
                 self.report(Warned(problem))
 
     @asynccontextmanager
-    async def in_time(self) -> AsyncIterator[None]:
-        """Raise OutOfTime if the block does not finish by the deadline."""
+    async def running(self) -> AsyncIterator[None]:
+        """Raise OutOfTime at the deadline; errors of the block get safe advice about stopped nodes."""
         try:
             async with self.deadline.enforced():
                 yield
+        except NodeFailed as failed:
+            raise NodeFailed(*(self._without_blind_start(problem) for problem in failed.problems)) from failed
         except TimeoutError:
             limit = duration(self.deadline.seconds)
             late = f"not finished within {limit}" if self.deadline.bounded else f"no progress for {limit}"
@@ -61,7 +66,14 @@ class Session:
             timed_out = not_ready(
                 "out-of-time", f"{late}: stopped while {self.waiting or self.doing}.", hint=hint
             )
+            away = [self._without_blind_start(problem) for problem in away]
             raise OutOfTime(timed_out, *(problem._replace(exit=Exit.NOT_READY) for problem in away)) from None
+
+    def _without_blind_start(self, problem: Problem) -> Problem:
+        """Return a problem with safe advice: a primary that starts empty makes its replicas empty too."""
+        if problem.node in self.views and problem.cause in Cause.NOT_LISTENING | Cause.HUNG_UP:
+            return problem.with_hint("do not start it yet: run this for the next step:", commands=(STATUS,))
+        return problem
 
 
 async def run_all(jobs: Iterable[Coroutine[object, object, None]]) -> None:

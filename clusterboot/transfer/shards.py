@@ -19,8 +19,9 @@ from clusterboot.safety.preflight import ids_of_away
 from clusterboot.safety.rescue import urgent_problems
 from clusterboot.slots import ALL, union
 from clusterboot.transfer.session import Session, refuse
-from clusterboot.wire.ask import REPLICATION, Asker, text, until
+from clusterboot.wire.ask import PAUSE, REPLICATION, Asker, text, until
 
+_LOOKS = 10
 _ASK_STATUS = f"run '{STATUS}', which says what to do"
 
 
@@ -39,29 +40,36 @@ async def look_at_shards(session: Session) -> Views:
 
     Other nodes may be away, with a warning: a dead replica must not stop the nightly backup.
     """
+    fleet = session.fleet
+    for _ in range(_LOOKS):
+        views, away = await _look(session)
+        problems = [*_unserved(views, away)] or [*_disputed(views)]
+        if not problems or any(problem.exit is Exit.NODE for problem in problems):
+            break
+        # While slots move, nodes that are asked a moment apart may disagree about their owners.
+        await asyncio.sleep(PAUSE)
+    refuse(problems)
+    # A primary that came back empty would make a backup without keys look complete.
+    urgent = [
+        problem._replace(exit=Exit.REFUSED) for problem in urgent_problems(views, {}) if not problem.passes
+    ]
+    refuse(problem.with_hint(_ASK_STATUS, commands=(STATUS,)) for problem in urgent)
+    hiding = [name for name, view in views.items() if view.hides_info]
+    refuse(await missing_permissions(fleet, [(name, ("INFO",)) for name in hiding]))
+    session.warn(problem._replace(exit=Exit.DONE).with_hint(_ASK_STATUS) for problem in away.values())
+    session.views = session.views.updated(views)
+    return views
+
+
+async def _look(session: Session) -> tuple[Views, dict[str, Problem]]:
+    """Return the views of the members that answer, and by id the problems of the others."""
     topology, fleet = session.topology, session.fleet
     look = await look_at(fleet, [node.name for node in topology.nodes])
     if not look.views:
         raise NodeFailed(*look.away.values())
     _, views = await find_members(fleet, topology, look.views)
-    away = {
-        node_id: look.away[name]
-        for name, node_id in ids_of_away(topology, views, look.away, fleet.ip).items()
-    }
-    refuse(_unserved(views, away))
-    refuse(_disputed(views))
-    # A primary that came back empty would make a backup without keys look complete.
-    urgent = (problem for problem in urgent_problems(views, {}) if not problem.passes)
-    refuse(
-        problem._replace(exit=Exit.REFUSED).with_hint(_ASK_STATUS, commands=(STATUS,)) for problem in urgent
-    )
-    refuse(
-        await missing_permissions(
-            fleet, [(name, ("INFO",)) for name, view in views.items() if view.hides_info]
-        )
-    )
-    session.warn(problem._replace(exit=Exit.DONE) for problem in look.away.values())
-    return views
+    ids = ids_of_away(topology, views, look.away, fleet.ip)
+    return views, {ids[name]: problem for name, problem in look.away.items()}
 
 
 def _unserved(views: Views, away: Mapping[str, Problem]) -> Iterator[Problem]:
@@ -75,7 +83,7 @@ def _unserved(views: Views, away: Mapping[str, Problem]) -> Iterator[Problem]:
                 f"the shard with the {line.slots.named} is not available: its primary {name} cannot be used."
             )
             yield node_problem("shard-unavailable", message, name, hint=_ASK_STATUS, commands=(STATUS,))
-            yield away[node_id].with_hint()  # starting it without a look may cost its keys
+            yield away[node_id].with_hint()  # its hint is to start it, which may cost keys
         else:
             message = (
                 f"the shard with the {line.slots.named} is not available: its primary {line.address} is "
@@ -86,7 +94,7 @@ def _unserved(views: Views, away: Mapping[str, Problem]) -> Iterator[Problem]:
     if unassigned := missing - union(line.slots for line in holders.values()):
         hint = f"run '{UP}' first" if views.fresh else _ASK_STATUS
         yield refusal("slots-missing", f"no node serves the {unassigned.named}.", hint=hint)
-        yield from (problem for node_id, problem in away.items() if node_id not in holders)
+        yield from (problem.with_hint() for node_id, problem in away.items() if node_id not in holders)
 
 
 def _disputed(views: Views) -> Iterator[Problem]:

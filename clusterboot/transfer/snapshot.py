@@ -6,23 +6,23 @@ A node sends it as it does to a new replica (PSYNC). With `rdb-only` no writes f
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import aclosing, suppress
 
 from clusterboot.disk.new_backup import PartialFile
-from clusterboot.errors import NodeFailed
+from clusterboot.errors import Cause, NodeFailed, Problem, warning
 from clusterboot.events import Copied, Note
 from clusterboot.manifest import Shard, rdb_format
+from clusterboot.nodes.memory import backlog_growth, has_backlog, memory
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.versions import server_title
-from clusterboot.nodes.views import View, Views, number
-from clusterboot.slots import Slots
+from clusterboot.nodes.views import View, number
 from clusterboot.transfer.session import Session
-from clusterboot.transfer.shards import caught_up, replicas_of
-from clusterboot.wire.ask import PERSISTENCE, Asker, now, text
+from clusterboot.transfer.shards import caught_up
+from clusterboot.wire.ask import PERSISTENCE, now, text, until
 from clusterboot.wire.raw import RawConnection, packed
 from clusterboot.wire.replies import Rejected, no_permission
-from clusterboot.wording import shortened
+from clusterboot.wording import megabytes, shortened
 
 # Max seconds for a replica to catch up; otherwise its primary sends the file.
 _CATCH_UP_SECONDS = 2.0
@@ -31,77 +31,107 @@ _SYNC_BYTES = 64 * 2**20
 _PROGRESS_SECONDS = 0.25
 
 
-async def choose_sender(fleet: Asker, primary: View, views: Views) -> View:
-    """Return a replica with every write that `primary` had in its view; without one, the primary itself."""
-    for replica in replicas_of(primary, views):
-        if replica.in_sync and await caught_up(fleet, primary, replica, _CATCH_UP_SECONDS):
-            return replica
-    return primary
-
-
 class Snapshot:
-    """The keys of `slots` on their way from `sender` to `file`. `keys` is about how many have arrived."""
+    """The keys of a `primary` on their way from `sender` to `file`. `keys` is about how many have arrived."""
 
-    def __init__(self, session: Session, sender: View, slots: Slots, file: PartialFile) -> None:
+    def __init__(self, session: Session, primary: View, replicas: Sequence[View], file: PartialFile) -> None:
         self._session = session
-        self.sender = sender
-        self.slots = slots
-        self.file = file
-        self.keys = 0
+        self._primary = self.sender = primary
+        self._replicas = replicas
+        self._file = file
+        self.keys, self.all_keys = 0, primary.keys
         self.forked = asyncio.Event()
         self.done = False
 
     @property
+    def size(self) -> int:
+        """The bytes that have arrived."""
+        return self._file.size
+
+    @property
     def delay(self) -> int:
         """The seconds that the sender waits for more replicas before it forks."""
-        return number(self.sender.config.get("repl-diskless-sync-delay", ""))
+        config = self.sender.config
+        return (
+            number(config.get("repl-diskless-sync-delay", ""))
+            if config.get("repl-diskless-sync") == "yes"
+            else 0
+        )
 
     async def receive(self) -> None:
-        """Write the whole file and sync it. Raises NodeFailed, or UsageError if it cannot be written."""
-        deadline, synced = self._session.deadline, 0
+        """Get the file from a replica that has caught up, or else from the primary.
 
-        def waiting() -> None:
-            # The node may be busy with another save, or write this file to its disk first. But a delay that
-            # holds the copies of its replicas lasts for an hour.
-            if self.forked.is_set() or self.delay < deadline.seconds:
-                deadline.progress()
+        Raises NodeFailed, or UsageError if the file cannot be written.
+        """
+        for replica in self._replicas:
+            if replica.in_sync and await caught_up(
+                self._session.fleet, self._primary, replica, _CATCH_UP_SECONDS
+            ):
+                try:
+                    return await self._receive_from(replica)
+                except NodeFailed as failed:
+                    # It may have lost its primary just now (NOMASTERLINK).
+                    if self.forked.is_set() or failed.problems[0].cause in Cause.FORBIDDEN:
+                        raise
+        self._session.warn(_backlog_warning(self._primary))
+        return await self._receive_from(self._primary)
 
-        async with self._session.fleet.raw(self.sender.name) as connection:
-            await _introduce(connection, self.sender)
-            async with aclosing(connection.snapshot(waiting)) as pieces:
-                async for piece in pieces:
-                    self.forked.set()
-                    self.file.write(piece)
-                    deadline.progress()
-                    if self.file.size - synced >= _SYNC_BYTES:
-                        synced = self.file.size
-                        await asyncio.to_thread(self.file.sync)
-        await asyncio.to_thread(self.file.sync)
-        self.keys, self.done = self.sender.keys, True
+    async def _receive_from(self, sender: View) -> None:
+        self.sender, fleet = sender, self._session.fleet
+        while True:
+            async with fleet.raw(sender.name) as connection:
+                await _introduce(connection, sender)
+                if await connection.psync(self._waiting) >= number(self._primary.info["master_repl_offset"]):
+                    return await self._save(connection)
+            # Without repl-diskless-sync, a node offers a file that it is already writing for another
+            # reader. That file lacks the latest writes.
+            await until(self._is_saving, pause=_PROGRESS_SECONDS)
+
+    async def _is_saving(self) -> bool:
+        self._waiting()
+        [reply] = await self._session.fleet.ask(self.sender.name, PERSISTENCE)
+        return parse_fields(text(reply)).get("rdb_bgsave_in_progress") == "1"
+
+    def _waiting(self) -> None:
+        # A node may need minutes for another save, or to write this file to its disk: that is progress. A
+        # delay beyond the time limit is not: operators raise it to an hour to hold back full syncs.
+        if self.forked.is_set() or self.delay < self._session.deadline.seconds:
+            self._session.deadline.progress()
+
+    async def _save(self, connection: RawConnection) -> None:
+        self.forked.set()
+        file, synced = self._file, 0
+        async with aclosing(connection.rdb_file(self._waiting)) as pieces:
+            async for piece in pieces:
+                file.write(piece)
+                self._session.deadline.progress()
+                if file.size - synced >= _SYNC_BYTES:
+                    synced = file.size
+                    await asyncio.to_thread(file.sync)
+        await asyncio.to_thread(file.sync)
+        self.keys, self.done = self.all_keys, True
 
     async def count_keys(self) -> None:
         """Ask the sender how far it has got."""
         with suppress(NodeFailed):  # only the progress depends on it
             [reply] = await self._session.fleet.ask(self.sender.name, PERSISTENCE)
             sent = number(parse_fields(text(reply)).get("current_save_keys_processed", ""))
-            self.keys = max(self.keys, min(sent, self.sender.keys))
+            self.keys = max(self.keys, min(sent, self.all_keys))
 
     def shard(self) -> Shard:
         """Return the entry of the complete file in the manifest."""
-        sender, file = self.sender, self.file
+        sender, file = self.sender, self._file
         if (rdb := rdb_format(file.header)) is None:
             message = f"{sender.name} sent a reply that no Redis or Valkey node sends: it is not an RDB file."
             hint = "check that the address is a node's own and not a proxy's"
             raise NodeFailed.of("odd-reply", message, node=sender.name, hint=hint)
-        digest = file.sha256.hexdigest()
-        return Shard(
-            file.path.name, self.slots, sender.name, server_title(sender), rdb, file.size, digest, sender.keys
-        )
+        slots, server, digest = self._primary.me.slots, server_title(sender), file.sha256.hexdigest()
+        return Shard(file.path.name, slots, sender.name, server, rdb, file.size, digest, self.all_keys)
 
 
 async def report_progress(session: Session, snapshots: Sequence[Snapshot]) -> None:
     """Report which nodes have not begun to send, and how much has arrived, until all files are complete."""
-    start, all_keys = now(), sum(snapshot.sender.keys for snapshot in snapshots)
+    start, all_keys = now(), sum(snapshot.all_keys for snapshot in snapshots)
     while running := [snapshot for snapshot in snapshots if not snapshot.done]:
         waiting = [snapshot for snapshot in running if not snapshot.forked.is_set()]
         names = shortened([snapshot.sender.name for snapshot in waiting or running])
@@ -113,14 +143,24 @@ async def report_progress(session: Session, snapshots: Sequence[Snapshot]) -> No
             start = now()  # the rate is that of the transfer, without the wait before it
         await asyncio.sleep(_PROGRESS_SECONDS)
         await asyncio.gather(*(snapshot.count_keys() for snapshot in running if snapshot not in waiting))
-        if size := sum(snapshot.file.size for snapshot in snapshots):
+        if size := sum(snapshot.size for snapshot in snapshots):
             session.report(
                 Copied(sum(snapshot.keys for snapshot in snapshots), all_keys, size, now() - start)
             )
 
 
+def _backlog_warning(primary: View) -> Iterator[Problem]:
+    """Yield a warning if PSYNC makes a primary start a replication backlog for which it has no room."""
+    (used, limit), growth = memory(primary), backlog_growth(primary)
+    if used and limit and used + growth > limit and not has_backlog(primary):
+        message = f"after a backup {primary.name} keeps a replication backlog of up to {megabytes(growth)}, "
+        message += "for which its maxmemory has no room: it may evict keys or refuse writes."
+        hint = "raise maxmemory or lower repl-backlog-size on it"
+        yield warning("backlog-too-big", message, primary.name, hint=hint)
+
+
 async def _introduce(connection: RawConnection, sender: View) -> None:
-    """Tell a node what its reader understands. It may not know all of it, which does no harm."""
+    """Tell a node what this reader supports. Options that the node does not know are ignored."""
     options = ["capa eof capa psync2", "rdb-only 1"]
     if sender.kind == "valkey":
         # Otherwise Valkey 9.1 sends an older format, and hangs up if a hash field has a TTL.

@@ -54,7 +54,7 @@ def too_old(files: Sequence[RdbFile], views: Views) -> Iterator[Problem]:
     if pair := next(((file, view) for file, view in pairs if not reads(file.format, format_of(view))), None):
         file, view = pair
         origin = f" of {file.shard.server}" if file.shard else ""
-        message = f"{view.name} has {server_title(view)}, which cannot read {file.path} "
+        message = f"{view.name} runs {server_title(view)}, which cannot read {file.path} "
         message += f"(RDB format {file.format}{origin})."
         hint = "restore into a cluster with the same server as the backup, in the same version or a newer one"
         yield refusal("versions-cannot-load", message, view.name, hint=hint)
@@ -65,6 +65,7 @@ def choose_server(binaries: Iterable[Binary], files: Sequence[RdbFile], views: V
     oldest = min(receivers(views), key=lambda view: format_of(view) or 0)
     reasons = []
     for binary in binaries:
+        # A view of the program, as if it had answered INFO.
         own = format_of(View("", "", (), {f"{binary.kind.lower()}_version": binary.version}))
         if unread := next((file for file in files if not reads(file.format, own)), None):
             reasons.append(f"{binary.title} cannot load {unread.path}")
@@ -88,7 +89,7 @@ async def lacks_databases(fleet: Asker, views: Views, loaded: Loaded) -> list[Pr
         reply, _ = await fleet.ask(view.name, ("SELECT", str(last)), ("SELECT", "0"))
         if isinstance(reply, Rejected):
             keys = count(loaded.view.databases[last], "key")
-            message = f"{loaded.file.path} has {keys} in database {last}, which {view.name} does not offer."
+            message = f"{loaded.file.path} has {keys} in database {last}, which {view.name} does not have."
             hint = f"restore into Valkey 9 or later, with 'cluster-databases {last + 1}' on all nodes"
             return [refusal("other-databases", message, view.name, hint=hint)]
     return []

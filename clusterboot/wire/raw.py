@@ -31,7 +31,7 @@ def packed(*words: bytes) -> bytes:
 
 
 def as_bulks(keys: Iterable[bytes]) -> list[bytes]:
-    """Return each key as it stands in a command."""
+    """Return each key as a RESP bulk string."""
     return [b"$%d\r\n%b\r\n" % (len(key), key) for key in keys]
 
 
@@ -104,7 +104,7 @@ class RawConnection:
                     continue
                 begun, length = line + value + end, len(line) + size + 2
             elif line[0] == _ARRAY:
-                number += max(0, int(line[1:])) - 1
+                number += max(0, int(line[1:])) - 1  # its items are read as replies of their own
                 continue
             else:
                 replies.append(int(line[1:]) if line[0] == _INTEGER else self._line_reply(name, line[:-2]))
@@ -135,8 +135,8 @@ class RawConnection:
             missing -= len(parts[-1])
         return b"".join(parts)
 
-    async def snapshot(self, waiting: Callable[[], object]) -> AsyncGenerator[bytes]:
-        """Send PSYNC, and yield the RDB file in pieces: first an empty one, once the server has forked.
+    async def psync(self, waiting: Callable[[], object]) -> int:
+        """Ask for an RDB file, and return its replication offset once the server has forked.
 
         A server sends a newline every second until the file begins; `waiting` is called for each of them.
         """
@@ -148,7 +148,11 @@ class RawConnection:
                 text, seconds = answer[1:].decode(errors="replace"), asyncio.get_running_loop().time() - start
                 self._tap(Exchange(self.node, "PSYNC ? -1", text, answer.startswith(b"-"), seconds))
             self._expect(b"+FULLRESYNC", answer)
-            yield b""
+            return int(answer.split()[-1])
+
+    async def rdb_file(self, waiting: Callable[[], object]) -> AsyncGenerator[bytes]:
+        """Yield the file that `psync` has asked for, in pieces."""
+        async with self._explained():
             header = await self._line(waiting)
             self._expect(b"$", header)
             # With repl-diskless-sync the length is unknown, and a random mark follows the file.

@@ -54,9 +54,9 @@ def test_a_folder_stands_for_its_files_and_a_single_file_keeps_its_slots(folder)
 @pytest.mark.parametrize(
     ("harm", "code", "words"),
     [
-        (lambda folder: (folder / "2.rdb").write_bytes(b"VALKEY080"), "backup-damaged", "has 9 bytes"),
+        (lambda folder: (folder / "2.rdb").write_bytes(b"VALKEY080"), "backup-damaged", "is 9 bytes"),
         (lambda folder: (folder / "2.rdb").write_bytes(b"VALKEY080 kegs"), "backup-damaged", "SHA-256"),
-        (lambda folder: (folder / "2.rdb").write_bytes(b"\0" * 14), "backup-damaged", "does not begin like"),
+        (lambda folder: (folder / "2.rdb").write_bytes(b"\0" * 14), "backup-damaged", "no RDB header"),
         (lambda folder: (folder / "2.rdb").unlink(), "backup-incomplete", "slots 8192-16383"),
         (lambda folder: (folder / "manifest.json").unlink(), "backup-incomplete", "no manifest.json"),
         (
@@ -89,6 +89,14 @@ def test_damaged_and_missing_files_are_named(folder, harm, code, words):
 def test_a_manifest_is_not_trusted(folder, change, code):
     edit_manifest(folder, change)
     assert refusal(folder).code == code
+
+
+def test_an_aof_that_begins_with_an_rdb_file_is_not_one(tmp_path):
+    rdb = b"REDIS0009 keys \xff12345678"
+    (tmp_path / "dump").write_bytes(rdb)
+    assert [file.format for file in rdb_files([tmp_path / "dump"])] == [9]
+    (tmp_path / "dump").write_bytes(rdb + b"*2\r\n$3\r\nDEL\r\n$1\r\na\r\n")
+    assert "it is an AOF" in refusal(tmp_path / "dump").message
 
 
 def test_the_hint_for_a_missing_file_names_the_others(folder):

@@ -143,7 +143,7 @@ def test_the_cost_of_measuring_slots_is_that_of_the_benchmark() -> None:
 
 
 def test_the_speed_of_a_restore_is_that_of_the_benchmark() -> None:
-    table = PAGES["backup"].partition("## How fast")[2]
+    table = PAGES["backup"].partition("## Performance")[2]
     for row in json.loads((ROOT / "benchmarks/results/restoring.json").read_text())["restoring"]:
         seconds = [f"{row[command]:.1f}" for command in ("backup", "dry_run", "restore")]
         calls = [f"{ms:.1f}" for ms in (row["idle"][2], *row["restoring"][2:])]

@@ -97,7 +97,7 @@ def test_slots_that_move_before_or_during_a_backup_refuse_it(cluster, tmp_path):
 def test_an_interrupted_backup_leaves_no_file_under_its_final_name(cluster, tmp_path):
     source, folder = cluster(3).form(), tmp_path / "new" / "backup"
     source.ok(2, "CONFIG", "SET", "repl-diskless-sync-delay", 3600)
-    late = run("backup", source.path, folder, "--timeout", "1.5", "-o", "json", exit=4)
+    late = run("backup", source.path, folder, "--timeout", "5", "-o", "json", exit=4)
     assert f"{source.addresses[2]} to begin (repl-diskless-sync-delay is 3600 s)" in late.out
     for number, left in ((signal.SIGTERM, None), (signal.SIGKILL, [f"{name}.partial" for name in FILES[:3]])):
         with launch("backup", source.path, folder) as process:
@@ -145,3 +145,22 @@ def test_the_nightly_script_keeps_seven_backups_and_deletes_none_after_a_failure
     assert (done.returncode, done.stdout, done.stderr) == (0, b"", b"")
     *kept, new = names_in(backups)
     assert (kept, (backups / new / "1.rdb").exists()) == (old[2:], True)
+
+
+def test_the_older_file_that_a_node_writes_for_another_reader_is_not_taken(cluster, tmp_path):
+    nodes = cluster(1, "--repl-diskless-sync", "no", "--rdb-key-save-delay", "10000").form()
+    Data(300).fill(nodes.address)
+    with launch("backup", nodes.path, tmp_path / "first") as first:
+        nodes.until(lambda: nodes.info(0, "persistence")["rdb_bgsave_in_progress"] == "1", "it has forked")
+        nodes.ok(0, "CONFIG", "SET", "rdb-key-save-delay", 0)
+        nodes.ok(0, "SET", "late", "write")
+        with launch("backup", nodes.path, tmp_path / "second", "-v") as second:
+            read_until(second, second.stderr, "FULLRESYNC")
+            assert (finish(first).exit, finish(second).exit) == (0, 0)
+    assert b"late" in (tmp_path / "second/1.rdb").read_bytes()
+
+
+def test_the_primary_sends_the_file_if_its_replica_refuses(cluster):
+    nodes = cluster(2).form(replicas=1)
+    nodes.ok(1, "CONFIG", "SET", "maxclients", 4)  # two bus links, its primary, and one more client
+    assert [shard["node"] for shard in nodes.backup().json()["shards"]] == [nodes.address]

@@ -147,6 +147,14 @@ def test_the_smallest_users_of_the_docs_are_enough_over_tls(server_kind, cluster
     log_in_for("restore", without="~*")
     outputs.append(run_after_its_hint(lambda **options: nodes.restore(tmp_path / "backup", "-v", **options)))
     assert data.compare(nodes.address) == []
+    again = ("--existing", "keep", "--dry-run")
+    assert (
+        run_after_its_hint(lambda **options: nodes.restore(tmp_path / "backup", *again, **options)).json()[
+            "kept"
+        ]
+        == 500
+    )
+    assert "@read" not in str(nodes.ok(0, "ACL", "GETUSER", "ops"))
     assert "RESTORE (" in outputs[1].err
     for text in (saved.read_text(), *(outcome.out + outcome.err for outcome in outputs)):
         assert not re.search("a-secret|key:", text)
@@ -156,14 +164,13 @@ def test_existing_keys_and_functions_are_kept_or_replaced_as_asked(cluster, tmp_
     nodes, folder = cluster(2).form(), tmp_path / "backup"
     for key in "abc":
         nodes.on_key(key, "SET", key, "old")
-    nodes.on_key("brief", "SET", "brief", "old", "PX", 1500)
+    nodes.on_primaries("DEBUG", "SET-ACTIVE-EXPIRE", 0)  # so that an expired key gets into the file
+    nodes.on_key("brief", "SET", "brief", "old", "PX", 1)
     nodes.on_primaries("FUNCTION", "LOAD", LIBRARY)
     assert nodes.backup().json()["keys"] == 4
     nodes.on_primaries("FLUSHALL")
     nodes.on_primaries("FUNCTION", "LOAD", "REPLACE", LIBRARY.replace("42", "43"))
     assert nodes.restore(folder, exit=3).codes() == ["functions-differ"]
-    nodes.on_key("own", "SET", "own", "new", "PX", 1500)
-    nodes.until(lambda: nodes.on_key("own", "GET", "own") is None, "keys of that age have expired")
     for key in ("a", "own"):
         nodes.on_key(key, "SET", key, "new")
     assert nodes.restore(folder, exit=3).codes() == ["target-has-keys"]
@@ -182,6 +189,13 @@ def test_existing_keys_and_functions_are_kept_or_replaced_as_asked(cluster, tmp_
     assert restore("replace", "--dry-run") == ([3, 0, 3, 1, True], ["new", "old", "new"], {43})
     assert restore("replace") == ([3, 0, 3, 1, True], ["old", "old", "new"], {42})
 
+    nodes.on_primaries("FUNCTION", "FLUSH")
+    nodes.on_primaries("FUNCTION", "LOAD", LIBRARY.replace("orders", "renamed").replace("42", "44"))
+    assert nodes.restore(folder, "--existing", "keep").codes("warnings") == ["functions-differ"]
+    [problem] = problems(nodes.restore(folder, "--existing", "replace", "--dry-run", exit=3))
+    run(*resuming(f"continue with:\n{problem['hint'].splitlines()[-1]}"))
+    assert restore("replace")[2] == {42}
+
 
 @pytest.mark.parametrize("server_kind", ["redis70"], indirect=True)
 def test_outdated_keys_stay_out_and_single_files_are_checked(server_kind, cluster, tmp_path):
@@ -197,13 +211,13 @@ def test_outdated_keys_stay_out_and_single_files_are_checked(server_kind, cluste
     assert nodes.backup().json()["keys"] == 202
     nodes.on_primaries("FLUSHALL")
     assert nodes.restore(folder / "2.rdb").json()["keys"] == nodes.keys() == nodes.ok(1, "DBSIZE")
-    nodes.restore(folder, "--existing", "keep")
+    assert nodes.restore(folder, "--existing", "keep").json()["outdated"] == 1
     assert (nodes.keys(), nodes.ok(0, "GET", "a")) == (201, "current")
 
     nodes.on_primaries("FLUSHALL")
     (folder / "manifest.json").unlink()
     assert nodes.restore(folder / "1.rdb", folder / "2.rdb", exit=3).codes() == ["backup-overlaps"]
-    (folder / "2.rdb").write_bytes((folder / "2.rdb").read_bytes()[:-500])
+    (folder / "2.rdb").write_bytes((folder / "2.rdb").read_bytes().replace(b"outdated", b"OUTDATED"))
     [problem] = problems(nodes.restore(folder / "1.rdb", folder / "2.rdb", exit=3))
     assert re.search(r"2\.rdb is damaged: Redis 7\.0\.\d+ says", problem["message"])
     assert nodes.keys() == 0
@@ -330,3 +344,69 @@ def test_keys_of_a_module_need_it_on_both_sides(server_kind, cluster, tmp_path):
     source.ok(0, "FLUSHALL")
     run("restore", tmp_path / "backup", source.path, *flags)
     assert source.ok(0, "FT.SUGGET", "words", "he") == ["hello"]
+
+
+def test_a_file_that_is_not_loaded_never_counts_as_empty(cluster, tmp_path):
+    nodes, folder = cluster(2).form(), tmp_path / "backup"
+    Data(3000).fill(nodes.address)
+    nodes.backup()
+    nodes.on_primaries("FLUSHALL")
+    program(tmp_path / "server", f'exec {nodes.servers.binary} "$@" --appendonly yes')
+    ignored = run("restore", folder, nodes.path, "--server", tmp_path / "server", "-o", "json", exit=2)
+    assert ignored.codes() == ["backup-not-loaded"]
+    with nodes.held_restore(folder) as process:
+        (folder / "1.rdb").unlink()
+        release(process)
+        assert finish(process).codes() == ["backup-damaged"]
+
+
+def test_a_primary_that_dies_is_not_to_be_started_blindly(cluster, tmp_path):
+    nodes = cluster(2).form(replicas=1)
+    Data(5000).fill(nodes.address)
+    nodes.backup()
+    nodes.ok(0, "FLUSHALL")
+    with nodes.held_restore(tmp_path / "backup") as process:
+        nodes.servers.kill(0)
+        release(process)
+        [problem] = problems(outcome := finish(process))
+    assert (outcome.exit, problem["node"]) == (5, nodes.address)
+    assert [command.split()[1] for command in problem["commands"]] == ["status", "restore"]
+
+
+def test_the_replication_backlog_counts_towards_maxmemory(cluster, tmp_path):
+    nodes = cluster(1, "--repl-backlog-size", "10mb", "--maxmemory-policy", "allkeys-lru").form()
+    Data(20_000).fill(nodes.address)
+    nodes.configure({"maxmemory": str(int(nodes.info(0, "memory")["used_memory"]) + 1_000_000)})
+    assert nodes.backup().codes("warnings") == ["backlog-too-big"]
+    assert nodes.restore(tmp_path / "backup", "--existing", "replace", exit=3).codes() == [
+        "too-little-memory"
+    ]
+
+
+def test_a_primary_that_got_its_first_slots_during_the_restore_is_checked_too(cluster, tmp_path):
+    nodes, data = cluster(2), Data(8000, crowded=(7,))
+    nodes.form(nodes=nodes.entries(slots=[None, "none"]))
+    data.fill(nodes.address)
+    nodes.backup()
+    nodes.ok(0, "FLUSHALL")
+    with nodes.held_restore(tmp_path / "backup") as process:
+        nodes.servers.restart(1)
+        nodes.up(nodes.file("other.yaml", nodes=nodes.entries(slots=[None, "0-99"])), "--rebalance")
+        release(process)
+        assert finish(process).named() == [("primary-changed", "b", None)]
+
+
+def test_after_a_timeout_the_run_continues_without_it(cluster, tmp_path):
+    nodes, data = cluster(1).form(), Data(5000)
+    data.fill(nodes.address)
+    nodes.backup()
+    nodes.ok(0, "FLUSHALL")
+    with nodes.held_restore(tmp_path / "backup", "--timeout", "12") as process:
+        nodes.servers.stop(0)
+        release(process)
+        outcome = finish(process)
+    nodes.servers.cont(0)
+    assert (outcome.exit, outcome.codes()) == (4, ["out-of-time", "not-answering"])
+    assert "--timeout" not in problems(outcome)[0]["commands"][0]
+    nodes.obey(nodes.path, problems(outcome)[0])
+    assert data.compare(nodes.address) == []
