@@ -40,7 +40,7 @@ _CATCH_UP_SECONDS = 10.0
 
 
 class Request(NamedTuple):
-    """What to restore. The first suitable of `binaries` reads the files; `begin` precedes the first write."""
+    """What to restore. One of `binaries` reads the files; `begin` is called before the first write."""
 
     files: Sequence[RdbFile]
     binaries: Iterable[Binary]

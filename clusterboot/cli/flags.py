@@ -246,10 +246,8 @@ def restore(
     """Write the keys of a backup into a cluster of any shape."""
     from clusterboot.commands import restore
 
-    connect = ConnectOptions(timeout, ask_pass)
-    return restore.restore(
-        shell, sources, topology, connect, existing=existing, server=server, dry_run=dry_run
-    )
+    arguments = restore.Arguments(sources, topology, existing, server, dry_run)
+    return restore.restore(shell, arguments, ConnectOptions(timeout, ask_pass))
 
 
 @command("clusterboot down topology.yaml")

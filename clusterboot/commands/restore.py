@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from clusterboot import render
 from clusterboot import restore as restoring
@@ -32,17 +33,19 @@ from clusterboot.transfer.session import Session
 _HINTS = {Cause.OUT_OF_MEMORY: "raise maxmemory on it", Cause.REFUSED: "correct this on the node"}
 
 
-def restore(
-    shell: Shell,
-    sources: Sequence[Path],
-    file: Path,
-    options: ConnectOptions,
-    *,
-    existing: Existing | None,
-    server: str | None,
-    dry_run: bool,
-) -> Exit:
+class Arguments(NamedTuple):
+    """The arguments of the command: `file` is the topology."""
+
+    sources: Sequence[Path]
+    file: Path
+    existing: Existing | None
+    server: str | None
+    dry_run: bool
+
+
+def restore(shell: Shell, arguments: Arguments, options: ConnectOptions) -> Exit:
     """Restore backup folders or RDB files into the cluster of a topology, and print what was restored."""
+    sources, file, existing, _, dry_run = arguments
     if any(map(names_node, sources)):
         # The address is not repeated: it may have a password in it.
         raise usage_error("a source is the address of a server.", "name a backup folder, or RDB files")
@@ -50,7 +53,7 @@ def restore(
         raise usage_error("the topology file is missing.", "name it last, after the RDB files")
     names, resume = [str(source) for source in sources], _resuming_command(sys.argv[1:], existing)
     try:
-        result = _run(shell, sources, file, options, existing, server, resume, dry_run=dry_run)
+        result = _run(shell, arguments, options, resume)
     except ClusterbootError as failed:
         outcome = (
             failed.outcome if isinstance(failed.outcome, RestoreResult) else RestoreResult(0, dry_run=dry_run)
@@ -65,17 +68,8 @@ def restore(
     return Exit.DONE
 
 
-def _run(
-    shell: Shell,
-    sources: Sequence[Path],
-    file: Path,
-    options: ConnectOptions,
-    existing: Existing | None,
-    server: str | None,
-    resume: str,
-    *,
-    dry_run: bool,
-) -> RestoreResult:
+def _run(shell: Shell, arguments: Arguments, options: ConnectOptions, resume: str) -> RestoreResult:
+    sources, file, existing, server, dry_run = arguments
     access = read_access(file, options)
     if options.timeout is None:
         limit_only_standstill(access.deadline)

@@ -72,7 +72,8 @@ class Session:
     def _without_blind_start(self, problem: Problem) -> Problem:
         """Return a problem with safe advice: a primary that starts empty makes its replicas empty too."""
         if problem.node in self.views and problem.cause in Cause.NOT_LISTENING | Cause.HUNG_UP:
-            return problem.with_hint("do not start it yet: run this for the next step:", commands=(STATUS,))
+            hint = f"do not start any server yet: run '{STATUS}', and follow it"
+            return problem.with_hint(hint, commands=(STATUS,))
         return problem
 
 

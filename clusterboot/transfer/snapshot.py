@@ -6,11 +6,11 @@ A node sends it as it does to a new replica (PSYNC). With `rdb-only` no writes f
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import aclosing, suppress
 
 from clusterboot.disk.new_backup import PartialFile
-from clusterboot.errors import Cause, NodeFailed, Problem, warning
+from clusterboot.errors import Cause, Exit, NodeFailed, Refused, warning
 from clusterboot.events import Copied, Note
 from clusterboot.manifest import Shard, rdb_format
 from clusterboot.nodes.memory import backlog_growth, has_backlog, memory
@@ -73,7 +73,7 @@ class Snapshot:
                     # It may have lost its primary just now (NOMASTERLINK).
                     if self.forked.is_set() or failed.problems[0].cause in Cause.FORBIDDEN:
                         raise
-        self._session.warn(_backlog_warning(self._primary))
+        _check_backlog(self._session, self._primary)
         return await self._receive_from(self._primary)
 
     async def _receive_from(self, sender: View) -> None:
@@ -149,14 +149,20 @@ async def report_progress(session: Session, snapshots: Sequence[Snapshot]) -> No
             )
 
 
-def _backlog_warning(primary: View) -> Iterator[Problem]:
-    """Yield a warning if PSYNC makes a primary start a replication backlog for which it has no room."""
+def _check_backlog(session: Session, primary: View) -> None:
+    """Warn if PSYNC starts a backlog for which a primary has no room; refuse if that may cost keys."""
     (used, limit), growth = memory(primary), backlog_growth(primary)
-    if used and limit and used + growth > limit and not has_backlog(primary):
-        message = f"after a backup {primary.name} keeps a replication backlog of up to {megabytes(growth)}, "
-        message += "for which its maxmemory has no room: it may evict keys or refuse writes."
-        hint = "raise maxmemory or lower repl-backlog-size on it"
-        yield warning("backlog-too-big", message, primary.name, hint=hint)
+    if has_backlog(primary) or not (used and limit and used + growth > limit):
+        return
+    evicts = primary.info.get("maxmemory_policy") != "noeviction"
+    message = f"after a backup {primary.name} keeps a replication backlog of up to {megabytes(growth)}, for "
+    message += f"which its maxmemory has no room: it may {'evict keys' if evicts else 'refuse writes'}."
+    hint = "raise maxmemory or lower repl-backlog-size on it"
+    problem = warning("backlog-too-big", message, primary.name, hint=hint)
+    # A cache that evicts keys anyway can still be backed up.
+    if evicts and not number(primary.info.get("evicted_keys", "")):
+        raise Refused(problem._replace(exit=Exit.REFUSED))
+    session.warn([problem])
 
 
 async def _introduce(connection: RawConnection, sender: View) -> None:

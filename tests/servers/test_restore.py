@@ -377,6 +377,9 @@ def test_the_replication_backlog_counts_towards_maxmemory(cluster, tmp_path):
     nodes = cluster(1, "--repl-backlog-size", "10mb", "--maxmemory-policy", "allkeys-lru").form()
     Data(20_000).fill(nodes.address)
     nodes.configure({"maxmemory": str(int(nodes.info(0, "memory")["used_memory"]) + 1_000_000)})
+    assert nodes.backup(exit=3).codes() == ["backlog-too-big"]
+    assert nodes.info(0, "replication")["repl_backlog_active"] == "0"
+    nodes.configure({"maxmemory-policy": "noeviction"})
     assert nodes.backup().codes("warnings") == ["backlog-too-big"]
     assert nodes.restore(tmp_path / "backup", "--existing", "replace", exit=3).codes() == [
         "too-little-memory"
