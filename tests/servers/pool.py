@@ -8,6 +8,7 @@ emptied, reset HARD, with every setting back that a test may have changed.
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import signal
 import subprocess
@@ -194,6 +195,19 @@ class Nodes:
         )
         for index, timeout in enumerate(before):
             self.ok(index, "CONFIG", "SET", "cluster-node-timeout", timeout)
+
+    def wait_replicated(self, index: int, replicas: int = 1) -> None:
+        """Wait until this number of replicas have confirmed all that a primary has now.
+
+        WAIT does not do that: it only covers the writes of its own connection.
+        """
+        written = int(self.info(index, "replication")["master_repl_offset"])
+
+        def confirmed() -> bool:
+            offsets = re.findall(r"state=online,offset=(\d+)", self.ok(index, "INFO", "replication"))
+            return sum(int(offset) >= written for offset in offsets) >= replicas
+
+        self.until(confirmed, "the replicas have all writes")
 
     def until(self, condition: Callable[[], object], what: str, seconds: float = 30.0) -> None:
         """Wait for a condition; fails the test with `what` when it does not come true."""

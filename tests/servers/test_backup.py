@@ -66,7 +66,7 @@ def test_a_replica_that_lags_behind_is_not_asked(cluster):
 def test_a_primary_that_came_back_empty_is_not_saved_as_if_it_were_complete(cluster, tmp_path):
     source = cluster(2, node_timeout=60_000).form(replicas=1)
     Data(100).fill(source.address)
-    source.ok(0, "WAIT", 1, 5000)
+    source.wait_replicated(0)
     source.servers.stop(1)
     source.servers.restart(0)
     source.ok(0, "CONFIG", "SET", "repl-diskless-sync-delay", 3600)

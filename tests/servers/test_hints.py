@@ -197,7 +197,7 @@ def test_of_two_replicas_the_one_with_the_keys_takes_over(start: Start) -> None:
     four = start(4, node_timeout=1000)
     four.ready_up(layout(four, "0-8191", "8192-16383", 0, 0))
     keys = fill(four, 0, range(100), 100)
-    assert four.ok(0, "WAIT", 2, 5000) == 2
+    four.wait_replicated(0, 2)
     four.servers.kill(0)
     four.servers.restart(2)
     file = four.file(nodes=four.addresses[1:])

@@ -27,7 +27,7 @@ def cluster(start: Start, **options: str) -> tuple[Nodes, Path, dict[str, str]]:
     values = [{key: f"value of {key}" for key in keys_in(slots, 50)} for slots in (FIRST, SECOND)]
     for index, values_of_shard in enumerate(values):
         write(nodes, index, values_of_shard)
-        assert nodes.ok(index, "WAIT", 1, 20_000) == 1
+        nodes.wait_replicated(index)
     for index in (2, 3):
         info = "aof_rewrite_in_progress:0\r\naof_rewrite_scheduled:0"
         nodes.until(lambda: info in nodes.ok(index, "INFO", "persistence"), "all is on disk")  # noqa: B023
@@ -119,7 +119,7 @@ def test_a_replica_with_newer_values_than_its_restarted_primary_takes_over(start
     write(nodes, 0, older)
     nodes.ok(0, "SAVE")
     write(nodes, 0, newer)
-    assert nodes.ok(0, "WAIT", 1, 20_000) == 1
+    nodes.wait_replicated(0)
     nodes.servers.kill(0)
     nodes.servers.restart(0)
     nodes.ok(0, "CONFIG", "SET", DELAY, 3600)
@@ -134,7 +134,7 @@ def test_values_of_every_size_and_order_are_compared_before_a_held_copy_begins(s
     large, expiring = keys_in(range(100, 200), 2)
     assert nodes.ok(0, "SADD", large, *(f"member {number}" for number in range(2000))) == 2000
     assert nodes.ok(0, "SET", expiring, "soon gone", "PX", 1500) == "OK"
-    assert nodes.ok(0, "WAIT", 1, 20_000) == 1
+    nodes.wait_replicated(0)
 
     def first_reason() -> dict:
         nodes.servers.kill(2)

@@ -28,7 +28,7 @@ def form_shards(nodes: Nodes) -> list[str]:
     nodes.up(nodes.file("first.yaml", nodes=nodes.addresses[:6], replicas=1))
     keys = [key for index, slots in enumerate(THIRDS) for key in fill(nodes, index, slots, 50)]
     for index in range(3):
-        assert nodes.ok(index, "WAIT", 1, 10_000) == 1
+        nodes.wait_replicated(index)
     return keys
 
 
