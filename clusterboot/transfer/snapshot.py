@@ -41,7 +41,7 @@ class Snapshot:
         self._file = file
         self.keys, self.all_keys = 0, primary.keys
         self.forked = asyncio.Event()
-        self.done = False
+        self.asked = self.done = False
 
     @property
     def size(self) -> int:
@@ -77,7 +77,7 @@ class Snapshot:
         return await self._receive_from(self._primary)
 
     async def _receive_from(self, sender: View) -> None:
-        self.sender, fleet = sender, self._session.fleet
+        self.sender, self.asked, fleet = sender, True, self._session.fleet
         while True:
             async with fleet.raw(sender.name) as connection:
                 await _introduce(connection, sender)
@@ -138,7 +138,8 @@ async def report_progress(session: Session, snapshots: Sequence[Snapshot]) -> No
         delay = max((snapshot.delay for snapshot in waiting), default=0)
         why = f" (repl-diskless-sync-delay is {delay} s)" if delay else ""
         session.doing = f"waiting for {names} to begin{why}" if waiting else f"receiving from {names}"
-        session.report(Note(session.doing if waiting else ""))
+        if all(snapshot.asked for snapshot in waiting):  # until then, their senders are not chosen yet
+            session.report(Note(session.doing if waiting else ""))
         if len(waiting) == len(snapshots):
             start = now()  # the rate is that of the transfer, without the wait before it
         await asyncio.sleep(_PROGRESS_SECONDS)
