@@ -54,7 +54,7 @@ def up(page: Page, result: results.UpResult, *, verbose: bool = False, connect: 
 def _done(page: Page, result: results.UpResult, *, verbose: bool) -> None:
     shape = words.shape(result.topology, result.target, meet_only=result.mesh_only)
     mesh_only = result.mesh_only or result.topology.slots == "none"
-    idle = not result._replace(repaired=False).changed
+    idle = not result.changed
     head = _verdict(ready=result.verdict.ready, mesh_only=mesh_only, already=idle)
     took = words.seconds(result.seconds)
     shape += tables.same_version(result.nodes)

@@ -120,14 +120,15 @@ def with_way_out(away: Mapping[str, Problem], ids: Mapping[str, str], views: Vie
     return problems | {name: problem for name, problem in away.items() if name not in problems}
 
 
-def look_before_start(problem: Problem, views: Views) -> Problem:
+def look_before_start(problem: Problem, views: Views, *, writes_keys: bool = False) -> Problem:
     """Return the problem of a member that has stopped during a run, without the plain advice to start it.
 
     `views` are from before it stopped, so only a new look can tell how it comes back without costing a key.
+    If the run `writes_keys`, replicas that were empty then may have some now.
     """
     stopped = problem.cause in Cause.NOT_LISTENING | Cause.HUNG_UP and problem.node in views
     advised = problem.unless or problem.urgency is Urgency.SERVER_STEP
-    copied = any(view.keys and view.me.replica for view in views.values())
+    copied = any(view.me.replica and (view.keys or writes_keys) for view in views.values())
     if not (stopped and copied) or advised:
         return problem
     hint = "do not start it yet: with older data it would overwrite newer keys. Run this for the next step:"

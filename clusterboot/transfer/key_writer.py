@@ -22,7 +22,7 @@ from clusterboot.wire.replies import Rejected, explain
 _RESTORE = b"*%d\r\n$7\r\nRESTORE\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n$6\r\nABSTTL\r\n%b"
 _REPLACE = b"$7\r\nREPLACE\r\n"
 _PROGRESS_SECONDS = 0.1
-# Bytes of a command besides the value, and the most that one command is taken to add to a backlog.
+# Bytes of a command besides the value, and an upper bound for what one command adds to a backlog.
 _OVERHEAD, _MAX_BACKLOG_SHARE = 150, 2**20
 
 
@@ -112,7 +112,7 @@ class KeyWriter:
         await self._check_memory(dict.fromkeys(self.receivers, 0))
 
     async def _check_memory(self, incoming: Mapping[str, int]) -> None:
-        """Raise NodeFailed if a node has evicted keys, or has no room for its `incoming` bytes.
+        """Raise NodeFailed if a node has evicted keys, or if its `incoming` bytes would not fit.
 
         A node that evicts keys answers OK to every write, so only INFO shows the loss.
         """

@@ -7,12 +7,12 @@ from collections.abc import AsyncIterator, Coroutine, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
-from clusterboot.command_lines import STATUS
 from clusterboot.deadline import Deadline
-from clusterboot.errors import Cause, Exit, NodeFailed, OutOfTime, Problem, from_problems, not_ready
+from clusterboot.errors import Exit, NodeFailed, OutOfTime, Problem, from_problems, not_ready
 from clusterboot.events import Phase, PhaseName, Reporter, Warned
 from clusterboot.loop.investigate import find_away
 from clusterboot.nodes.views import Views
+from clusterboot.safety.absent_nodes import look_before_start
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker
 from clusterboot.wording import duration
@@ -53,11 +53,15 @@ class Session:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Raise OutOfTime at the deadline; errors of the block get safe advice about stopped nodes."""
+
+        def safe(problem: Problem) -> Problem:
+            return look_before_start(problem, self.views, writes_keys=True)
+
         try:
             async with self.deadline.enforced():
                 yield
         except NodeFailed as failed:
-            raise NodeFailed(*(self._without_blind_start(problem) for problem in failed.problems)) from failed
+            raise NodeFailed(*map(safe, failed.problems)) from failed
         except TimeoutError:
             limit = duration(self.deadline.seconds)
             late = f"not finished within {limit}" if self.deadline.bounded else f"no progress for {limit}"
@@ -66,15 +70,9 @@ class Session:
             timed_out = not_ready(
                 "out-of-time", f"{late}: stopped while {self.waiting or self.doing}.", hint=hint
             )
-            away = [self._without_blind_start(problem) for problem in away]
-            raise OutOfTime(timed_out, *(problem._replace(exit=Exit.NOT_READY) for problem in away)) from None
-
-    def _without_blind_start(self, problem: Problem) -> Problem:
-        """Return a problem with safe advice: a primary that starts empty makes its replicas empty too."""
-        if problem.node in self.views and problem.cause in Cause.NOT_LISTENING | Cause.HUNG_UP:
-            hint = f"do not start any server yet: run '{STATUS}', and follow it"
-            return problem.with_hint(hint, commands=(STATUS,))
-        return problem
+            raise OutOfTime(
+                timed_out, *(safe(problem)._replace(exit=Exit.NOT_READY) for problem in away)
+            ) from None
 
 
 async def run_all(jobs: Iterable[Coroutine[object, object, None]]) -> None:

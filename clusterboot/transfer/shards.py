@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from clusterboot.command_lines import REBALANCE, STATUS, UP
-from clusterboot.errors import Exit, NodeFailed, Problem, node_problem, refusal
+from clusterboot.errors import Cause, Exit, NodeFailed, Problem, node_problem, refusal
 from clusterboot.jobs.running import running_jobs
 from clusterboot.loop.look import look_at
 from clusterboot.loop.members import find_members
@@ -66,7 +66,12 @@ async def _look(session: Session) -> tuple[Views, dict[str, Problem]]:
     topology, fleet = session.topology, session.fleet
     look = await look_at(fleet, [node.name for node in topology.nodes])
     if not look.views:
-        raise NodeFailed(*look.away.values())
+        # After an outage, the order in which servers start decides whether keys survive.
+        hint = f"check its host and port; if all servers are down, run '{STATUS}' before you start any"
+        stopped = Cause.NOT_LISTENING | Cause.HUNG_UP
+        raise NodeFailed(
+            *(why.with_hint(hint) if why.cause in stopped else why for why in look.away.values())
+        )
     _, views = await find_members(fleet, topology, look.views)
     ids = ids_of_away(topology, views, look.away, fleet.ip)
     return views, {ids[name]: problem for name, problem in look.away.items()}

@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
 
+from clusterboot.command_lines import STATUS
 from clusterboot.disk.new_backup import PartialFile
 from clusterboot.errors import Cause, Exit, NodeFailed, Refused, warning
 from clusterboot.events import Copied, Note
@@ -29,6 +30,8 @@ _CATCH_UP_SECONDS = 2.0
 # The file is synced after this many bytes, so that no sync takes long enough to look like a standstill.
 _SYNC_BYTES = 64 * 2**20
 _PROGRESS_SECONDS = 0.25
+# How often a node is asked for a file that is new enough.
+_ATTEMPTS = 3
 
 
 class Snapshot:
@@ -77,15 +80,19 @@ class Snapshot:
         return await self._receive_from(self._primary)
 
     async def _receive_from(self, sender: View) -> None:
-        self.sender, self.asked, fleet = sender, True, self._session.fleet
-        while True:
-            async with fleet.raw(sender.name) as connection:
+        self.sender, self.asked = sender, True
+        for _ in range(_ATTEMPTS):
+            async with self._session.fleet.raw(sender.name) as connection:
                 await _introduce(connection, sender)
                 if await connection.psync(self._waiting) >= number(self._primary.info["master_repl_offset"]):
                     return await self._save(connection)
             # Without repl-diskless-sync, a node offers a file that it is already writing for another
             # reader. That file lacks the latest writes.
             await until(self._is_saving, pause=_PROGRESS_SECONDS)
+        message = f"{sender.name} only offers data from before the backup began: it may have restarted."
+        raise NodeFailed.of(
+            "primary-changed", message, node=sender.name, hint=f"run '{STATUS}', and follow it"
+        )
 
     async def _is_saving(self) -> bool:
         self._waiting()

@@ -9,9 +9,17 @@ import re
 import signal
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 
+from clusterboot.deadline import Deadline
+from clusterboot.disk.new_backup import NewBackup
+from clusterboot.errors import NodeFailed
+from clusterboot.topology import Topology
+from clusterboot.transfer.session import Session
+from clusterboot.transfer.snapshot import Snapshot
+from tests.harness.asking import with_views
 from tests.harness.cli import ROOT, environment, launch, program, run
 from tests.harness.load import Data
 from tests.harness.shards import shards
@@ -52,6 +60,12 @@ def test_replicas_send_the_files_and_a_dead_node_matters_only_if_it_has_slots(cl
     assert (shard["code"], shard["node"]) == ("shard-unavailable", layout[2].address)
     assert "10923-16383" in shard["message"]
     assert not (tmp_path / "third").exists()
+
+    for index in range(6):
+        source.servers.kill(index)
+    assert all(
+        "before you start any" in problem["hint"] for problem in problems(source.backup("third", exit=5))
+    )
 
 
 def test_a_replica_that_lags_behind_is_not_asked(cluster):
@@ -123,7 +137,6 @@ def test_a_node_that_dies_while_it_sends_fails_the_backup(cluster, tmp_path):
     assert not (tmp_path / "backup").exists()
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="the script is for the tools of Linux")
 def test_the_nightly_script_keeps_seven_backups_and_deletes_none_after_a_failure(cluster, tmp_path):
     source, backups = cluster(1).form(), tmp_path / "backups"
     page = (ROOT / "docs/backup.md").read_text()
@@ -164,3 +177,18 @@ def test_the_primary_sends_the_file_if_its_replica_refuses(cluster):
     nodes = cluster(2).form(replicas=1)
     nodes.ok(1, "CONFIG", "SET", "maxclients", 4)  # two bus links, its primary, and one more client
     assert [shard["node"] for shard in nodes.backup().json()["shards"]] == [nodes.address]
+
+
+def test_a_node_that_only_has_older_data_is_not_asked_forever(cluster, tmp_path):
+    nodes = cluster(1).form()
+
+    async def receive(fleet, view):
+        # As if the node had restarted since this look.
+        before = replace(view, info={**view.info, "master_repl_offset": "1000000"})
+        session = Session(Topology(()), fleet, lambda event: None, Deadline())
+        with NewBackup(tmp_path / "backup") as folder:
+            await Snapshot(session, before, [], folder.create("1.rdb")).receive()
+
+    with pytest.raises(NodeFailed, match="only offers data from before"):
+        with_views(nodes.addresses, lambda fleet, views: receive(fleet, views[nodes.address]))
+    assert not (tmp_path / "backup").exists()
