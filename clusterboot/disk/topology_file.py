@@ -147,7 +147,7 @@ def read_passwords(
         raise UsageError(*dict.fromkeys(problems))
     tls = topology.tls or Tls()
     for path in filter(None, (tls.ca, tls.cert, tls.key)):
-        # `wire.connection` reads them in the event loop, which a file system that hangs would stop.
+        # `wire.tls` reads them in the event loop, which a file system that hangs would stop.
         _in_time(left(), f"the file {path}", partial(_read_any, path))
     return {name: credentials[auth] for name, auth in auths.items()}
 
@@ -183,7 +183,7 @@ def _in_time(seconds: float | None, source: str, read: Callable[[], T]) -> T:
 
 
 def _read_any(path: Path) -> None:
-    """Read a file; `wire.connection` reports one that cannot be used."""
+    """Read a file; `wire.tls` reports one that cannot be used."""
     with suppress(OSError):
         if path.is_file():
             path.read_bytes()

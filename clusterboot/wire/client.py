@@ -21,10 +21,11 @@ from clusterboot.errors import Cause, NodeFailed, Problem
 from clusterboot.topology import Credential, Node, Topology
 from clusterboot.wire import failures
 from clusterboot.wire.ask import now
-from clusterboot.wire.connection import Connection, exchange, tls_context
+from clusterboot.wire.connection import Connection, exchange
 from clusterboot.wire.raw import RawConnection
 from clusterboot.wire.replies import Command, Login, Rejected, Reply, hide
 from clusterboot.wire.resolve import probe, resolve
+from clusterboot.wire.tls import tls_context
 from clusterboot.wire.traffic import OnExchange, Record
 
 CONNECT_SECONDS = 3.0

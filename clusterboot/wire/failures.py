@@ -16,9 +16,9 @@ from clusterboot.addresses import is_loopback
 from clusterboot.command_lines import UP
 from clusterboot.errors import Cause, Problem, node_problem
 from clusterboot.topology import Auth, Node, Tls
-from clusterboot.wire.connection import ssl_reason
 from clusterboot.wire.replies import CHECK_AUTH, CHECK_PROCESS, Rejected
 from clusterboot.wire.replies import explain as explain_reply
+from clusterboot.wire.tls import ssl_reason
 from clusterboot.wording import join_words
 
 # A healthy node far away, or on a busy host, may take longer than this many seconds.

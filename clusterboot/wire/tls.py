@@ -1,0 +1,78 @@
+"""The TLS context that all connections share, from the files under `tls` in the topology.
+
+What a failed handshake means is in `failures`.
+"""
+
+from __future__ import annotations
+
+import errno
+import ssl
+from collections.abc import Callable
+from pathlib import Path
+
+from clusterboot.errors import UsageError
+from clusterboot.topology import Tls
+
+_MAX_FILE_BYTES = 16 * 2**20
+_VERSIONS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
+_CERTIFICATE = b"-----BEGIN CERTIFICATE-----"
+_KEY = b"PRIVATE KEY-----"
+
+
+def tls_context(tls: Tls) -> ssl.SSLContext:
+    """Return the context for `tls`; raises UsageError with the file that cannot be used."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    if tls.min_version is not None:
+        context.minimum_version = _VERSIONS[tls.min_version]
+    context.check_hostname = tls.verify
+    context.verify_mode = ssl.CERT_REQUIRED if tls.verify else ssl.CERT_NONE
+    if tls.ca is None:
+        context.load_default_certs()
+    else:
+        _check(tls.ca, "ca", _CERTIFICATE, "certificate")
+        _load(lambda: context.load_verify_locations(cafile=tls.ca), "ca", tls.ca)
+    if tls.cert is not None and tls.key is not None:
+        cert, key = tls.cert, tls.key
+        _check(cert, "cert", _CERTIFICATE, "certificate")
+        _check(key, "key", _KEY, "private key")
+
+        def refuse_to_ask() -> str:  # else OpenSSL asks for the pass phrase at the terminal, and waits
+            raise _unusable("key", key, "it is encrypted; a pass phrase cannot be given")
+
+        _load(lambda: context.load_cert_chain(cert, key, password=refuse_to_ask), "key", key)
+    return context
+
+
+def _check(path: Path, setting: str, mark: bytes, content: str) -> None:
+    try:
+        if not path.is_file():
+            raise _unusable(setting, path, "it is not a file" if path.exists() else "there is no such file")
+        with path.open("rb") as stream:
+            data = stream.read(_MAX_FILE_BYTES)
+    except OSError as failed:
+        reason = "you may not read it" if failed.errno == errno.EACCES else str(failed.strerror).lower()
+        raise _unusable(setting, path, reason) from None
+    if mark not in data:
+        raise _unusable(setting, path, f"it holds no {content} in PEM format")
+
+
+def _load(load: Callable[[], None], setting: str, path: Path) -> None:
+    try:
+        load()
+    except ssl.SSLError as failed:
+        if failed.reason == "KEY_VALUES_MISMATCH":
+            raise _unusable(setting, path, "it does not belong to the certificate in tls.cert") from None
+        reason = ssl_reason(failed) or "it is damaged"
+        raise _unusable(setting, path, f"OpenSSL cannot use it: {reason}") from None
+    except OSError as failed:
+        raise _unusable(setting, path, (failed.strerror or "it cannot be read").lower()) from None
+
+
+def ssl_reason(error: ssl.SSLError) -> str:
+    """Return what OpenSSL says, in words."""
+    return (error.reason or "").lower().replace("_", " ")
+
+
+def _unusable(setting: str, path: Path, reason: str) -> UsageError:
+    hint = f"correct tls.{setting} in the topology; paths are relative to the topology's folder"
+    return UsageError.of("tls-file", f"tls.{setting} cannot be used: {path}: {reason}.", hint=hint)
