@@ -77,6 +77,12 @@ class Deadline:
                 self._set_limit()
         return advanced
 
+    def skip(self, seconds: float) -> None:
+        """Do not count a pause of this process as time without progress. A `bounded` limit does count it."""
+        if not self.bounded:
+            self._limited_from = min(self._limited_from + seconds, time.monotonic())
+            self._set_limit()
+
     @asynccontextmanager
     async def enforced(self) -> AsyncIterator[None]:
         """Raise TimeoutError in a block that takes longer than the time that is left."""

@@ -38,6 +38,17 @@ def test_progress_restarts_a_limit_that_is_not_bounded(bounded: bool, left: floa
     virtual.run(main())
 
 
+@pytest.mark.parametrize(("bounded", "pause", "left"), [(True, 4, 4), (False, 4, 8), (False, 100, 10)])
+def test_a_pause_is_not_time_without_progress(bounded: bool, pause: float, left: float) -> None:
+    async def main() -> None:
+        deadline = Deadline(10, bounded=bounded)
+        await asyncio.sleep(6)
+        deadline.skip(pause)
+        assert deadline.left() == left
+
+    virtual.run(main())
+
+
 def test_the_first_report_after_a_long_gap_counts_as_progress() -> None:
     async def main() -> None:
         deadline = Deadline(gap=5)

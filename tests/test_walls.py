@@ -75,7 +75,7 @@ MODULES: dict[str, str] = {
     ),
     "diagnosis": ("verdict bus blocked wrong_address lasting gaps priority reasons replicas diagnose"),
     "goal": "stages situation refusals standalone differences adopt examine describe",
-    "wire": "node_commands replies traffic raw ask tls connection resolve failures client",
+    "wire": "node_commands replies traffic raw ask pauses tls connection resolve failures client",
     "disk": "records kept_values installation topology_file log new_backup rdb_files",
     "local": "process binary server spawned spawn_plan launch shutdown clusters",
     "settings": "restore boost grace helper helper_client",

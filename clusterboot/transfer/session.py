@@ -15,6 +15,7 @@ from clusterboot.nodes.views import Views
 from clusterboot.safety.absent_nodes import look_before_start
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker
+from clusterboot.wire.pauses import after_pauses
 from clusterboot.wording import duration
 
 # Seconds after the deadline for finding out which nodes do not answer.
@@ -58,8 +59,9 @@ class Session:
             return look_before_start(problem, self.views, writes_keys=True)
 
         try:
-            async with self.deadline.enforced():
-                yield
+            with after_pauses(self.deadline.skip):
+                async with self.deadline.enforced():
+                    yield
         except NodeFailed as failed:
             raise NodeFailed(*map(safe, failed.problems)) from failed
         except TimeoutError:

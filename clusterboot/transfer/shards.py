@@ -20,6 +20,7 @@ from clusterboot.safety.rescue import urgent_problems
 from clusterboot.slots import ALL, union
 from clusterboot.transfer.session import Session, refuse
 from clusterboot.wire.ask import PAUSE, REPLICATION, Asker, text, until
+from clusterboot.wire.pauses import timeout_without_pauses
 
 _LOOKS = 10
 _ASK_STATUS = f"run '{STATUS}', which says what to do"
@@ -134,6 +135,6 @@ async def caught_up(fleet: Asker, primary: View, replica: View, seconds: float) 
         )
 
     with suppress(NodeFailed, TimeoutError):
-        async with asyncio.timeout(seconds):
+        async with timeout_without_pauses(seconds):
             return not await until(behind)
     return False

@@ -12,6 +12,7 @@ from contextlib import asynccontextmanager, contextmanager
 from copy import copy
 from functools import partial
 from itertools import chain
+from math import inf
 from typing import Any
 
 from redis.exceptions import RedisError, ResponseError
@@ -22,6 +23,7 @@ from clusterboot.topology import Credential, Node, Topology
 from clusterboot.wire import failures
 from clusterboot.wire.ask import now
 from clusterboot.wire.connection import Connection, exchange
+from clusterboot.wire.pauses import timeout_without_pauses
 from clusterboot.wire.raw import RawConnection
 from clusterboot.wire.replies import Command, Login, Rejected, Reply, hide
 from clusterboot.wire.resolve import probe, resolve
@@ -242,7 +244,7 @@ class Fleet:
             secrets = {link.secret}
             filled = tuple(self._filled(command, secrets) for command in commands)
             try:
-                async with asyncio.timeout(timeout) as limit:
+                async with timeout_without_pauses(timeout, self._latest(link)) as limit:
 
                     def heard() -> None:
                         limit.reschedule(now() + timeout)
@@ -291,29 +293,47 @@ class Fleet:
             login = ("AUTH", *([username] if username else []), "(hidden)") if password else ()
             record.connecting(node.address, *(["TLS"] if self._tls else []), *login)
         try:
-            async with asyncio.timeout(self._within(CONNECT_SECONDS, link)):
+            async with timeout_without_pauses(self._within(CONNECT_SECONDS, link), self._latest(link)):
                 known = is_numeric(node.host) or is_socket(node.host)
                 addresses = (node.host,) if known else await resolve(node.host, node.port)
         except TimeoutError as slow:
             raise NodeFailed(failures.unresolved(node)) from slow
-        seconds = self._within(CONNECT_SECONDS, link)
-        end = now() + seconds
+        seconds = left = self._within(CONNECT_SECONDS, link)
         addresses = tuple(sorted(addresses, key=lambda ip: not (link.answered and ip == link.ip)))
         problems: dict[str, Problem] = {}
         for index, ip in enumerate(addresses):
             link.ip = ip
-            share = (end - now()) / (len(addresses) - index)
-            connection = Connection(ip, node.port, username, password, self._tls_arguments(node, share))
+            start, share = now(), self._within(left / (len(addresses) - index), link)
+            connection = Connection(ip, node.port, username, password, self._tls_arguments(node))
             try:
                 async with self._dropped_on_failure(link):
                     link.connection = connection
-                    await _open(connection, link, share, seconds)
+                    await self._open(connection, link, share, seconds)
                 if record is not None:
                     record.heard(ip)
                 return
             except NodeFailed as failed:
                 problems[ip] = failed.problems[0]
+            left -= min(now() - start, share)
         raise NodeFailed(failures.of_all(node, problems))
+
+    async def _open(self, connection: Connection, link: _Link, share: float, seconds: float) -> None:
+        """Connect within `share` seconds; a failure names `seconds`, the time for all addresses."""
+        node = link.node
+        try:
+            async with timeout_without_pauses(share, self._latest(link)):
+                await connection.connect()  # type: ignore[no-untyped-call]  # redis-py has no type here
+        except TimeoutError as slow:
+            # The kernel accepts connections for a stopped process too.
+            if connection.accepted:
+                raise NodeFailed(failures.silent(node, seconds)) from slow
+            if connection.handshake_begun:
+                raise NodeFailed(failures.silent_in_handshake(node, link.ip)) from slow
+            raise NodeFailed(failures.unreachable(node, link.ip, seconds)) from slow
+        except ResponseError as refused:
+            # Without its cause: a server without AUTH repeats the password in its error reply.
+            reply = Rejected(hide((link.secret,), str(refused)), command="AUTH")
+            raise NodeFailed(failures.refused_login(reply, node, link.secret)) from None
 
     def _filled(self, command: Command, secrets: set[str]) -> Command:
         """Return a command with every `Login` filled in; the passwords are added to `secrets`."""
@@ -330,16 +350,11 @@ class Fleet:
                 words += ["AUTH2", username, password] if username else ["AUTH", password]
         return tuple(words)
 
-    def _tls_arguments(self, node: Node, seconds: float) -> dict[str, Any]:
+    def _tls_arguments(self, node: Node) -> dict[str, Any]:
         if self.tls_context is None or self._tls is None:
             return {}
-        return {
-            "ssl": self.tls_context,
-            # The connection goes to a numeric address; the certificate is checked against the name.
-            "server_hostname": self._tls.server_name or node.host,
-            # Shorter than `seconds`: a server without TLS accepts the connection and never answers.
-            "ssl_handshake_timeout": max(0.05, seconds) * 0.8,
-        }
+        # The connection goes to a numeric address; the certificate is checked against the name.
+        return {"ssl": self.tls_context, "server_hostname": self._tls.server_name or node.host}
 
     async def _explain(self, error: Exception, link: _Link) -> Problem:
         problem = failures.explain(error, link.node, link.ip, self._tls)
@@ -353,9 +368,10 @@ class Fleet:
         return failures.hung_up(link.node, link.ip, answered=link.answered)
 
     def _within(self, seconds: float, link: _Link) -> float:
-        if link.answered or self._deadline is None:
-            return seconds
-        return max(0.05, min(seconds, self._deadline - now()))
+        return min(seconds, max(0.05, self._latest(link) - now()))
+
+    def _latest(self, link: _Link) -> float:
+        return inf if link.answered or self._deadline is None else self._deadline
 
 
 async def _drop_idle(link: _Link) -> None:
@@ -373,20 +389,3 @@ async def _drop_idle(link: _Link) -> None:
     ended = link.connection is not None and link.connection.ended
     if ended and await probe(link.ip, link.node.port, _PROBE_SECONDS) == "open":
         link.drop()
-
-
-async def _open(connection: Connection, link: _Link, share: float, seconds: float) -> None:
-    """Connect within `share` seconds; a failure names `seconds`, the time for all addresses."""
-    node = link.node
-    try:
-        async with asyncio.timeout(share):
-            await connection.connect()  # type: ignore[no-untyped-call]  # redis-py has no type here
-    except TimeoutError as slow:
-        # The kernel accepts connections for a stopped process too.
-        if connection.accepted:
-            raise NodeFailed(failures.silent(node, seconds)) from slow
-        raise NodeFailed(failures.unreachable(node, link.ip, seconds)) from slow
-    except ResponseError as refused:
-        # Without its cause: a server without AUTH repeats the password in its error reply.
-        reply = Rejected(hide((link.secret,), str(refused)), command="AUTH")
-        raise NodeFailed(failures.refused_login(reply, node, link.secret)) from None

@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import re
+import socket
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
+from math import inf
 from typing import Any
 
 from redis.asyncio.connection import AbstractConnection
@@ -58,24 +60,29 @@ class Connection(AbstractConnection):
         # No CLIENT SETINFO, which a node might refuse. redis-py 7 replaced the two by driver_info.
         self.driver_info = self.lib_name = self.lib_version = None
         self.user = (username if password else None) or "default"
-        self._target = {"host": ip, "port": port, **tls}
-        self.accepted = False
+        self._ip, self._port, self._tls = ip, port, tls
+        self.handshake_begun = self.accepted = False
 
     async def _connect(self) -> None:
-        host = self._target["host"]
-        opening = (
-            asyncio.open_unix_connection(host) if is_socket(host) else asyncio.open_connection(**self._target)
-        )
-        self.streams = self._reader, self._writer = await opening
+        if is_socket(self._ip):
+            self.streams = await asyncio.open_unix_connection(self._ip)
+        elif self._tls:
+            # In two steps, so that the caller knows which of them has run out of time.
+            tcp = await _connected_socket(self._ip, self._port)
+            self.handshake_begun = True
+            self.streams = await asyncio.open_connection(sock=tcp, ssl_handshake_timeout=inf, **self._tls)
+        else:
+            self.streams = await asyncio.open_connection(self._ip, self._port)
+        self._reader, self._writer = self.streams
         self._replies = ReplyReader(self._reader)
         self.accepted = True
 
     def _host_error(self) -> str:
-        return f"{self._target['host']}:{self._target['port']}"
+        return f"{self._ip}:{self._port}"
 
     def repr_pieces(self) -> list[tuple[str, Any]]:
         """Return what redis-py shows of a connection."""
-        return [("host", self._target["host"]), ("port", self._target["port"])]
+        return [("host", self._ip), ("port", self._port)]
 
     async def send(self, commands: Iterable[Command]) -> None:
         """Send `commands` in one go; each brings one reply, to be read with `receive`."""
@@ -248,6 +255,18 @@ class ReplyReader:
             # Otherwise each connection would keep the last reply of its node.
             self._data, self._at = "", 0
         return taken
+
+
+async def _connected_socket(ip: str, port: int) -> socket.socket:
+    # asyncio sets TCP_NODELAY only if the protocol is named.
+    tcp = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, proto=socket.IPPROTO_TCP)
+    try:
+        tcp.setblocking(False)
+        await asyncio.get_running_loop().sock_connect(tcp, (ip, port))
+    except BaseException:
+        tcp.close()
+        raise
+    return tcp
 
 
 def _packed(command: Command) -> bytes:

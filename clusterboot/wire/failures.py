@@ -64,10 +64,6 @@ def _network(cause: BaseException, node: Node, ip: str, tls: Tls | None) -> Prob
         return _problem("name-not-resolved", text, node, hint)
     if isinstance(cause, ConnectionRefusedError):
         return _not_listening(node, ip, tls)
-    if isinstance(cause, ConnectionAbortedError) and tls:  # asyncio's own limit for the handshake
-        hint = "remove 'tls' from the topology or give the server's tls-port; or the process is stopped"
-        text = "takes connections but does not answer the TLS handshake."
-        return _problem("tls-not-spoken", text, node, hint, ip)
     if isinstance(cause, (ConnectionResetError, ConnectionAbortedError, BrokenPipeError)):
         return hung_up(node, ip, answered=False)
     if isinstance(cause, TimeoutError):  # the kernel's, of a connection that was up
@@ -196,6 +192,13 @@ def silent(node: Node, seconds: float) -> Problem:
     hint = _with_more_time(CHECK_PROCESS, seconds)
     text = f"takes connections but did not answer within {_seconds(seconds)}."
     return _problem("not-answering", text, node, hint)
+
+
+def silent_in_handshake(node: Node, ip: str) -> Problem:
+    """Return that a node accepts connections but does not answer the TLS handshake."""
+    hint = "remove 'tls' from the topology or give the server's tls-port; or the process is stopped"
+    text = "takes connections but does not answer the TLS handshake."
+    return _problem("tls-not-spoken", text, node, hint, ip)
 
 
 def of_all(node: Node, problems: Mapping[str, Problem]) -> Problem:

@@ -67,8 +67,9 @@ class Cluster(Nodes):
         return process
 
 
-def release(process: Any) -> None:
-    print(file=process.stdin, flush=True)
+def release(process: Any, after: float = 0) -> None:
+    """Let a held restore continue, as if it had been stopped for `after` more seconds."""
+    print(after, file=process.stdin, flush=True)
 
 
 def names_in(folder: Path) -> list[str]:

@@ -328,6 +328,7 @@ def test_a_failover_or_a_signal_ends_with_the_command_that_continues(cluster, tm
         assert (outcome.exit, outcome.codes(), names_in(temporary)) == (status, [code], [])
         assert resuming(problems(outcome)[0]["hint"])[-2:] == ["--existing", "keep"]
     nodes.obey(nodes.path, problems(outcome)[0])
+    nodes.until(lambda: nodes.why_not_ready() is None, "gossip has spread the new roles")
     assert data.compare(nodes.addresses[1]) == []
 
 
@@ -399,14 +400,26 @@ def test_a_primary_that_got_its_first_slots_during_the_restore_is_checked_too(cl
         assert finish(process).named() == [("primary-changed", "b", None)]
 
 
+def test_a_run_that_was_suspended_for_an_hour_continues(cluster, tmp_path):
+    nodes, data = cluster(3).form(), Data(8000)
+    data.fill(nodes.address)
+    nodes.backup()
+    nodes.on_primaries("FLUSHALL")
+    with nodes.held_restore(tmp_path / "backup") as process:
+        release(process, after=3600)
+        outcome = finish(process)
+    assert (outcome.codes(), outcome.json()["keys"]) == ([], 8000)
+    assert data.compare(nodes.address) == []
+
+
 def test_after_a_timeout_the_run_continues_without_it(cluster, tmp_path):
     nodes, data = cluster(1).form(), Data(5000)
     data.fill(nodes.address)
     nodes.backup()
     nodes.ok(0, "FLUSHALL")
-    with nodes.held_restore(tmp_path / "backup", "--timeout", "12") as process:
+    with nodes.held_restore(tmp_path / "backup", "--timeout", "600") as process:
         nodes.servers.stop(0)
-        release(process)
+        release(process, after=600)
         outcome = finish(process)
     nodes.servers.cont(0)
     assert (outcome.exit, outcome.codes()) == (4, ["out-of-time", "not-answering"])
