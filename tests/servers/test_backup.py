@@ -192,3 +192,13 @@ def test_a_node_that_only_has_older_data_is_not_asked_forever(cluster, tmp_path)
     with pytest.raises(NodeFailed, match="only offers data from before"):
         with_views(nodes.addresses, lambda fleet, views: receive(fleet, views[nodes.address]))
     assert not (tmp_path / "backup").exists()
+
+
+def test_a_dead_primary_that_the_topology_lacks_is_named(cluster, tmp_path):
+    nodes = cluster(2).form()
+    nodes.path = nodes.file("short.yaml", nodes=nodes.addresses[:1])
+    nodes.servers.kill(1)
+    [problem] = problems(nodes.backup(exit=5))
+    assert (problem["code"], problem["node"]) == ("shard-unavailable", nodes.addresses[1])
+    assert "not in the topology" in problem["message"]
+    assert not (tmp_path / "backup").exists()

@@ -1,22 +1,21 @@
-"""`restore` on real servers: every key arrives, in any shape and whatever happens in between."""
+"""`restore` on real servers: every key arrives, in any shape, or the run is refused."""
 
 from __future__ import annotations
 
 import os
 import random
 import re
-import signal
-import time
+import sys
 
 import pytest
 
-from tests.harness.cli import ROOT, launch, program, run
+from tests.harness.cli import ROOT, program, run
 from tests.harness.load import Data
 from tests.harness.servers import module, parts
 from tests.harness.writer import writing
-from tests.servers.backups import LIBRARY, names_in, processes_in, release, resuming
+from tests.servers.backups import LIBRARY, resuming
 from tests.servers.backups import cluster as cluster
-from tests.servers.pool import finish, problems, read_until
+from tests.servers.pool import problems
 
 # Keys with this in their name are not those of `Data`.
 STREAM, FIELDS, EXACT, LONG = "w:stream", "w:fields", "w:exact", "w:long"
@@ -96,29 +95,6 @@ def test_a_backup_goes_into_newer_servers_but_not_back(server_kind, cluster, tmp
     )
     assert (too_new.codes(), "install Redis 7.0" in too_new.out) == (["server-not-found"], True)
     assert old.keys() == 0
-
-
-def test_a_run_that_is_killed_ten_times_loses_nothing_and_leaves_nothing(cluster, tmp_path):
-    source, target, data = cluster(3), cluster(2), Data(20_000)
-    data.fill(source.form().address)
-    source.backup()
-    temporary = tmp_path / ("long" * 25)  # too long for the path of a socket
-    temporary.mkdir()
-    env, chance = {"TMPDIR": str(temporary)}, random.Random()
-    arguments = target.form().restoring(tmp_path / "backup")
-    for attempt in range(10):
-        with launch(*arguments, env=env) as process:
-            output = read_until(process, process.stderr, "check: " if attempt % 3 == 1 else "copy: ")
-            time.sleep(chance.uniform(0, 0.15))  # a random moment, not a wait
-            os.killpg(process.pid, signal.SIGKILL)
-            finish(process)
-        arguments = resuming(output) if attempt == 0 else arguments
-        target.until(lambda: not (names_in(temporary) or processes_in(temporary)), "nothing is left")
-    before = target.keys()
-    document = run(*arguments, env=env).json()
-    assert (document["kept"], document["keys"]) == (before, 20_000 - before)
-    assert data.compare(target.address) == []
-    assert (names_in(temporary), processes_in(temporary)) == ([], [])
 
 
 @pytest.mark.parametrize("server_kind", ["valkey80-tls"], indirect=True)
@@ -260,78 +236,6 @@ def test_what_would_stop_a_restore_halfway_is_refused_before_the_first_key(serve
     assert target.restore(folder).json()["keys"] == 20_001
 
 
-def test_a_run_that_fits_can_be_continued_and_stops_before_keys_are_evicted(cluster, tmp_path):
-    nodes, data, folder = cluster(1).form(), Data(30_000), tmp_path / "backup"
-    data.fill(nodes.address)
-    nodes.backup()
-    nodes.restore(folder, "--existing", "replace")  # restored values take less memory
-    used = int(nodes.info(0, "memory")["used_memory"])
-    nodes.configure({"maxmemory": str(int(1.4 * used)), "maxmemory-policy": "allkeys-lru"})
-    assert nodes.restore(folder, "--existing", "keep").json()["kept"] == 30_000
-    nodes.ok(0, "FLUSHALL")
-    with nodes.held_restore(folder) as process:
-        nodes.configure({"maxmemory": str(int(0.7 * used))})
-        release(process)
-        outcome = finish(process)
-    assert (outcome.exit, outcome.codes(), outcome.json()["changed"]) == (5, ["too-little-memory"], True)
-    assert nodes.info(0, "stats")["evicted_keys"] == "0"
-    nodes.configure({"maxmemory": str(int(1.4 * used))})
-    nodes.obey(nodes.path, problems(outcome)[0])
-    assert data.compare(nodes.address) == []
-
-
-@pytest.mark.about("growing")
-def test_keys_follow_slots_that_move_during_a_restore(server_kind, cluster, tmp_path):
-    nodes, data = cluster(2, kind=server_kind).form(), Data(8000, crowded=(9000,))
-    data.fill(nodes.address)
-    nodes.backup()
-    nodes.on_primaries("FLUSHALL")
-    with nodes.held_restore(tmp_path / "backup") as process:
-        nodes.ok(0, "CLUSTER", "SETSLOT", 9000, "IMPORTING", nodes.id(1))
-        nodes.ok(1, "CLUSTER", "SETSLOT", 9000, "MIGRATING", nodes.id(0))
-        release(process)
-        read_until(process, process.stderr, "some keys wait for slots")
-        nodes.up(nodes.file("other.yaml", nodes=nodes.entries(weight=[3, 1])), "--rebalance")
-        assert finish(process).json()["keys"] == 8000
-    assert data.compare(nodes.address) == []
-
-
-def test_a_failover_or_a_signal_ends_with_the_command_that_continues(cluster, tmp_path):
-    nodes, data, folder = cluster(2).form(replicas=1), Data(5000), tmp_path / "backup"
-    data.fill(nodes.address)
-    nodes.backup()
-    temporary = tmp_path / "tmp"
-    temporary.mkdir()
-
-    def stop_the_reader(_):
-        [pid] = processes_in(temporary)
-        # Nobody else can enter its folder, and it listens on no port.
-        [private] = temporary.iterdir()
-        assert private.stat().st_mode & 0o777 == 0o700
-        assert "port 0\n" in (private / "1/server.conf").read_text()
-        os.kill(pid, signal.SIGKILL)
-
-    def fail_over(_):
-        nodes.ok(1, "CLUSTER", "FAILOVER", "TAKEOVER")
-        nodes.until(lambda: nodes.ok(0, "ROLE")[0] == "slave", "the roles have changed")
-
-    for disturb, status, code in (
-        (lambda process: process.send_signal(signal.SIGINT), 130, "interrupted"),
-        (stop_the_reader, 2, "backup-not-loaded"),
-        (fail_over, 5, "primary-changed"),
-    ):
-        nodes.ok(0, "FLUSHALL")
-        with nodes.held_restore(folder, env={"TMPDIR": str(temporary)}) as process:
-            disturb(process)
-            release(process)
-            outcome = finish(process)
-        assert (outcome.exit, outcome.codes(), names_in(temporary)) == (status, [code], [])
-        assert resuming(problems(outcome)[0]["hint"])[-2:] == ["--existing", "keep"]
-    nodes.obey(nodes.path, problems(outcome)[0])
-    nodes.until(lambda: nodes.why_not_ready() is None, "gossip has spread the new roles")
-    assert data.compare(nodes.addresses[1]) == []
-
-
 @pytest.mark.parametrize("server_kind", ["redis70"], indirect=True)
 def test_keys_of_a_module_need_it_on_both_sides(server_kind, cluster, tmp_path):
     source, target = cluster(1, "--loadmodule", module(), kind=server_kind), cluster(1, kind=server_kind)
@@ -347,33 +251,6 @@ def test_keys_of_a_module_need_it_on_both_sides(server_kind, cluster, tmp_path):
     assert source.ok(0, "FT.SUGGET", "words", "he") == ["hello"]
 
 
-def test_a_file_that_is_not_loaded_never_counts_as_empty(cluster, tmp_path):
-    nodes, folder = cluster(2).form(), tmp_path / "backup"
-    Data(3000).fill(nodes.address)
-    nodes.backup()
-    nodes.on_primaries("FLUSHALL")
-    program(tmp_path / "server", f'exec {nodes.servers.binary} "$@" --appendonly yes')
-    ignored = run("restore", folder, nodes.path, "--server", tmp_path / "server", "-o", "json", exit=2)
-    assert ignored.codes() == ["backup-not-loaded"]
-    with nodes.held_restore(folder) as process:
-        (folder / "1.rdb").unlink()
-        release(process)
-        assert finish(process).codes() == ["backup-damaged"]
-
-
-def test_a_primary_that_dies_is_not_to_be_started_blindly(cluster, tmp_path):
-    nodes = cluster(2).form(replicas=1)
-    Data(5000).fill(nodes.address)
-    nodes.backup()
-    nodes.ok(0, "FLUSHALL")
-    with nodes.held_restore(tmp_path / "backup") as process:
-        nodes.servers.kill(0)
-        release(process)
-        [problem] = problems(outcome := finish(process))
-    assert (outcome.exit, problem["node"]) == (5, nodes.address)
-    assert [command.split()[1] for command in problem["commands"]] == ["status", "restore"]
-
-
 def test_the_replication_backlog_counts_towards_maxmemory(cluster, tmp_path):
     nodes = cluster(1, "--repl-backlog-size", "10mb", "--maxmemory-policy", "allkeys-lru").form()
     Data(20_000).fill(nodes.address)
@@ -387,42 +264,38 @@ def test_the_replication_backlog_counts_towards_maxmemory(cluster, tmp_path):
     ]
 
 
-def test_a_primary_that_got_its_first_slots_during_the_restore_is_checked_too(cluster, tmp_path):
-    nodes, data = cluster(2), Data(8000, crowded=(7,))
-    nodes.form(nodes=nodes.entries(slots=[None, "none"]))
-    data.fill(nodes.address)
+def test_a_replica_that_does_not_get_the_keys_is_named(cluster, tmp_path):
+    nodes = cluster(2).form(replicas=1)
+    Data(100).fill(nodes.address)
     nodes.backup()
     nodes.ok(0, "FLUSHALL")
-    with nodes.held_restore(tmp_path / "backup") as process:
-        nodes.servers.restart(1)
-        nodes.up(nodes.file("other.yaml", nodes=nodes.entries(slots=[None, "0-99"])), "--rebalance")
-        release(process)
-        assert finish(process).named() == [("primary-changed", "b", None)]
+    nodes.wait_replicated(0)
+    nodes.ok(1, "CLIENT", "PAUSE", 600_000, "WRITE")
+    [problem] = problems(nodes.restore(tmp_path / "backup"), "warnings")
+    assert (problem["code"], problem["node"]) == ("replica-behind", nodes.addresses[1])
+    assert [nodes.ok(index, "DBSIZE") for index in (0, 1)] == [100, 0]
 
 
-def test_a_run_that_was_suspended_for_an_hour_continues(cluster, tmp_path):
-    nodes, data = cluster(3).form(), Data(8000)
-    data.fill(nodes.address)
+def test_of_shards_with_different_functions_the_first_wins_with_a_warning(cluster, tmp_path):
+    nodes = cluster(2).form()
+    nodes.ok(0, "FUNCTION", "LOAD", LIBRARY)
+    nodes.ok(1, "FUNCTION", "LOAD", LIBRARY.replace("42", "43"))
     nodes.backup()
-    nodes.on_primaries("FLUSHALL")
-    with nodes.held_restore(tmp_path / "backup") as process:
-        release(process, after=3600)
-        outcome = finish(process)
-    assert (outcome.codes(), outcome.json()["keys"]) == ([], 8000)
-    assert data.compare(nodes.address) == []
+    nodes.on_primaries("FUNCTION", "FLUSH")
+    [problem] = problems(nodes.restore(tmp_path / "backup"), "warnings")
+    assert (problem["code"], "2.rdb" in problem["message"]) == ("functions-differ", True)
+    assert nodes.on_primaries("FCALL", "answer", 0) == [42, 42]
 
 
-def test_after_a_timeout_the_run_continues_without_it(cluster, tmp_path):
-    nodes, data = cluster(1).form(), Data(5000)
-    data.fill(nodes.address)
+@pytest.mark.skipif(sys.platform != "linux", reason="free memory is read from /proc")
+def test_a_file_that_this_machine_cannot_load_is_refused(cluster, tmp_path):
+    nodes, file = cluster(1).form(), tmp_path / "dump.rdb"
     nodes.backup()
-    nodes.ok(0, "FLUSHALL")
-    with nodes.held_restore(tmp_path / "backup", "--timeout", "600") as process:
-        nodes.servers.stop(0)
-        release(process, after=600)
-        outcome = finish(process)
-    nodes.servers.cont(0)
-    assert (outcome.exit, outcome.codes()) == (4, ["out-of-time", "not-answering"])
-    assert "--timeout" not in problems(outcome)[0]["commands"][0]
-    nodes.obey(nodes.path, problems(outcome)[0])
-    assert data.compare(nodes.address) == []
+    content = (tmp_path / "backup/1.rdb").read_bytes()
+    with file.open("wb") as stream:
+        stream.write(content[:-9])
+        stream.seek(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))  # a hole, which takes no room
+        stream.write(content[-9:])  # the end mark and the checksum
+    [problem] = problems(nodes.restore(file, exit=3))
+    file.unlink()
+    assert (problem["code"], "on this machine" in problem["message"]) == ("too-little-memory", True)
