@@ -314,7 +314,7 @@ class Fleet:
                 return
             except NodeFailed as failed:
                 problems[ip] = failed.problems[0]
-            left -= min(now() - start, share)
+            left -= min(now() - start, share)  # a pause must not use up the time of the other addresses
         raise NodeFailed(failures.of_all(node, problems))
 
     async def _open(self, connection: Connection, link: _Link, share: float, seconds: float) -> None:
@@ -371,6 +371,7 @@ class Fleet:
         return min(seconds, max(0.05, self._latest(link) - now()))
 
     def _latest(self, link: _Link) -> float:
+        """Return the loop time by which a node has to answer: the deadline applies until its first answer."""
         return inf if link.answered or self._deadline is None else self._deadline
 
 
