@@ -1,6 +1,6 @@
 """Run the benchmarks, print tables, and write JSON and a chart.
 
-    python -m benchmarks                                   everything: about 75 minutes
+    python -m benchmarks                                   everything: about 85 minutes
     python -m benchmarks --sizes 6,30 --runs 1 forming     a quick run
     python -m benchmarks cost                              without real servers
 
@@ -18,7 +18,19 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks import balancing, chart, cost, forming, joining, moving, phases, restoring, run, startup
+from benchmarks import (
+    balancing,
+    chart,
+    cost,
+    forming,
+    importing,
+    joining,
+    moving,
+    phases,
+    restoring,
+    run,
+    startup,
+)
 from benchmarks.targets import Target
 from tests.harness.servers import Missing, binary
 
@@ -57,7 +69,9 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--serving", default="30,60", help="cluster sizes for joining")
     parser.add_argument("--keys", type=int, default=moving.KEYS, help="number of keys for moving")
     parser.add_argument("--balanced", type=int, default=balancing.KEYS, help="number of keys for balancing")
-    parser.add_argument("--restored", type=int, default=restoring.KEYS, help="number of keys for restoring")
+    parser.add_argument(
+        "--restored", type=int, default=restoring.KEYS, help="keys for restoring and importing"
+    )
     parser.add_argument("--fleet", default="100,300,1000,2000", help="numbers of simulated nodes for cost")
     parser.add_argument("--runs", type=int, default=3, help="number of runs per median")
     parser.add_argument("--large-runs", type=int, default=1, help="number of runs above 100 nodes")
@@ -100,6 +114,10 @@ def _balance(given: argparse.Namespace) -> Iterable[balancing.Balanced]:
 
 def _restore(given: argparse.Namespace) -> Iterable[restoring.Restored]:
     return restoring.measure(_kinds(given, ("redis70", "redis810", "valkey91")), given.restored)
+
+
+def _import(given: argparse.Namespace) -> Iterable[importing.Imported]:
+    return importing.measure(_kinds(given, ("redis70", "redis810", "valkey91")), given.restored)
 
 
 def _kinds(given: argparse.Namespace, default: Sequence[str]) -> list[str]:
@@ -160,6 +178,7 @@ PARTS = {
     "moving": Part("Moving slots", moving, _move, chart.moved_svg),
     "balancing": Part("Sharing out {0.balanced:,} keys and their memory", balancing, _balance),
     "restoring": Part("Restoring {0.restored:,} keys from 3 shards into 5", restoring, _restore),
+    "importing": Part("Copying {0.restored:,} keys from a live server into 3 shards", importing, _import),
     "run": Part(
         "Time until the command of `clusterboot run` starts, 6 nodes",
         run,

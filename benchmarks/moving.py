@@ -100,6 +100,15 @@ class Moved(Result):
         return {**super().document(), **{stage: self.median(stage) for stage in STAGES}}
 
 
+def cli(kind: str) -> str:
+    """Return the redis-cli that comes with a kind of server, or else the one on PATH."""
+    own = Path(sys.prefix, "servers", f"{kind}-cli")
+    binary = str(own) if own.exists() else shutil.which("redis-cli")
+    if binary is None:
+        raise SystemExit("redis-cli: command not found; it is in Debian's package redis-tools")
+    return binary
+
+
 def measure(
     kind: str, replicas: int, runs: int, keys: int = KEYS, megabytes: int = MEGABYTES
 ) -> Iterator[Moved]:
@@ -282,10 +291,7 @@ class _Cluster:
 
     def redis_cli(self, stage: str) -> list[list[str]]:
         """Return the commands of a stage; a replica is deleted before its primary."""
-        own = Path(sys.prefix, "servers", f"{self.servers.kind}-cli")
-        binary = str(own) if own.exists() else shutil.which("redis-cli")
-        if binary is None:
-            raise SystemExit("redis-cli: command not found; it is in Debian's package redis-tools")
+        binary = cli(self.servers.kind)
         first = self.servers.addresses[0]
         if stage == "grow":
             return [[binary, "--cluster", "rebalance", first, "--cluster-use-empty-masters"]]

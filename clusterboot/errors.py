@@ -168,7 +168,8 @@ class Problem(NamedTuple):
     `code` is stable, for scripts. `message` is one sentence that names the node; `hint` is the next step.
     `node` and `peer` are names in the topology, or addresses without one. `exit` is the exit status for this
     problem alone. `file`, `line` and `column` (from 1) are its place in a topology file. `lasting` says how
-    long it stays, unless this one is known to end on its own (`passes`).
+    long it stays, unless this one is known to end on its own (`passes`). If it is about a live `source` of
+    `restore`, its advice names that in place of TOPOLOGY.
 
     `commands` are lines for a shell that do what the hint says, in order; with TOPOLOGY for the file. What a
     person has to do on a server or make sure of before them is `unless`, one step per line (`steps`): it is
@@ -201,6 +202,7 @@ class Problem(NamedTuple):
     urgency: Urgency = Urgency.CAUSE
     replaces: frozenset[str | Exit | tuple[str, str]] = frozenset({"state-fail"})
     lasting: Lasting = Lasting.MAY_PASS
+    source: str | None = None
 
     @property
     def cause(self) -> Cause:

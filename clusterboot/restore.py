@@ -1,19 +1,20 @@
 """The steps of `restore`.
 
-    look     at the target: it serves all slots, none is being moved, and its versions read the files
-    check    the files: their checksums, and then their keys, in a local server that loads one file at a time
+    look     at the target: it serves all slots, none is being moved, and its versions read the sources
+    check    the sources: the checksums of files, and then the keys. A local server loads one file at a time
     refuse   whatever would stop the restore halfway: nothing has been changed so far
     copy     the functions to all primaries, and each key with DUMP and RESTORE to the owner of its slot
     confirm  that no primary has failed over, restarted or evicted keys, and that the replicas have caught up
 
-The target only gets the commands of an ordinary client. So a killed run leaves nothing but keys, and the next
-run skips these.
+The target only gets the commands of an ordinary client, and a live source is only read. So a killed run
+leaves nothing but keys, and the next run skips these.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack
 from typing import NamedTuple
 
 from clusterboot.command_lines import STATUS
@@ -23,13 +24,16 @@ from clusterboot.local.binary import Binary
 from clusterboot.loop.refuse import missing_permissions
 from clusterboot.nodes.views import Views
 from clusterboot.results import Existing, RestoreResult
-from clusterboot.throwaway.rdb_server import Loaded, RdbServer, rdb_server, too_big_to_load
+from clusterboot.throwaway.rdb_server import rdb_server, too_big_to_load
 from clusterboot.transfer import target_checks
 from clusterboot.transfer.inventory import Inventory
 from clusterboot.transfer.key_writer import KeyWriter
 from clusterboot.transfer.libraries import plan_libraries
+from clusterboot.transfer.live_session import LiveSession
+from clusterboot.transfer.live_source import live_source
 from clusterboot.transfer.session import Session, refuse
 from clusterboot.transfer.shards import caught_up, look_at_shards, owners, refuse_moving_slots, replicas_of
+from clusterboot.transfer.source import FileSource, Source
 from clusterboot.wire.ask import ask_or_raise
 from clusterboot.wire.replies import Command
 from clusterboot.wire.traffic import OnExchange
@@ -42,6 +46,7 @@ _CATCH_UP_SECONDS = 10.0
 class Request(NamedTuple):
     """What to restore. One of `binaries` reads the files; `begin` is called before the first write."""
 
+    live: Sequence[LiveSession]
     files: Sequence[RdbFile]
     binaries: Iterable[Binary]
     existing: Existing | None
@@ -51,7 +56,7 @@ class Request(NamedTuple):
 
 
 async def restore(session: Session, request: Request) -> RestoreResult:
-    """Restore all files, and return what was restored. An error has that as its `outcome`."""
+    """Restore all sources, and return what was restored. An error has that as its `outcome`."""
     run = _Restore(session, request)
     try:
         await run.run()
@@ -66,7 +71,7 @@ class _Restore:
     def __init__(self, session: Session, request: Request) -> None:
         self._session = session
         self._request = request
-        self._planned = RestoreResult(len(request.files), dry_run=request.dry_run)
+        self._planned = RestoreResult(live=bool(request.live), dry_run=request.dry_run)
         self._writer: KeyWriter | None = None
 
     @property
@@ -81,33 +86,32 @@ class _Restore:
         return result._replace(**{name: getattr(done, name) for name in counts})
 
     async def run(self) -> None:
-        """Restore all files."""
+        """Restore all sources."""
         session, request = self._session, self._request
         async with session.running():
             session.begin("look", count(len(session.topology.nodes), "node"), "looking at the nodes")
             views = await self._look()
-            binary = target_checks.choose_server(request.binaries, request.files, views)
-            refuse(map(too_big_to_load, request.files))
-            async with rdb_server(binary, request.tap) as server:
-                inventory = await self._check_files(server, views)
-                views = await self._look()  # reading the files may have taken minutes
+            async with AsyncExitStack() as stack:
+                sources = [*await self._live_sources(views), *await self._file_sources(views, stack)]
+                inventory = await self._check(sources, views)
+                views = await self._look()  # reading the sources may have taken minutes
                 refuse(inventory.too_little_memory(views))
                 functions = await plan_libraries(session, views, inventory.libraries, request.existing)
-                self._planned = self._plan(inventory, views, functions)
+                self._plan(inventory, views, functions)
                 if request.dry_run:
                     return
                 request.begin()
-                writer = self._writer = KeyWriter(session, views, request.existing, inventory.keys)
+                writer = self._writer = KeyWriter(session, views, request.existing, inventory)
                 session.begin("copy", f"into {count(len(owners(views)), 'shard')}", "loading the functions")
                 for name, commands in functions.items():
                     await ask_or_raise(session.fleet, name, *commands)
-                for file in reversed(request.files):  # the last one is still loaded
-                    session.doing = f"restoring {file.path}"
-                    await writer.copy(await self._load(server, file))
+                for source in reversed(sources):  # the last file is still loaded
+                    session.doing = f"restoring {source.name}"
+                    await writer.copy(source)
             await self._confirm(views, writer)
 
     async def _look(self) -> Views:
-        """Look at the target, and raise what forbids a restore whatever the files contain."""
+        """Look at the target, and raise what forbids a restore whatever the sources contain."""
         session, request = self._session, self._request
         views = await look_at_shards(session)
         await refuse_moving_slots(session.fleet, views)
@@ -119,12 +123,26 @@ class _Restore:
         )
         return views
 
-    async def _check_files(self, server: RdbServer, views: Views) -> Inventory:
+    async def _live_sources(self, views: Views) -> list[Source]:
+        sources: list[Source] = []
+        servers = {"the target": [*views.values()]}
+        for session in self._request.live:
+            self._session.begin("check", session.name, f"looking at {session.name}")
+            sources.append(await live_source(session))
+            origins = await sources[-1].origins()
+            for origin in origins:
+                refuse([target_checks.named_twice(origin, servers) or target_checks.too_new(origin, views)])
+            servers[session.name] = [origin.view for origin in origins]
+        return sources
+
+    async def _file_sources(self, views: Views, stack: AsyncExitStack) -> list[Source]:
+        """Return the files, once they are verified; their server is stopped with the `stack`."""
         session, files = self._session, self._request.files
-        max_value = await target_checks.max_value_size(session.fleet, views)
-        inventory = Inventory(
-            session, views, self._request.existing, max_value, dry_run=self._request.dry_run
-        )
+        if not files:
+            return []
+        binary = target_checks.choose_server(self._request.binaries, files, views)
+        refuse(map(too_big_to_load, files))
+        server = await stack.enter_async_context(rdb_server(binary, self._request.tap))
         session.begin("check", count(len(files), "checksum"), "reading the files")
         for file in files:
             try:
@@ -134,25 +152,26 @@ class _Restore:
             except Refused as damaged:
                 others = [other for other in files if other != file]
                 raise Refused(with_other_files(damaged.problems[0], others)) from None
-        may_overlap = len(files) > 1 and not all(file.shard for file in files)
-        for file in files:
-            session.begin("check", str(file.path), f"reading {file.path}")
-            await inventory.add(await self._load(server, file), may_overlap=may_overlap)
+        return [FileSource(session, file, server) for file in files]
+
+    async def _check(self, sources: Sequence[Source], views: Views) -> Inventory:
+        session, request = self._session, self._request
+        max_value = await target_checks.max_value_size(session.fleet, views)
+        inventory = Inventory(session, views, request.existing, max_value, dry_run=request.dry_run)
+        # The files of a backup have different slots.
+        may_overlap = len(sources) > max(1, sum(file.shard is not None for file in request.files))
+        for source in sources:
+            session.begin("check", source.name, f"reading {source.name}")
+            await inventory.add(source, may_overlap=may_overlap)
         return inventory
 
-    async def _load(self, server: RdbServer, file: RdbFile) -> Loaded:
-        attempt = object()  # each load counts its bytes from zero
-        return await server.load(file, lambda size: self._session.deadline.progress(size, of=attempt))
-
-    def _plan(
-        self, inventory: Inventory, views: Views, functions: Mapping[str, list[Command]]
-    ) -> RestoreResult:
-        """Return what the restore is about to do."""
+    def _plan(self, inventory: Inventory, views: Views, functions: Mapping[str, list[Command]]) -> None:
+        """Note what the restore is about to do."""
         request = self._request
         replaced = inventory.existing if request.existing == "replace" else 0
         kept = inventory.existing - replaced
-        return RestoreResult(
-            files=len(request.files),
+        self._planned = self._planned._replace(
+            shards=inventory.shards,
             primaries=len(owners(views)),
             keys=inventory.keys - kept,
             size=sum(file.size for file in request.files),
@@ -163,7 +182,6 @@ class _Restore:
             libraries=len({load for loads in functions.values() for load in loads}),
             memory=inventory.needed.total(),
             fullest=inventory.fullest(views),
-            dry_run=request.dry_run,
         )
 
     async def _confirm(self, before: Views, writer: KeyWriter) -> None:
@@ -184,5 +202,5 @@ class _Restore:
             )
         if behind := [replica.name for (_, replica), has_all in zip(pairs, done, strict=True) if not has_all]:
             message = f"{clause(behind, 'has')} not caught up yet: a failover now would lose restored keys."
-            hint = f"keep the backup until '{STATUS}' says Ready"
+            hint = f"keep the source until '{STATUS}' says Ready"
             session.warn([warning("replica-behind", message, behind[0], hint=hint)])

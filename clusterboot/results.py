@@ -270,15 +270,16 @@ Existing = Literal["keep", "replace"]
 
 
 class RestoreResult(NamedTuple):
-    """What was restored from some `files` into some `primaries`, or with `dry_run` would be.
+    """What was restored from some `shards` into some `primaries`, or with `dry_run` would be.
 
     `keys` were written, with `size` bytes, and include those that `replaced` others. Left out were the
     `expired` keys, the `outdated` ones, whose slots are not those of their file, and those that the cluster
     has `kept`. `libraries` of functions were loaded. `memory` is about how many more bytes the primaries
-    need, and `fullest` the highest percentage of its maxmemory that one of them reaches.
+    need, and `fullest` the highest percentage of its maxmemory that one of them reaches. `live`: a source
+    was a running server or cluster.
     """
 
-    files: int
+    shards: int = 0
     primaries: int = 0
     keys: int = 0
     size: int = 0
@@ -290,6 +291,7 @@ class RestoreResult(NamedTuple):
     memory: int = 0
     fullest: int | None = None
     seconds: float = 0.0
+    live: bool = False
     dry_run: bool = False
     warnings: tuple[Problem, ...] = ()
 

@@ -92,13 +92,16 @@ MODULES: dict[str, str] = {
         "move half_moved_slots retire take_over rebalance"
     ),
     "throwaway": "remains guardian_client guardian cluster fixture rdb_server",
-    "transfer": "session shards snapshot router batches target_checks libraries inventory key_writer",
+    "transfer": (
+        "session shards snapshot router batches source live_session cluster_source live_source target_checks "
+        "libraries inventory key_writer"
+    ),
     "render": (
         "troubleshooting words github page problems tables plan_text reporter deferred text live json script"
     ),
     "commands": (
         "process node_arguments connect shell run status call plan explain init down roll spawn up "
-        "backup restore"
+        "backup sources restore"
     ),
     "cli": "app parameters flags main",
 }

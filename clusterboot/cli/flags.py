@@ -230,20 +230,28 @@ def backup(
 @command(
     "clusterboot restore backups/monday topology.yaml --dry-run",
     "clusterboot restore backups/monday topology.yaml",
+    "clusterboot restore 10.0.0.9:6379 topology.yaml",
 )
 def restore(
-    sources: Annotated[list[Path], argument("A backup folder, or RDB files.", any_path, "SOURCE")],
+    sources: Annotated[
+        list[Path],
+        argument(
+            "A backup folder, RDB files, or a live server or cluster: HOST:PORT, or its topology file.",
+            any_path,
+            "SOURCE",
+        ),
+    ],
     topology: NamedFile,
     existing: Literal["keep", "replace"] | None = option(
         "--existing",
-        "Allow a cluster that has keys: keep its keys, or replace those that the backup has too.",
+        "Allow a cluster that has keys: keep its keys, or replace those that the source has too.",
     ),
     server: str | None = option("--server", "The server program that reads the files.", "PATH"),
     dry_run: bool = flag("--dry-run", "Print what would be restored and whether it fits; change nothing."),
     timeout: float | None = PROGRESS_TIMEOUT,
     ask_pass: bool = ASK_PASS,
 ) -> int:
-    """Write the keys of a backup into a cluster of any shape."""
+    """Copy keys from a backup or a live server into a cluster."""
     from clusterboot.commands import restore
 
     arguments = restore.Arguments(sources, topology, existing, server, dry_run)

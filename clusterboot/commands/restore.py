@@ -1,33 +1,29 @@
-"""`restore`: write the keys of a backup into a cluster."""
+"""`restore`: write the keys of a backup, or of a live server or cluster, into a cluster."""
 
 from __future__ import annotations
 
 import shlex
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from clusterboot import render
 from clusterboot import restore as restoring
 from clusterboot.command_lines import DOWN
-from clusterboot.commands.connect import (
-    ConnectOptions,
-    connected,
-    limit_only_standstill,
-    names_node,
-    read_access,
-)
+from clusterboot.commands.connect import ConnectOptions, connected, limit_only_standstill, read_access
 from clusterboot.commands.process import run_async, to_stderr, without_option
 from clusterboot.commands.shell import Shell
+from clusterboot.commands.sources import check_arguments, is_live, live_sources
 from clusterboot.disk.rdb_files import rdb_files
-from clusterboot.errors import RESUME, Cause, ClusterbootError, Exit, OutOfTime, Problem, usage_error, warning
+from clusterboot.errors import RESUME, Cause, ClusterbootError, Exit, OutOfTime, Problem, warning
 from clusterboot.local.binary import find_server, installed_servers
 from clusterboot.local.spawned import key_of, read_cluster
 from clusterboot.render import words
 from clusterboot.results import Existing, RestoreResult
 from clusterboot.topology import Topology
+from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.session import Session
 
 _HINTS = {Cause.OUT_OF_MEMORY: "raise maxmemory on it", Cause.REFUSED: "correct this on the node"}
@@ -44,19 +40,15 @@ class Arguments(NamedTuple):
 
 
 def restore(shell: Shell, arguments: Arguments, options: ConnectOptions) -> Exit:
-    """Restore backup folders or RDB files into the cluster of a topology, and print what was restored."""
+    """Restore all sources into the cluster of a topology, and print what was restored."""
     sources, file, existing, _, dry_run = arguments
-    if any(map(names_node, sources)):
-        # The address is not repeated: it may have a password in it.
-        raise usage_error("a source is the address of a server.", "name a backup folder, or RDB files")
-    if file.suffix == ".rdb":
-        raise usage_error("the topology file is missing.", "name it last, after the RDB files")
+    check_arguments(sources, file)
     names, resume = [str(source) for source in sources], _resuming_command(sys.argv[1:], existing)
     try:
         result = _run(shell, arguments, options, resume)
     except ClusterbootError as failed:
         outcome = (
-            failed.outcome if isinstance(failed.outcome, RestoreResult) else RestoreResult(0, dry_run=dry_run)
+            failed.outcome if isinstance(failed.outcome, RestoreResult) else RestoreResult(dry_run=dry_run)
         )
         if isinstance(failed, OutOfTime):  # the next run starts at the first key again
             resume = _resuming_command(without_option(sys.argv[1:], "--timeout"), existing)
@@ -70,10 +62,11 @@ def restore(shell: Shell, arguments: Arguments, options: ConnectOptions) -> Exit
 
 def _run(shell: Shell, arguments: Arguments, options: ConnectOptions, resume: str) -> RestoreResult:
     sources, file, existing, server, dry_run = arguments
-    access = read_access(file, options)
+    live = [*live_sources(sources, options)]
+    access = read_access(file, options)  # last: hints name this file, and the run has its deadline
     if options.timeout is None:
         limit_only_standstill(access.deadline)
-    topology, files = access.topology, rdb_files(sources)
+    topology, files = access.topology, rdb_files([source for source in sources if not is_live(source)])
     binaries = (
         [find_server(server)] if server else installed_servers(topology.servers.command, "--server PATH")
     )
@@ -88,10 +81,15 @@ def _run(shell: Shell, arguments: Arguments, options: ConnectOptions, resume: st
 
     async def work() -> RestoreResult:
         with render.live.reporter(console, quiet=shell.quiet, groups=True) as report:
-            async with connected(access, None, tap=shell.tap) as fleet:
+            async with connected(access, None, tap=shell.tap) as fleet, AsyncExitStack() as stack:
                 session = Session(topology, fleet, report, access.deadline)
                 session.warn((*access.warnings, *_spawned(file, topology)))
-                request = restoring.Request(files, binaries, existing, dry_run, begin, shell.tap)
+                sessions = []
+                for name, login, has_file in live:
+                    own = await stack.enter_async_context(connected(login, None, tap=shell.tap))
+                    sessions.append(LiveSession(session, name, login.topology, own, has_file=has_file))
+                    sessions[-1].warn(login.warnings)
+                request = restoring.Request(sessions, files, binaries, existing, dry_run, begin, shell.tap)
                 return await restoring.restore(session, request)
 
     return run_async(work())

@@ -125,7 +125,7 @@ def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
     if number is None:
         if shard or path.suffix == ".rdb":
             raise Refused(damaged(path, "it has no RDB header"))
-        raise _unreadable(path, "it is neither a backup folder nor an RDB file")
+        raise _unreadable(path, "it is not a backup folder, an RDB file or a topology (.yaml)")
     if not (shard or complete):
         # A server would load only the first part of an AOF, without its later commands.
         raise Refused(damaged(path, "it is truncated, or it is an AOF and not an RDB file"))
@@ -171,5 +171,5 @@ def _reading(path: Path) -> Iterator[None]:
 
 
 def _unreadable(path: Path, why: str) -> UsageError:
-    hint = "name a folder that 'clusterboot backup' has written, or RDB files, and then the topology"
+    hint = "name a backup folder, RDB files, HOST:PORT or a topology file first, and the target last"
     return UsageError.of("backup-unreadable", f"cannot read {path}: {why}.", hint=hint)

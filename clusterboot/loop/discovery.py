@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Sequence
 
 from clusterboot.addresses import Endpoint
 from clusterboot.command_lines import UP
-from clusterboot.errors import NodeFailed
+from clusterboot.errors import NodeFailed, Problem
 from clusterboot.goal.describe import Answers
 from clusterboot.loop.look import look_at
 from clusterboot.nodes.views import Peer, View
@@ -17,10 +17,7 @@ from clusterboot.wire.ask import Asker, now
 async def discover(seed: Node, fleet: Asker, within: float, *, wait: float = 0.0) -> Answers:
     """Return the members that answer `within` seconds; `fleet` has the node `seed`, which may `wait`.
 
-    Each member is asked where the others know it, then at its host name. Where `seed` is behind NAT, or has
-    the same address, the host of `seed` comes last, with the member's port. Other hosts are not tried: only
-    its id proves that it is the same node, and by then it has the password. Raises NodeFailed if `seed`
-    cannot be used.
+    Raises NodeFailed if `seed` cannot be used.
     """
     until = now() + within
     first = (await look_at(fleet, [seed.name], until=until, wait=wait)).all[seed.name]
@@ -28,25 +25,52 @@ async def discover(seed: Node, fleet: Asker, within: float, *, wait: float = 0.0
         message = f"{seed.name} is in no cluster: it knows no other node and has no slots."
         hint = f"'clusterboot init {seed.address}' writes a file, with which '{UP}' forms one"
         raise NodeFailed.of("no-cluster", message, node=seed.name, hint=hint)
+    answers, _ = await reach_members(fleet, seed.host, [first], until=until)
+    # The seed may answer only where it was dialled.
+    return {first.id: (Endpoint(seed.host, seed.port), first), **answers}
+
+
+async def reach_members(
+    fleet: Asker,
+    host: str,
+    views: Sequence[View],
+    skipped: Container[str] = (),
+    until: float | None = None,
+) -> tuple[Answers, dict[str, Problem]]:
+    """Ask the members that `views` list, but for the ids in `skipped`; the first view is of a node at `host`.
+
+    Returns those that answer, and by id why the others do not. Each member is asked where the others know it,
+    then at its host name. Where the first node is behind NAT, or has the same address, `host` comes last,
+    with the member's port. Other hosts are not tried: only its id proves that it is the same node, and by
+    then it has the password.
+    """
+    first = views[0]
     answers: dict[str, tuple[Endpoint, View]] = {}
+    problems: dict[str, Problem] = {}
     asked: set[Endpoint] = set()
     behind_nat = first.me.ip not in ("", first.ip)
     while True:
-        members = _known_members([first, *(view for _, view in answers.values())])
-        missing = [peer for id_, peer in members.items() if id_ not in answers]
-        shared = (seed.host if behind_nat or peer.ip == first.ip else "" for peer in missing)
-        nexts = (next(_places(peer, host, asked), None) for peer, host in zip(missing, shared, strict=True))
-        places = {str(place): place for place in nexts if place}
+        members = _known_members([*views, *(view for _, view in answers.values())])
+        places: dict[str, Endpoint] = {}
+        for id_, peer in members.items():
+            shared = host if behind_nat or peer.ip == first.ip else ""
+            if (
+                id_ not in answers
+                and id_ not in skipped
+                and (place := next(_places(peer, shared, asked), None))
+            ):
+                places[id_] = place
         if not places:
-            # The seed may answer only where it was dialled.
-            return {first.id: (Endpoint(seed.host, seed.port), first), **answers}
+            return answers, {id_: problem for id_, problem in problems.items() if id_ not in answers}
         asked.update(places.values())
-        for name, place in places.items():
+        named = {str(place): place for place in places.values()}
+        for name, place in named.items():
             fleet.add(Node(name, *place))
-        look = await look_at(fleet, places, until=until)
+        look = await look_at(fleet, named, until=until)
         for name, view in look.views.items():
-            if view.id in members:
-                answers.setdefault(view.id, (places[name], view))
+            if view.id in members and view.id not in skipped:
+                answers.setdefault(view.id, (named[name], view))
+        problems = {id_: look.away[str(at)] for id_, at in places.items() if str(at) in look.away} | problems
 
 
 def _known_members(views: Iterable[View]) -> dict[str, Peer]:

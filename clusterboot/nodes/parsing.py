@@ -34,7 +34,7 @@ _INFO_FIELDS = {
     *("rdb_last_bgsave_status", "aof_last_write_status", "aof_enabled", "aof_base_size"),
     *("master_repl_offset", "connected_slaves", "server_time_usec"),
     *("rdb_changes_since_last_save", "rdb_last_save_time", "total_net_repl_input_bytes"),
-    *("repl_backlog_active", "repl_backlog_size"),
+    *("repl_backlog_active", "repl_backlog_size", "cluster_enabled", "number_of_libraries"),
 }
 
 # Lines kept for reuse, by all their fields except the ping and pong times, which differ in every reply.

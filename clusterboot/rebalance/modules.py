@@ -7,6 +7,7 @@ atomic moves of Redis lose the key.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 
 from clusterboot.errors import Cause, NodeFailed, Problem, refusal
 from clusterboot.loop.node_keys import ask_each, scan, used_databases
@@ -39,7 +40,7 @@ async def unreadable(fleet: Asker, source: View, target: View, slots: Slots) -> 
     if not lacks or not source.keys:
         return []
     try:
-        kind = await module_type(fleet, source, slots)
+        kind = await _module_type(fleet, source, slots)
     except NodeFailed as failed:
         # On Valkey the user does not need access to keys: a job whose key is refused fails, and loses none.
         if source.kind == "valkey" and failed.problems[0].cause is Cause.NO_PERMISSION:
@@ -54,7 +55,7 @@ async def unreadable(fleet: Asker, source: View, target: View, slots: Slots) -> 
     return [refusal("module-missing", message, target.name, source.name, hint).as_server_step()]
 
 
-async def module_type(fleet: Asker, view: View, slots: Slots) -> str:
+async def _module_type(fleet: Asker, view: View, slots: Slots) -> str:
     """Return the type of a key in `slots` that is of a module, or ""."""
     [sizes] = await fleet.ask(view.name, _SIZES)
     counted = [number(size.partition("=")[2]) for size in ",".join(_COUNTED.findall(text(sizes))).split(",")]
@@ -65,6 +66,11 @@ async def module_type(fleet: Asker, view: View, slots: Slots) -> str:
         async for keys in scan(fleet, view.name, database, "SCAN", count=_BATCH, asking=False):
             batch = [key for key in keys if slot_of(key) in moving]
             kinds = await ask_each(fleet, view.name, database, "TYPE", batch, asking=False) if batch else []
-            if module_types := {kind for kind in map(text, kinds) if len(kind) == _LENGTH} - {_BUILT_IN}:
-                return min(module_types)
+            if kind := first_of_module(map(text, kinds)):
+                return kind
     return ""
+
+
+def first_of_module(types: Iterable[str]) -> str:
+    """Return one of these types that is of a module, or ""."""
+    return min((kind for kind in types if len(kind) == _LENGTH and kind != _BUILT_IN), default="")

@@ -211,8 +211,9 @@ def explained(entries: Sequence[Entry]) -> Document:
 
 def problem(reported: Problem) -> Document:
     """Return an error, a warning or a reason; `file`, `line` and `column` are null outside of a file."""
-    hint, commands = words.advice(reported) or None, list(map(words.with_file, reported.commands))
-    unless = reported.unless and words.with_file(reported.unless)
+    hint = words.advice(reported) or None
+    commands = [words.with_file(command, reported.source) for command in reported.commands]
+    unless = reported.unless and words.with_file(reported.unless, reported.source)
     return {**_fields(reported, *_OF_PROBLEM.split()), "hint": hint, "commands": commands, "unless": unless}
 
 

@@ -200,9 +200,8 @@ def backup(page: Page, result: results.BackupResult) -> None:
 
 def restore(page: Page, result: results.RestoreResult) -> None:
     """Add how many keys were restored and why others were not; for a dry run, also how they fit."""
-    what = (
-        f"{words.large(result.keys, 'key')} from {words.count(result.files, 'shard')} into {result.primaries}"
-    )
+    what = f"{words.large(result.keys, 'key')} from {words.count(result.shards, 'shard')}"
+    what += f" into {result.primaries}"
     if result.libraries:
         what += f", and {words.count(result.libraries, 'function library', 'function libraries')}"
     if result.dry_run:
@@ -214,7 +213,7 @@ def restore(page: Page, result: results.RestoreResult) -> None:
         return "would be" if result.dry_run else "was" if number == 1 else "were"
 
     others = (
-        (result.expired, "had expired since the backup"),
+        (result.expired, "had expired or been deleted" if result.live else "had expired since the backup"),
         (
             result.outdated,
             f"{were(result.outdated)} left out as outdated: their shard did not serve their slots",
@@ -228,6 +227,8 @@ def restore(page: Page, result: results.RestoreResult) -> None:
         fits = f"they fit: the fullest primary would use {result.fullest} % of its maxmemory"
         fits = "no primary has a maxmemory" if result.fullest is None else fits
         page.line(f"  the keys need about {words.size(result.memory)} of memory; {fits}", hang=4)
+    elif result.live:
+        page.line("  writes to the source since the copy began may be missing", hang=4)
 
 
 def call(page: Page, result: results.CallResult, *, closed: bool = False) -> None:

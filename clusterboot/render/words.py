@@ -260,12 +260,13 @@ def name_file(file: str | os.PathLike[str]) -> None:
     _called_with["file"] = "TOPOLOGY" if os.fspath(file) == "-" else shlex.quote(os.fspath(file))
 
 
-def with_file(hint: str) -> str:
-    """Return a hint with the topology file in place of TOPOLOGY, so that users can copy it."""
+def with_file(hint: str, source: str | None = None) -> str:
+    """Return a hint that users can copy: with the topology file, or a `source`, in place of TOPOLOGY."""
+    file = shlex.quote(source) if source else _called_with["file"]
 
     def command(match: re.Match[str]) -> str:
-        _shown_with.add(_called_with["file"])
-        return f"clusterboot {match[1]} {_called_with['file']}"
+        _shown_with.add(file)
+        return f"clusterboot {match[1]} {file}"
 
     return _COMMAND.sub(command, hint)
 
@@ -277,4 +278,4 @@ def file_was_missing() -> bool:
 
 def advice(problem: Problem) -> str:
     """Return what to do about a problem: a sentence, and each command that is not in it on a line below."""
-    return with_file("\n".join(filter(None, (problem.advice, *problem.commands_below))))
+    return with_file("\n".join(filter(None, (problem.advice, *problem.commands_below))), problem.source)

@@ -1,28 +1,27 @@
-"""Goes through the keys of a loaded RDB file in batches, several at a time."""
+"""Goes through the keys of one server in batches, several at a time."""
 
 from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
 from itertools import compress
 from typing import NamedTuple, cast
 
 from clusterboot.loop.node_keys import used_databases
-from clusterboot.nodes.memory import data_size
-from clusterboot.nodes.views import Views
-from clusterboot.slots import slot_of_bytes
-from clusterboot.throwaway.rdb_server import Loaded
+from clusterboot.nodes.memory import data_size, memory
+from clusterboot.nodes.views import View, Views, number
+from clusterboot.slots import Slots, slot_of_bytes
 from clusterboot.transfer.router import Router
 from clusterboot.transfer.session import Session, run_all
-from clusterboot.wire.raw import RawConnection, RawReply, as_bulks, before_key, packed
+from clusterboot.wire.ask import Asker
+from clusterboot.wire.raw import RawConnection, RawReply, for_each_key, packed
 from clusterboot.wire.replies import Rejected, raise_errors
 
-# A batch keeps the clients of a target waiting for a few milliseconds. SCAN returns keys in random order, so
-# big ones rarely come together.
-_MAX_KEYS, _BATCH_BYTES = 500, 2 * 2**20
-# Batches under way at once: the local server, this process and the target each work on one.
+# A batch keeps the clients of a server waiting for a few milliseconds.
+_MAX_KEYS, _MAX_BYTES, _MIN_BYTES = 500, 2 * 2**20, 2**16
+# Batches under way at once: the source, this process and the target each work on one.
 _AT_ONCE = 3
 
 Value = tuple[bytes, int, bytes, int]
@@ -32,77 +31,171 @@ Not a NamedTuple, which takes several times as long to create.
 """
 
 
+class Origin(NamedTuple):
+    """A server that has the keys of some `slots` of a `source`. Its errors pass through `explained`."""
+
+    source: str
+    fleet: Asker
+    view: View
+    slots: Slots
+    explained: Callable[[], AbstractContextManager[None]] = nullcontext
+
+    @property
+    def average_size(self) -> int:
+        """The bytes of memory per key."""
+        return max(1, data_size(self.view.info) // max(1, self.view.keys))
+
+    @property
+    def free_memory(self) -> int | None:
+        """The bytes below its maxmemory, if it has one. Its replies count towards that limit."""
+        used, limit = memory(self.view)
+        return None if limit is None else limit - (used or 0)
+
+    @property
+    def batch_bytes(self) -> int:
+        """How many bytes a batch may have."""
+        free = self.free_memory
+        return _MAX_BYTES if free is None else max(_MIN_BYTES, min(_MAX_BYTES, free // (2 * _AT_ONCE)))
+
+    @property
+    def expiry_command(self) -> str:
+        """The command that says when a key expires: Redis 6.2 has no PEXPIRETIME."""
+        return "PTTL" if self.view.version.major < 7 else "PEXPIRETIME"
+
+
 class Batch(NamedTuple):
     """Some `keys` of one database with their `slots`, and connections to both sides that only it uses."""
 
-    loaded: Loaded
+    scan: Scan
     database: int
     keys: list[bytes]
     slots: list[int]
     source: RawConnection
     target: Router
 
+    def only(self, wanted: list[bool]) -> Batch:
+        """Return the batch with the keys that are `wanted`."""
+        return self._replace(keys=[*compress(self.keys, wanted)], slots=[*compress(self.slots, wanted)])
+
+    def parts(self, sizes: Mapping[bytes, int]) -> Iterator[Batch]:
+        """Yield the batch in parts that are small enough; `sizes` has the bytes of large keys.
+
+        Newer servers list their keys slot by slot, so large keys with one hash tag come together.
+        """
+        start, total, limit = 0, 0, self.scan.origin.batch_bytes
+        for place, key in enumerate(self.keys if sizes else ()):
+            size = sizes.get(key, 0)
+            if total and total + size > limit:
+                yield self._replace(keys=self.keys[start:place], slots=self.slots[start:place])
+                start, total = place, 0
+            total += size
+        yield self._replace(keys=self.keys[start:], slots=self.slots[start:])
+
     async def sizes(self) -> list[int]:
-        """Return the bytes of memory that each key takes; 0 for a key that has just expired."""
-        return [size if isinstance(size, int) else 0 for size in await self._ask("MEMORY USAGE")]
+        """Return the bytes of memory that each key takes; 0 for a key that is gone."""
+        return [size if isinstance(size, int) else 0 for size in await self.scan.ask(self, "MEMORY USAGE")]
+
+    async def types(self) -> set[str]:
+        """Return the types of the keys."""
+        kinds = {*await self.scan.ask(self, "TYPE")}
+        return {kind.decode(errors="replace") for kind in kinds if isinstance(kind, bytes)}
 
     async def values(self) -> list[Value]:
-        """Return the values of the keys that have not expired since they were listed."""
-        # Redis 6.2 has no PEXPIRETIME.
-        relative = self.loaded.view.version.major < 7
-        replies = await self._ask("DUMP", "PTTL" if relative else "PEXPIRETIME")
-        base, half = int(time.time() * 1000) if relative else 0, len(self.keys)
-        dumps, times = cast("list[bytes | None]", replies[:half]), cast("list[int]", replies[half:])
+        """Return the values of the keys that are still there."""
+        command = self.scan.origin.expiry_command
+        replies = await self.scan.ask(self, "DUMP", command)
+        base = self.scan.server_time() if command == "PTTL" else 0
         # The time is -1 for a key without TTL, and -2 for a missing key.
         return [
             (key, slot, dump, 0 if expires == -1 else base + expires)
-            for key, slot, dump, expires in zip(self.keys, self.slots, dumps, times, strict=True)
-            if dump is not None and expires != -2
+            for key, slot, dump, expires in zip(
+                self.keys, self.slots, replies[::2], replies[1::2], strict=True
+            )
+            if isinstance(dump, bytes) and isinstance(expires, int) and expires != -2
         ]
 
-    async def _ask(self, *names: str) -> list[RawReply]:
-        """Send the first command for each key, then the next one."""
-        keys = [b"", *as_bulks(self.keys)]  # so that `join` puts the command before the first key too
-        commands = b"".join(before_key(name).join(keys) for name in names)
-        return await _ask(self.source, names[0], commands, len(names) * len(self.keys))
+
+Work = Callable[[Batch], Awaitable[None]]
 
 
-async def for_each_batch(
-    session: Session, views: Views, loaded: Loaded, work: Callable[[Batch], Awaitable[None]]
-) -> int:
-    """Call `work` with all keys in the slots of a file; return the number of its other, outdated keys."""
-    view, valid = loaded.view, frozenset(loaded.file.slots)
-    size = max(1, min(_MAX_KEYS, _BATCH_BYTES * view.keys // max(1, data_size(view.info))))
-    cursors = dict.fromkeys(used_databases(view), b"")
-    scanning, outdated = asyncio.Lock(), 0
+class Scan:
+    """One pass over the keys of a server. It counts the `keys` in its `slots`, and the `others`."""
 
-    async def worker(database: int) -> None:
-        nonlocal outdated
-        async with loaded.fleet.raw(view.name) as source, AsyncExitStack() as connections:
+    def __init__(self, origin: Origin) -> None:
+        self.origin = origin
+        self.slots = {*origin.slots}
+        self.keys = self.others = 0
+        self._began = time.time()
+
+    def server_time(self) -> int:
+        """Return the Unix milliseconds by the clock of the server, which may differ from this machine's."""
+        microseconds = number(self.origin.view.info.get("server_time_usec", "")) or 1e6 * self._began
+        return int(microseconds / 1000 + 1000 * (time.time() - self._began))
+
+    async def run(self, session: Session, views: Views, work: Work) -> None:
+        """Call `work` with the keys, in batches for the cluster of `views`."""
+        origin = self.origin
+        size = b"%d" % max(1, min(_MAX_KEYS, origin.batch_bytes // origin.average_size))
+        cursors = dict.fromkeys(used_databases(origin.view), b"")
+        scanning = asyncio.Lock()
+
+        async def worker(database: int) -> None:
+            async with AsyncExitStack() as connections:
+                source = await self._connect(database, connections)
+                target = Router(session, views, database, connections)
+                while True:
+                    async with scanning:
+                        if cursors[database] == b"0" or not self.slots:
+                            return
+                        command = packed(b"SCAN", cursors[database] or b"0", b"COUNT", size)
+                        with origin.explained():
+                            cursors[database], *keys = await self._list(source, command)
+                    batch = Batch(self, database, keys, [*map(slot_of_bytes, keys)], source, target)
+                    await self._handle(batch, work)
+                    self._progress(session)
+
+        for database in cursors:
+            await run_all(worker(database) for _ in range(_AT_ONCE))
+
+    async def _connect(self, database: int, connections: AsyncExitStack) -> RawConnection:
+        view = self.origin.view
+        with self.origin.explained():
+            source = await connections.enter_async_context(self.origin.fleet.raw(view.name))
             await source.select(database)
-            target = Router(session, views, database, connections)
-            while True:
-                async with scanning:
-                    if cursors[database] == b"0":
-                        return
-                    scan = packed(b"SCAN", cursors[database] or b"0", b"COUNT", b"%d" % size)
-                    # `ask` flattens the reply: the cursor, then the keys.
-                    cursors[database], *keys = cast("list[bytes]", await _ask(source, "SCAN", scan, 1))
-                slots = [*map(slot_of_bytes, keys)]
-                wanted = [*map(valid.__contains__, slots)]
-                outdated += wanted.count(False)
-                keys, slots = [*compress(keys, wanted)], [*compress(slots, wanted)]
-                if keys:
-                    await work(Batch(loaded, database, keys, slots, source, target))
-                session.deadline.progress()
+            if view.version >= (7, 2, 0):
+                # Reading all keys would make them all look recently used. The copy also works without this.
+                await source.ask("CLIENT NO-TOUCH", packed(b"CLIENT", b"NO-TOUCH", b"ON"), 1)
+        return source
 
-    for database in cursors:
-        await run_all(worker(database) for _ in range(_AT_ONCE))
-    return outdated
+    async def _list(self, source: RawConnection, command: bytes) -> list[bytes]:
+        """Send SCAN, and return the next cursor and the keys."""
+        return strings(source, await source.ask("SCAN", command, 1))
+
+    async def _handle(self, batch: Batch, work: Work) -> None:
+        wanted = batch.only([*map(self.slots.__contains__, batch.slots)])
+        self.keys += len(wanted.keys)
+        self.others += len(batch.keys) - len(wanted.keys)
+        if wanted.keys:
+            await work(wanted)
+
+    def _progress(self, session: Session) -> None:
+        session.deadline.progress()
+
+    async def ask(self, batch: Batch, *names: str) -> list[RawReply]:
+        """Send these commands for one key after the other, and return all replies."""
+        with self.origin.explained():
+            commands = b"".join(for_each_key(names, batch.keys))
+            replies = await batch.source.ask(names[0], commands, len(names) * len(batch.keys))
+            if Rejected in map(type, replies):
+                self._rejected(batch, replies)
+        return replies
+
+    def _rejected(self, batch: Batch, replies: list[RawReply]) -> None:
+        raise_errors(batch.source.node, *replies)
 
 
-async def _ask(source: RawConnection, name: str, commands: bytes, number: int) -> list[RawReply]:
-    replies = await source.ask(name, commands, number)
-    if Rejected in map(type, replies):
-        raise_errors(source.node, *replies)
-    return replies
+def strings(source: RawConnection, replies: list[RawReply]) -> list[bytes]:
+    """Return replies that have to be strings; raises NodeFailed for others."""
+    if {*map(type, replies)} != {bytes}:
+        raise_errors(source.node, *replies, Rejected("its reply is not a list of keys", command="SCAN"))
+    return cast("list[bytes]", replies)

@@ -1,11 +1,10 @@
-"""What RDB files contain, and what that means for the target: all are read before a key is written."""
+"""What the sources contain, and what that means for the target: all are read before a key is written."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from math import ceil
-from pathlib import Path
 
 from clusterboot.command_lines import call
 from clusterboot.errors import NodeFailed, Problem, Refused, refusal, warning
@@ -13,14 +12,15 @@ from clusterboot.nodes.memory import backlog_growth, data_size, has_backlog, mem
 from clusterboot.nodes.views import View, Views
 from clusterboot.rebalance.big_keys import MAX_SECONDS_PER_BYTE, measure_key
 from clusterboot.rebalance.functions import Libraries, Library, libraries
+from clusterboot.rebalance.modules import first_of_module
 from clusterboot.results import Existing
-from clusterboot.throwaway.rdb_server import Loaded
-from clusterboot.transfer.batches import Batch, for_each_batch
+from clusterboot.transfer.batches import Batch, Origin
 from clusterboot.transfer.libraries import obstacle
 from clusterboot.transfer.session import Session, refuse
 from clusterboot.transfer.shards import owners
-from clusterboot.transfer.target_checks import SIZE_LIMITS, lacks_databases, lacks_modules
-from clusterboot.wire.raw import as_bulks, before_key
+from clusterboot.transfer.source import Source
+from clusterboot.transfer.target_checks import SIZE_LIMITS, lacking_modules, lacks_databases, module_missing
+from clusterboot.wire.raw import for_each_key
 from clusterboot.wire.replies import Rejected, no_permission, raise_errors
 from clusterboot.wording import beginning, megabytes
 
@@ -32,13 +32,16 @@ _PER_COMMAND = 64
 _RESERVE = 1.1
 # Smaller keys are never refused, and never block a server.
 _BIG = 2**20
+# A whole batch of smaller keys is still only a few megabytes.
+_LARGE = 2**13
 
 
 class Inventory:
-    """The totals of all files that were added.
+    """The totals of all sources that were added.
 
     `existing` is how many of their `keys` the target already has, and `needed` the extra bytes per primary.
-    These two are known only in a dry run, or if a primary has a maxmemory.
+    These two are known only in a dry run, or if a primary has a maxmemory. `large_keys` has the sizes of the
+    keys that must not all be read at once.
     """
 
     def __init__(
@@ -50,39 +53,51 @@ class Inventory:
         self._measures_keys = dry_run or any(memory(view)[1] for view in owners(views))
         self._asks_target = self._measures_keys and any(view.keys for view in owners(views))
         self._max_value = max_value
-        self.keys = self.outdated = self.expired = self.existing = 0
+        self.shards = self.keys = self.outdated = self.expired = self.existing = 0
         self.needed: Counter[str] = Counter()
         self.libraries: dict[str, Library] = {}
         self._sent: Counter[str] = Counter()
         self._largest: Counter[str] = Counter()
-        self._seen: dict[Path, set[int]] = {}
+        self.large_keys: dict[bytes, int] = {}
+        self._seen: dict[Source, set[int]] = {}
 
-    async def add(self, loaded: Loaded, *, may_overlap: bool) -> None:
-        """Add a file, and raise what forbids restoring it. `may_overlap`: another may have the same keys."""
-        session, views = self._session, self._views
-        refuse(await lacks_databases(session.fleet, views, loaded))
-        refuse(await lacks_modules(views, loaded))
-        self._add_libraries(loaded, await libraries(loaded.fleet, loaded.view))
-        blocks_at = min(view.node_timeout for view in owners(views)) / 2 / MAX_SECONDS_PER_BYTE
-        if (
-            self._measures_keys
-            or may_overlap
-            or data_size(loaded.view.info) > min(blocks_at, self._max_value)
-        ):
-            await self._add_keys(loaded, may_overlap=may_overlap)
-        else:  # no key can be too big, so skip the scan, which takes a third of the run
-            self.keys += loaded.view.keys
+    async def add(self, source: Source, *, may_overlap: bool) -> None:
+        """Add a source, and raise what forbids restoring it. `may_overlap`: others may have its keys."""
+        session, views, origins = self._session, self._views, await source.origins()
+        self.shards += len(origins)
+        refuse(await lacks_databases(session.fleet, views, origins))
+        for origin in origins:
+            if origin.view.info.get("number_of_libraries") != "0":
+                with origin.explained():
+                    self._add_libraries(source, await libraries(origin.fleet, origin.view))
+        lacking = lacking_modules(views, origins)
+        if self._measures_keys or may_overlap or lacking or any(map(self._may_have_big_keys, origins)):
+            await self._add_keys(source, origins, lacking, may_overlap=may_overlap)
+        else:  # skip the scan, which takes a third of the run
+            self.keys += sum(origin.view.keys for origin in origins)
 
-    async def _add_keys(self, loaded: Loaded, *, may_overlap: bool) -> None:
+    def _may_have_big_keys(self, origin: Origin) -> bool:
+        """Return whether a server has enough data for a key that blocks a node, or a reply that fills it."""
+        blocks_at = min(view.node_timeout for view in owners(self._views)) / 2 / MAX_SECONDS_PER_BYTE
+        limits = (blocks_at, self._max_value, origin.free_memory)
+        return any(limit is not None and data_size(origin.view.info) > limit for limit in limits)
+
+    async def _add_keys(
+        self, source: Source, origins: Sequence[Origin], lacking: Mapping[str, str], *, may_overlap: bool
+    ) -> None:
         needed: Counter[str] = Counter()
         keys = measured = 0
 
         async def add_batch(batch: Batch) -> None:
             nonlocal keys, measured
             if may_overlap:
-                self._refuse_overlap(batch)
+                self._refuse_overlap(source, batch)
+            if lacking and (kind := first_of_module(await batch.types())):
+                raise Refused(module_missing(source.name, kind, *next(iter(lacking.items()))))
             sizes = await batch.sizes()
-            await self._check_big_keys(batch, sizes)
+            batch, sizes = batch.only([*map(bool, sizes)]), [*filter(None, sizes)]
+            if max(sizes, default=0) > _LARGE:
+                await self._check_big_keys(batch, sizes)
             for slot, size, growth in zip(batch.slots, sizes, await self._growth(batch, sizes), strict=True):
                 owner = batch.target.owners[slot]
                 needed[owner] += growth
@@ -90,42 +105,42 @@ class Inventory:
                     self._sent[owner] += size + _PER_COMMAND
             keys, measured = keys + len(sizes), measured + sum(sizes)
 
-        outdated = await for_each_batch(self._session, self._views, loaded, add_batch)
+        totals = await source.for_each_batch(self._views, add_batch)
         self.keys += keys
-        self.outdated += outdated
-        self.expired += max(0, loaded.keys - keys - outdated)
+        self.outdated += totals.outdated
+        self.expired += max(0, totals.keys - keys)
         # MEMORY USAGE leaves out the tables of a server and only samples big values, so INFO gives the total.
-        average = data_size(loaded.view.info) / max(1, keys + outdated) + _PER_KEY
+        size = sum(data_size(origin.view.info) for origin in origins)
+        average = size / max(1, keys + totals.outdated) + _PER_KEY
         correction = max(1.0, keys * average / max(1, measured))
         self.needed.update({name: int(size * correction) for name, size in needed.items()})
 
-    def _add_libraries(self, loaded: Loaded, incoming: Libraries) -> None:
+    def _add_libraries(self, source: Source, incoming: Libraries) -> None:
         for name, library in incoming.items():
             if other := obstacle(name, library, self.libraries):
-                message = f"the library {name} in {loaded.file.path} is not restored: "
-                message += f"an earlier file has its own {other}."
+                message = f"the library {name} in {source.name} is not restored: "
+                message += f"an earlier shard has its own {other}."
                 hint = "the shards had different functions: check them after the restore"
                 self._session.warn([warning("functions-differ", message, hint=hint)])
             else:
                 self.libraries[name] = library
 
-    def _refuse_overlap(self, batch: Batch) -> None:
+    def _refuse_overlap(self, source: Source, batch: Batch) -> None:
         # hash(key) takes less memory than the key.
-        path, hashes = batch.loaded.file.path, {hash((batch.database, key)): key for key in batch.keys}
+        hashes = {hash((batch.database, key)): key for key in batch.keys}
         for other, seen in self._seen.items():
-            if other != path and (both := seen.intersection(hashes)):
-                message = f"{other} and {path} both have the key {_shown(hashes[both.pop()])}."
-                hint = "restore the newer file first, and then the older one with --existing keep"
+            if other is not source and (both := seen.intersection(hashes)):
+                message = f"{other.name} and {source.name} both have the key {_shown(hashes[both.pop()])}."
+                hint = "restore the newer source first, and then the older one with --existing keep"
                 raise Refused(refusal("backup-overlaps", message, hint=hint))
-        self._seen.setdefault(path, set()).update(hashes)
+        self._seen.setdefault(source, set()).update(hashes)
 
     async def _growth(self, batch: Batch, sizes: list[int]) -> list[int]:
         """Return how many bytes each key adds to the target."""
         if not self._asks_target:
             return sizes
-        start, target = before_key("MEMORY USAGE"), batch.target
-        commands = [start + key for key in as_bulks(batch.keys)]
-        replies = await target.ask("MEMORY USAGE", batch.slots, commands)
+        target = batch.target
+        replies = await target.ask("MEMORY USAGE", batch.slots, for_each_key(["MEMORY USAGE"], batch.keys))
         for slot, reply in zip(batch.slots, replies, strict=True):
             if isinstance(reply, Rejected) and reply.denied:
                 raise NodeFailed(no_permission(target.owners[slot], [reply], ["+memory|usage"]))
@@ -140,16 +155,19 @@ class Inventory:
     async def _check_big_keys(self, batch: Batch, sizes: list[int]) -> None:
         """Refuse a key that its owner does not take in one piece, and warn of one that blocks it for long."""
         for key, slot, size in zip(batch.keys, batch.slots, sizes, strict=True):
+            if size > _LARGE:
+                self.large_keys[key] = max(size, self.large_keys.get(key, 0))
             if size <= _BIG:
                 continue
-            owner, loaded = self._views[batch.target.owners[slot]], batch.loaded
+            owner, origin = self._views[batch.target.owners[slot]], batch.scan.origin
             self._largest[owner.name] = max(size, self._largest[owner.name])
             if size > self._max_value:
                 values = await batch._replace(keys=[key], slots=[slot]).values()
                 refuse(_too_long(key, len(dump)) for _, _, dump, _ in values if len(dump) >= self._max_value)
             if size * MAX_SECONDS_PER_BYTE > owner.node_timeout / 2:
                 name = key.decode(errors="surrogateescape")
-                weight = await measure_key(loaded.fleet, loaded.view.name, batch.database, name)
+                with origin.explained():
+                    weight = await measure_key(origin.fleet, origin.view.name, batch.database, name)
                 if weight.seconds > owner.node_timeout / 2:
                     self._session.warn([_blocks(key, weight.seconds, owner)])
 

@@ -8,14 +8,15 @@ from dataclasses import replace
 
 from clusterboot.errors import NodeFailed, node_problem
 from clusterboot.events import Copied
-from clusterboot.nodes.memory import data_size, memory
+from clusterboot.nodes.memory import memory
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import Views, number
 from clusterboot.results import Existing
-from clusterboot.throwaway.rdb_server import Loaded
-from clusterboot.transfer.batches import Batch, Value, for_each_batch
+from clusterboot.transfer.batches import Batch, Value
+from clusterboot.transfer.inventory import Inventory
 from clusterboot.transfer.router import Router
 from clusterboot.transfer.session import Session
+from clusterboot.transfer.source import Source
 from clusterboot.wire.ask import ask_all, ask_or_raise, now, text
 from clusterboot.wire.replies import Rejected, explain
 
@@ -33,30 +34,35 @@ class KeyWriter:
     nodes that it has written to.
     """
 
-    def __init__(self, session: Session, views: Views, policy: Existing | None, all_keys: int) -> None:
+    def __init__(self, session: Session, views: Views, policy: Existing | None, inventory: Inventory) -> None:
         self._session = session
         self._views = views
         self._limited = {name for name, view in views.items() if memory(view)[1]}
         self._under_way: Counter[str] = Counter()  # bytes by node, of all batches
         self.receivers: set[str] = set()
         self._policy = policy
-        self._all_keys = all_keys
+        self._inventory = inventory
         self._start = self._reported = now()
         self.keys = self.size = self.outdated = self.expired = self.kept = self.replaced = 0
 
-    async def copy(self, loaded: Loaded) -> None:
-        """Write all keys of a file. Raises NodeFailed at the first key that a node refuses."""
+    async def copy(self, source: Source) -> None:
+        """Write all keys of a source. Raises NodeFailed at the first key that a node refuses."""
         done = self.keys + self.kept
-        outdated = await for_each_batch(self._session, self._views, loaded, self._write)
-        self.outdated += outdated
-        self.expired += max(0, loaded.keys - outdated - (self.keys + self.kept - done))
+        totals = await source.for_each_batch(self._views, self._write)
+        self.outdated += totals.outdated
+        self.expired += max(0, totals.keys - (self.keys + self.kept - done))
         self._report()
 
     def _report(self) -> None:
         self._reported = now()
-        self._session.report(Copied(self.keys + self.kept, self._all_keys, self.size, now() - self._start))
+        done = self.keys + self.kept  # a live source may have more keys by now
+        self._session.report(Copied(done, max(done, self._inventory.keys), self.size, now() - self._start))
 
     async def _write(self, batch: Batch) -> None:
+        for part in batch.parts(self._inventory.large_keys):
+            await self._write_part(part)
+
+    async def _write_part(self, batch: Batch) -> None:
         target, values = batch.target, await batch.values()
         incoming = self._memory_for(batch, values) if self._limited else Counter()
         self._under_way += incoming
@@ -75,7 +81,7 @@ class KeyWriter:
     def _memory_for(self, batch: Batch, values: Sequence[Value]) -> Counter[str]:
         """Return about how many bytes a batch takes on each primary that has a maxmemory."""
         sizes: Counter[str] = Counter()
-        average = data_size(batch.loaded.view.info) // batch.loaded.view.keys
+        average = batch.scan.origin.average_size
         for _, slot, dump, _ in values:
             if (owner := batch.target.owners[slot]) in self._limited:
                 # The node holds the command, the decoded value, and a copy in its replication backlog.

@@ -1,4 +1,4 @@
-"""The function libraries of a backup, for all primaries of the target."""
+"""The function libraries of a source, for all primaries of the target."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def plan_libraries(
     if policy != "keep":
         refuse(_refusal(name, other, nodes) for (name, other), nodes in blocked.items())
     for (name, other), nodes in blocked.items():
-        message = f"the library {name} of the backup is not restored: {nodes[0]} keeps its own {other}."
+        message = f"the library {name} of the source is not restored: {nodes[0]} keeps its own {other}."
         hint = "check that its functions work with the restored keys"
         session.warn([warning("functions-differ", message, nodes[0], hint=hint)])
     return commands
@@ -49,10 +49,10 @@ async def plan_libraries(
 
 def _refusal(name: str, other: str, nodes: list[str]) -> Problem:
     if other == name:
-        message = f"the library {name} on {nodes[0]} differs from the one in the backup."
+        message = f"the library {name} on {nodes[0]} differs from the one in the source."
         hint = "use '--existing keep' to keep that code, or '--existing replace' to overwrite it"
         return refusal("functions-differ", message, nodes[0], hint=hint)
-    message = f"the library {other} on {nodes[0]} shares the name of a function with {name} in the backup."
+    message = f"the library {other} on {nodes[0]} shares the name of a function with {name} in the source."
     hint = f"use '--existing keep' to leave {name} out; or save the code of {other}, and delete it:"
     return refusal(
         "functions-differ",

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Coroutine, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from itertools import chain
 
 from clusterboot.deadline import Deadline
 from clusterboot.errors import Exit, NodeFailed, OutOfTime, Problem, from_problems, not_ready
@@ -26,7 +27,8 @@ _LATE_SECONDS = 0.5
 class Session:
     """The connections to a cluster, the warnings so far, and what its nodes said last.
 
-    The message at the deadline says what the run was `doing`, or what it was `waiting` for within that.
+    The message at the deadline says what the run was `doing`, or what it was `waiting` for within that, and
+    which nodes do not answer: its own, and those of its live `sources`.
     """
 
     topology: Topology
@@ -37,6 +39,7 @@ class Session:
     views: Views = field(default_factory=Views)
     doing: str = "looking at the nodes"
     waiting: str = ""
+    sources: list[Session] = field(default_factory=list)
 
     def begin(self, phase: PhaseName, detail: str, doing: str) -> None:
         """Begin a phase, which counts as progress."""
@@ -51,30 +54,33 @@ class Session:
                 self.warnings.append(problem)
                 self.report(Warned(problem))
 
+    def explain(self, problem: Problem) -> Problem:
+        """Return a problem with safe advice about a node that has stopped."""
+        return problem if problem.source else look_before_start(problem, self.views, writes_keys=True)
+
+    async def away(self) -> list[Problem]:
+        """Return the problems of the nodes that do not answer."""
+        problems = await find_away(self.fleet, [node.name for node in self.topology.nodes], _LATE_SECONDS)
+        return [*map(self.explain, problems)]
+
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Raise OutOfTime at the deadline; errors of the block get safe advice about stopped nodes."""
-
-        def safe(problem: Problem) -> Problem:
-            return look_before_start(problem, self.views, writes_keys=True)
-
         try:
             with after_pauses(self.deadline.skip):
                 async with self.deadline.enforced():
                     yield
         except NodeFailed as failed:
-            raise NodeFailed(*map(safe, failed.problems)) from failed
+            raise NodeFailed(*map(self.explain, failed.problems)) from failed
         except TimeoutError:
             limit = duration(self.deadline.seconds)
             late = f"not finished within {limit}" if self.deadline.bounded else f"no progress for {limit}"
             hint = "--timeout sets a longer limit for the whole run"
-            away = await find_away(self.fleet, [node.name for node in self.topology.nodes], _LATE_SECONDS)
+            away = chain(*await asyncio.gather(*(session.away() for session in (self, *self.sources))))
             timed_out = not_ready(
                 "out-of-time", f"{late}: stopped while {self.waiting or self.doing}.", hint=hint
             )
-            raise OutOfTime(
-                timed_out, *(safe(problem)._replace(exit=Exit.NOT_READY) for problem in away)
-            ) from None
+            raise OutOfTime(timed_out, *(problem._replace(exit=Exit.NOT_READY) for problem in away)) from None
 
 
 async def run_all(jobs: Iterable[Coroutine[object, object, None]]) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
@@ -25,6 +25,8 @@ from clusterboot.wire.pauses import timeout_without_pauses
 _LOOKS = 10
 _ASK_STATUS = f"run '{STATUS}', which says what to do"
 
+_Look = Callable[[Session], Awaitable[tuple[Views, dict[str, Problem]]]]
+
 
 def owners(views: Views) -> list[View]:
     """Return the primaries that serve slots, in the order of their slots."""
@@ -36,14 +38,15 @@ def replicas_of(primary: View, views: Views) -> list[View]:
     return [view for view in views.values() if view.me.primary == primary.id]
 
 
-async def look_at_shards(session: Session) -> Views:
+async def look_at_shards(session: Session, look: _Look | None = None) -> Views:
     """Return the views of the nodes that answer; raises unless each slot has exactly one owner among them.
 
-    Other nodes may be away, with a warning: a dead replica must not stop the nightly backup.
+    Other nodes may be away, with a warning: a dead replica must not stop the nightly backup. The `look` is
+    `look_at_nodes` by default.
     """
     fleet = session.fleet
     for _ in range(_LOOKS):
-        views, away = await _look(session)
+        views, away = await (look or look_at_nodes)(session)
         problems = [*_unserved(views, away)] or [*_disputed(views)]
         if not problems or any(problem.exit is Exit.NODE for problem in problems):
             break
@@ -62,7 +65,7 @@ async def look_at_shards(session: Session) -> Views:
     return views
 
 
-async def _look(session: Session) -> tuple[Views, dict[str, Problem]]:
+async def look_at_nodes(session: Session) -> tuple[Views, dict[str, Problem]]:
     """Return the views of the members that answer, and by id the problems of the others."""
     topology, fleet = session.topology, session.fleet
     look = await look_at(fleet, [node.name for node in topology.nodes])
@@ -105,13 +108,17 @@ def _unserved(views: Views, away: Mapping[str, Problem]) -> Iterator[Problem]:
 
 def _disputed(views: Views) -> Iterator[Problem]:
     """Yield a refusal for each primary with slots that another node claims too, or has taken over."""
-    claims = {(line.id, line.epoch, line.slots, line.myself): line for line in views.lines if line.slots}
+    # Gossip lags behind moves, so what others say of a node counts only if it has not answered itself.
+    lines = (line for line in views.lines if line.slots and (line.myself or line.id not in views.names))
+    claims = {
+        (line.id, line.epoch, line.slots): line._replace(slots=line.slots - line.marked) for line in lines
+    }
     for view in owners(views):
-        rivals = (line for line in claims.values() if line.id != view.id)
-        rivals = (line for line in rivals if line.epoch >= view.me.epoch and line.slots & view.me.slots)
+        rivals, own = (line for line in claims.values() if line.id != view.id), view.me.slots - view.me.marked
+        rivals = (line for line in rivals if line.epoch >= view.me.epoch and line.slots & own)
         if rival := next(rivals, None):
             name = views.names.get(rival.id, rival.address)
-            message = f"{view.name} and {name} both claim the {(rival.slots & view.me.slots).named}."
+            message = f"{view.name} and {name} both claim the {(rival.slots & own).named}."
             yield refusal("slots-disagree", message, view.name, name, _ASK_STATUS, commands=(STATUS,))
 
 

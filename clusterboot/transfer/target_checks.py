@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from clusterboot.command_lines import STATUS
 from clusterboot.disk.rdb_files import RdbFile
@@ -12,8 +12,7 @@ from clusterboot.local.binary import Binary
 from clusterboot.loop.refuse import missing_permissions
 from clusterboot.nodes.versions import format_of, missing_modules, reads, server_title
 from clusterboot.nodes.views import View, Views, number
-from clusterboot.rebalance.modules import module_type
-from clusterboot.throwaway.rdb_server import Loaded
+from clusterboot.transfer.batches import Origin
 from clusterboot.transfer.shards import owners, replicas_of
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.replies import Rejected, settings
@@ -21,6 +20,7 @@ from clusterboot.wording import count, join_words
 
 # The limits on the size of a command, with their defaults.
 SIZE_LIMITS = {"proto-max-bulk-len": 2**29, "client-query-buffer-limit": 2**30}
+_SAME_SERVER = "restore into a cluster with the same server as the source, in the same version or a newer one"
 
 
 def receivers(views: Views) -> list[View]:
@@ -56,8 +56,7 @@ def too_old(files: Sequence[RdbFile], views: Views) -> Iterator[Problem]:
         origin = f" of {file.shard.server}" if file.shard else ""
         message = f"{view.name} runs {server_title(view)}, which cannot read {file.path} "
         message += f"(RDB format {file.format}{origin})."
-        hint = "restore into a cluster with the same server as the backup, in the same version or a newer one"
-        yield refusal("versions-cannot-load", message, view.name, hint=hint)
+        yield refusal("versions-cannot-load", message, view.name, hint=_SAME_SERVER)
 
 
 def choose_server(binaries: Iterable[Binary], files: Sequence[RdbFile], views: Views) -> Binary:
@@ -78,9 +77,34 @@ def choose_server(binaries: Iterable[Binary], files: Sequence[RdbFile], views: V
     raise UsageError.of("server-not-found", message, hint=hint)
 
 
-async def lacks_databases(fleet: Asker, views: Views, loaded: Loaded) -> list[Problem]:
-    """Return a refusal if a file has keys in a database that a node does not have."""
-    last = loaded.view.last_database
+def too_new(origin: Origin, views: Views) -> Problem | None:
+    """Return a refusal if a node cannot read the DUMP of a live server."""
+    written = format_of(origin.view)
+    for view in receivers(views):
+        if not reads(written, format_of(view)):
+            message = f"{view.name} runs {server_title(view)}, which cannot read {origin.source} "
+            message += f"(RDB format {written} of {server_title(origin.view)})."
+            return refusal("versions-cannot-load", message, view.name, hint=_SAME_SERVER)
+    return None
+
+
+def named_twice(origin: Origin, others: Mapping[str, Iterable[View]]) -> Problem | None:
+    """Return a refusal if a live server belongs to one of the `others`, or replicates it.
+
+    Copying a cluster onto itself would overwrite new values with the ones that were read just before.
+    """
+    ids = {origin.view.run_id, origin.view.info.get("master_replid", "")} - {""}
+    for other, views in others.items():
+        if any(ids & {view.run_id, view.info.get("master_replid")} for view in views):
+            message = f"{origin.source} and {other} are the same server or cluster."
+            hint = "name each source once, and the target last: one member stands for its whole cluster"
+            return refusal("named-twice", message, origin.view.name, hint=hint)
+    return None
+
+
+async def lacks_databases(fleet: Asker, views: Views, origins: Sequence[Origin]) -> list[Problem]:
+    """Return a refusal if a source has keys in a database that a node does not have."""
+    last = max(origin.view.last_database for origin in origins)
     if not last:
         return []
     if lacking := await missing_permissions(fleet, [(view.name, ("SELECT",)) for view in receivers(views)]):
@@ -88,24 +112,24 @@ async def lacks_databases(fleet: Asker, views: Views, loaded: Loaded) -> list[Pr
     for view in receivers(views):
         reply, _ = await fleet.ask(view.name, ("SELECT", str(last)), ("SELECT", "0"))
         if isinstance(reply, Rejected):
-            keys = count(loaded.view.databases[last], "key")
-            message = f"{loaded.file.path} has {keys} in database {last}, which {view.name} does not have."
+            keys = count(sum(origin.view.databases.get(last, 0) for origin in origins), "key")
+            message = f"{origins[0].source} has {keys} in database {last}, which {view.name} does not have."
             hint = f"restore into Valkey 9 or later, with 'cluster-databases {last + 1}' on all nodes"
             return [refusal("other-databases", message, view.name, hint=hint)]
     return []
 
 
-async def lacks_modules(views: Views, loaded: Loaded) -> list[Problem]:
-    """Return a refusal if a file has keys of modules, and a node lacks a module of the local server."""
-    lacking = [
-        (view.name, lacks) for view in receivers(views) if (lacks := missing_modules(view, [loaded.view]))
-    ]
-    if not lacking or not (kind := await module_type(loaded.fleet, loaded.view, loaded.file.slots)):
-        return []
-    name, lacks = lacking[0]
-    message = f"{loaded.file.path} has keys of the type {kind}, and {name} lacks the {lacks}."
+def lacking_modules(views: Views, origins: Sequence[Origin]) -> dict[str, str]:
+    """Return by node the modules of a source that it lacks."""
+    sources = [origin.view for origin in origins]
+    return {view.name: lacks for view in receivers(views) if (lacks := missing_modules(view, sources))}
+
+
+def module_missing(source: str, kind: str, name: str, lacks: str) -> Problem:
+    """Return the refusal of a source with keys of a module, for a node that `lacks` modules."""
+    message = f"{source} has keys of the type {kind}, and {name} lacks the {lacks}."
     hint = "load the same modules on all nodes (loadmodule in their configuration), and restart them"
-    return [refusal("module-missing", message, name, hint=hint).as_server_step()]
+    return refusal("module-missing", message, name, hint=hint).as_server_step()
 
 
 async def max_value_size(fleet: Asker, views: Views) -> int:

@@ -62,8 +62,8 @@ _TABLE = {
     "PSYNC, REPLCONF": Row(rules=("+psync", "+replconf")),
     "DEL, WATCH": Row(probe=_TWO_KEYS),
     "SCAN": Row("command", rules=_READ),
-    "MEMORY USAGE": Row(probe=_KEY, rules=(*_READ, "~*")),
-    "TYPE, EXISTS, PTTL, DUMP, STRLEN, LLEN, ZCARD, HLEN, SCARD, ARCOUNT": Row(probe=_KEY, rules=_READ),
+    "MEMORY USAGE, DUMP, PEXPIRETIME": Row(probe=_KEY, rules=(*_READ, "~*")),
+    "TYPE, EXISTS, PTTL, STRLEN, LLEN, ZCARD, HLEN, SCARD, ARCOUNT": Row(probe=_KEY, rules=_READ),
     "HSCAN, HGET, SSCAN, SISMEMBER": Row(probe=f"{_KEY} 0", rules=_READ),
     "GETRANGE, LRANGE, ZRANGE": Row(probe=f"{_KEY} 0 0", rules=_READ),
 }

@@ -30,14 +30,11 @@ def packed(*words: bytes) -> bytes:
     return b"*%d\r\n%b" % (len(words), b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words))
 
 
-def as_bulks(keys: Iterable[bytes]) -> list[bytes]:
-    """Return each key as a RESP bulk string."""
-    return [b"$%d\r\n%b\r\n" % (len(key), key) for key in keys]
-
-
-def before_key(command: str) -> bytes:
-    """Return what comes before the key in a command that ends with one, such as "MEMORY USAGE"."""
-    return packed(*command.encode().split(), b"").removesuffix(b"$0\r\n\r\n")
+def for_each_key(names: Iterable[str], keys: Iterable[bytes]) -> list[bytes]:
+    """Return for each key the commands with these `names`, such as "MEMORY USAGE", as RESP."""
+    starts = [packed(*name.encode().split(), b"").removesuffix(b"$0\r\n\r\n") for name in names]
+    starts.append(b"")  # so that `join` puts the key after the last command too
+    return [(b"$%d\r\n%b\r\n" % (len(key), key)).join(starts) for key in keys]
 
 
 class RawConnection:

@@ -128,8 +128,9 @@ def fetch(kind: str, servers: Path, work: Path) -> None:
     if kind == "redis812":
         program.write_bytes(_protect_bus(program.read_bytes()))
     programs = {kind: program}
-    # Some packages have the client too, with which the benchmarks compare.
-    if client := next((path for path in tree.rglob("redis-cli") if path.is_file()), None):
+    # Some packages have the client too, with which the benchmarks compare. Debian's bash completion has
+    # the same name.
+    if client := next((path for path in tree.rglob("redis-cli") if path.parent.name == "bin"), None):
         programs[f"{kind}-cli"] = shutil.copy(client, files / "redis-cli")
     loader = next(files.glob("ld-linux-*"))
     for name, path in programs.items():

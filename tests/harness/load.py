@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from redis.crc import key_slot
 
 from tests.harness.resp import Connection, Error, packed, pairs
-from tests.harness.shards import owners, shards
+from tests.harness.shards import SLOTS, owners, shards
 
 # Commands in one batch, and fields of the big hash in one command.
 _BATCH = 500
@@ -77,9 +77,10 @@ class Data:
         expires = self.born + 3_600_000 + number if number % 7 == 0 else None
         return Item(key, kind, _VALUES[kind](number), expires, number % self.databases)
 
-    def fill(self, address: str) -> None:
-        """Write all keys to their owners, as the node at `address` sees them."""
-        for at, item, replies in _ask(owners(address), self.items(), _write):
+    def fill(self, address: str, *, standalone: bool = False) -> None:
+        """Write all keys to their owners, as the node at `address` sees them, or to a `standalone` server."""
+        nodes = dict.fromkeys(range(SLOTS), address) if standalone else owners(address)
+        for at, item, replies in _ask(nodes, self.items(), _write):
             errors = [reply for reply in replies if isinstance(reply, Error)]
             assert not errors, f"{at}: {item.key!r}: {errors}"
 

@@ -1,0 +1,67 @@
+"""The SOURCE arguments of `restore`: which are files with keys, and which are live servers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from clusterboot import manifest
+from clusterboot.addresses import Endpoint
+from clusterboot.commands.connect import Access, ConnectOptions, names_node, read_access
+from clusterboot.deadline import Deadline
+from clusterboot.disk.topology_file import STDIN
+from clusterboot.errors import usage_error
+from clusterboot.topology import MAX_NODES, Node, Topology
+from clusterboot.topology.address import AddressError, parse
+
+_TOPOLOGY_SUFFIXES = (".yaml", ".yml", ".json")
+
+
+class Live(NamedTuple):
+    """A live source: its `name` is an address, unless it `has_file`."""
+
+    name: str
+    access: Access
+    has_file: bool
+
+
+def is_live(source: Path) -> bool:
+    """Return whether a source is an address or a topology file."""
+    topology = source.suffix.lower() in _TOPOLOGY_SUFFIXES and source.name != manifest.NAME
+    return names_node(source) or str(source) == STDIN or topology
+
+
+def check_arguments(sources: Sequence[Path], file: Path) -> None:
+    """Raise UsageError for arguments that cannot be right, before any of them is printed."""
+    if file.suffix == ".rdb":
+        raise usage_error("the topology file is missing.", "name it last, after the RDB files")
+    if [*map(str, (*sources, file))].count(STDIN) > 1:
+        raise usage_error("only one topology can come from stdin.", "name a file for the other one")
+    for source in filter(names_node, sources):
+        _addresses(source)
+
+
+def live_sources(sources: Sequence[Path], options: ConnectOptions) -> Iterator[Live]:
+    """Yield how to reach each live source; raises UsageError."""
+    for source in filter(is_live, sources):
+        if names_node(source):
+            for address in _addresses(source):
+                name = str(address)
+                topology = Topology((Node(name, *address),))
+                yield Live(name, Access(topology, {name: (None, None)}, Deadline()), has_file=False)
+        else:
+            # A password that is typed is for the target, and must not be sent elsewhere.
+            yield Live(str(source), read_access(source, options._replace(ask_pass=False)), has_file=True)
+
+
+def _addresses(source: Path) -> list[Endpoint]:
+    try:
+        pattern = parse(str(source))
+        if pattern.count > MAX_NODES:
+            raise AddressError
+        return [Endpoint(host, port) for host, port, _ in pattern.addresses()]
+    except AddressError:
+        # The address is not repeated: it may have a password in it.
+        hint = "write it as in 10.0.0.9:6379; for a password or TLS, name a topology file instead"
+        raise usage_error("a source is not a valid HOST:PORT.", hint) from None

@@ -1,0 +1,204 @@
+"""A serving cluster as the source of `restore`, also while its slots move.
+
+SCAN on a node misses keys that arrive behind its cursor, or leave ahead of it. So a slot counts as read only
+if the node served it, unmarked, at every SCAN of one pass. Other slots are read again at their new owners.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from array import array
+from collections import defaultdict
+
+from clusterboot.command_lines import STATUS
+from clusterboot.errors import Cause, NodeFailed, Problem, refusal
+from clusterboot.events import Note
+from clusterboot.loop.discovery import reach_members
+from clusterboot.loop.survey import with_peers
+from clusterboot.nodes.views import View, Views
+from clusterboot.slots import ALL, Slots, union
+from clusterboot.topology import Node
+from clusterboot.transfer.batches import Batch, Origin, Scan, Work, strings
+from clusterboot.transfer.live_session import LiveSession
+from clusterboot.transfer.session import Session, refuse
+from clusterboot.transfer.shards import look_at_nodes, look_at_shards, owners
+from clusterboot.transfer.source import Totals
+from clusterboot.wire.ask import CLUSTER_NODES, PAUSE, until
+from clusterboot.wire.raw import RawConnection, RawReply, packed
+from clusterboot.wire.replies import Rejected, raise_errors
+
+# A slot that is marked for this many seconds was probably left half moved.
+_MOVE_SECONDS = 10.0
+_ELSEWHERE = ("MOVED ", "ASK ", "TRYAGAIN ", "CLUSTERDOWN Hash slot not served")
+_CLUSTER_NODES = packed(b"CLUSTER", b"NODES")
+
+# By database and slot, the hashes of the keys that were read before the slot moved.
+_Read = defaultdict[tuple[int, int], set[int]]
+
+
+class ClusterSource:
+    """The primaries of a cluster. Members that its topology lacks are asked at their announced addresses."""
+
+    def __init__(self, session: LiveSession) -> None:
+        self.name = session.name
+        self._session = session
+        self._unreached: set[str] = set()
+
+    async def origins(self) -> list[Origin]:
+        """Return the primaries; raises unless all slots can be read."""
+        session, views = self._session, await self._look()
+        marked = _marked(views)
+
+        async def still_marked() -> Slots:
+            nonlocal marked, views
+            views = await self._look()
+            marked &= _marked(views)
+            return marked
+
+        with session.explained():
+            if marked and await until(still_marked, min(_MOVE_SECONDS, session.deadline.left() / 2)):
+                refuse([_half_moved(marked, views)])
+            origins = [session.origin(await session.with_info(view), view.me.slots) for view in owners(views)]
+            await session.refuse_unreadable(origins)
+        return origins
+
+    async def for_each_batch(self, target: Views, work: Work) -> Totals:
+        """Call `work` with the keys of one primary after the other, until all slots have been read."""
+        run, read = self._session.run, _Read(set)
+        unread, keys = ALL, 0
+        while unread:
+            views, before = await self._look(), unread
+            stable = unread - _marked(views)
+            for view in owners(views):
+                if slots := view.me.slots & stable & unread:
+                    scan = await self._scan(view, slots, read, target, work)
+                    unread, keys = unread - Slots.from_numbers(scan.slots), keys + scan.keys
+            waiting = f"waiting for the {unread.named} of {self.name} to stop moving"
+            if run.waiting != (waiting := waiting if unread == before else ""):
+                run.waiting = waiting
+                run.report(Note(waiting))
+            await asyncio.sleep(4 * PAUSE if waiting else 0)
+        return Totals(keys)
+
+    async def _scan(self, view: View, slots: Slots, read: _Read, target: Views, work: Work) -> _NodeScan:
+        """Read some slots from a primary; the `slots` of the result are those that are complete."""
+        session = self._session
+        scan = _NodeScan(session.origin(view, slots), read)
+        try:
+            with session.explained():
+                # The look may be old. INFO says which databases have keys, and counts only for the slots that
+                # the node still serves after it.
+                view = await session.with_info(view)
+                view = with_peers(session.fleet, view, "", *await session.fleet.ask(view.name, CLUSTER_NODES))
+            scan = _NodeScan(session.origin(view, slots & _settled(view)), read)
+            await scan.run(session.run, target, work)
+        except NodeFailed as failed:
+            # A node that has given away its slots may be stopped at once.
+            problem = failed.problems[0]
+            if not (problem.source and problem.cause in Cause.MAY_PASS | Cause.CLUSTER_DOWN):
+                raise
+            if (later := (await self._look()).get(view.name)) and any(
+                s in scan.slots for s in later.me.slots
+            ):
+                raise
+            scan.slots.clear()
+        scan.remember()
+        return scan
+
+    async def _look(self) -> Views:
+        with self._session.explained():
+            return await look_at_shards(self._session, self._look_at_members)
+
+    async def _look_at_members(self, session: Session) -> tuple[Views, dict[str, Problem]]:
+        """Return the views of all members that answer, and by id the problems of the others."""
+        views, away = await look_at_nodes(session)
+
+        with_slots = {line.id for line in views.lines if line.slots}
+        # Trying a replica that is out of reach takes seconds, and it has nothing to read.
+        skipped = views.names.keys() | (self._unreached - with_slots)
+        first = next(node for node in session.topology.reached if node.name in views)
+        known = [views[first.name], *views.values()]
+        reached, failures = await reach_members(session.fleet, first.host, known, skipped)
+        self._unreached |= failures.keys()
+        nodes = [Node(view.name, *place) for place, view in reached.values()]
+        session.topology = session.topology._replace(nodes=(*session.topology.nodes, *nodes))
+        away = {node_id: why for node_id, why in failures.items() if node_id in with_slots} | away
+        away = {node_id: why for node_id, why in away.items() if node_id not in reached}
+        return views.updated({view.name: view for _, view in reached.values()}), away
+
+
+def _settled(view: View) -> Slots:
+    """Return the slots of which a node has all keys."""
+    return view.me.slots - view.me.marked
+
+
+def _marked(views: Views) -> Slots:
+    """Return the slots whose keys may be on two nodes."""
+    return union(view.me.marked for view in views.primaries)
+
+
+def _half_moved(slots: Slots, views: Views) -> Problem:
+    name = next(view.name for view in views.primaries if view.me.marked & slots)
+    message = f"moving the {slots.named} to or from {name} has not finished."
+    hint = f"wait until the move is done; if it was interrupted, '{STATUS}' says how to finish it"
+    return refusal("slots-open", message, name, hint=hint, commands=(STATUS,))
+
+
+class _NodeScan(Scan):
+    """A pass over a primary, which gives up the `slots` that move, and skips the keys that were `read`."""
+
+    def __init__(self, origin: Origin, read: _Read) -> None:
+        super().__init__(origin)
+        self._read = read
+        self._own_line = b""
+        self._redirected: set[tuple[int, int]] = set()
+        # By database, the slot and the hash of each key that is done: ten bytes per key.
+        self._done = defaultdict[int, "tuple[array[int], array[int]]"](lambda: (array("H"), array("q")))
+
+    async def _list(self, source: RawConnection, command: bytes) -> list[bytes]:
+        # A server runs the commands of one packet together, so no slot moves between these two.
+        nodes, *listed = strings(source, await source.ask("SCAN", _CLUSTER_NODES + command, 2))
+        flags = nodes.find(b" myself,")
+        line = nodes[nodes.rfind(b"\n", 0, max(0, flags)) + 1 :].partition(b"\n")[0]
+        if (state := line.split(b" ", 6)[-1]) != self._own_line:  # without the times of pings
+            origin, self._own_line = self.origin, state
+            view = with_peers(origin.fleet, origin.view, "", line.decode(errors="replace"))
+            self.slots.difference_update(origin.slots - _settled(view))
+        return listed
+
+    async def _handle(self, batch: Batch, work: Work) -> None:
+        async def remembering(wanted: Batch) -> None:
+            await work(wanted)
+            slots, hashes = self._done[wanted.database]
+            slots.extend(wanted.slots)
+            hashes.extend(map(hash, wanted.keys))
+
+        if self._read:
+            pairs = zip(batch.keys, batch.slots, strict=True)
+            fresh = [hash(key) not in self._read.get((batch.database, slot), ()) for key, slot in pairs]
+            self.others += fresh.count(False)
+            batch = batch.only(fresh)
+        await super()._handle(batch, remembering)
+
+    def _progress(self, session: Session) -> None:
+        # Slots that move back and forth all the time must not keep the run going forever.
+        this_pass = (id(self._read), self.origin.view.name, self.origin.slots)
+        session.deadline.progress(self.keys + self.others, of=this_pass)
+
+    def _rejected(self, batch: Batch, replies: list[RawReply]) -> None:
+        per_key = len(replies) // len(batch.keys)
+        for place, reply in enumerate(replies):
+            if isinstance(reply, Rejected) and reply.startswith(_ELSEWHERE):
+                self.slots.discard(batch.slots[place // per_key])
+                self._redirected.add((batch.database, hash(batch.keys[place // per_key])))
+            else:
+                raise_errors(batch.source.node, reply)
+
+    def remember(self) -> None:
+        """Note which keys of the slots that were given up are done, so that the next pass skips these."""
+        self.keys -= len(self._redirected)
+        if given_up := {*self.origin.slots} - self.slots:
+            for database, (slots, hashes) in self._done.items():
+                for slot, key_hash in zip(slots, hashes, strict=True):
+                    if slot in given_up and (database, key_hash) not in self._redirected:
+                        self._read[database, slot].add(key_hash)

@@ -1,0 +1,51 @@
+"""A live source of `restore`: whether it is a cluster, and how a standalone server is read."""
+
+from __future__ import annotations
+
+from clusterboot.errors import warning
+from clusterboot.nodes.views import View, Views
+from clusterboot.slots import ALL
+from clusterboot.transfer.batches import Origin, Scan, Work
+from clusterboot.transfer.cluster_source import ClusterSource
+from clusterboot.transfer.live_session import LiveSession
+from clusterboot.transfer.source import Source, Totals
+
+
+async def live_source(session: LiveSession) -> Source:
+    """Return the cluster or the standalone server of a session."""
+    first, *others = session.topology.nodes
+    if not others:
+        with session.explained():
+            view = await session.with_info(View(first.name, "", ()))
+        if view.info.get("cluster_enabled") != "1":
+            return ServerSource(session, view)
+    return ClusterSource(session)
+
+
+class ServerSource:
+    """A standalone server, which may be a replica."""
+
+    def __init__(self, session: LiveSession, view: View) -> None:
+        self.name = session.name
+        self._session = session
+        self._view = view
+
+    async def origins(self) -> list[Origin]:
+        """Return the server; raises unless its keys can be read."""
+        session = self._session
+        with session.explained():
+            origin = session.origin(await session.with_info(self._view), ALL)
+            await session.refuse_unreadable([origin])
+        if not origin.view.in_sync:
+            message = (
+                f"{origin.view.name} is a replica that is not in sync, so its keys may be old or missing."
+            )
+            hint = "name its primary as the source, if that is still running"
+            session.warn([warning("replica-behind", message, origin.view.name, hint=hint)])
+        return [origin]
+
+    async def for_each_batch(self, target: Views, work: Work) -> Totals:
+        """Call `work` with the keys of all databases."""
+        scan = Scan(*await self.origins())
+        await scan.run(self._session.run, target, work)
+        return Totals(scan.keys)

@@ -1,0 +1,57 @@
+"""What `restore` needs of a source of keys, and the simplest one: an RDB file."""
+
+from __future__ import annotations
+
+from typing import NamedTuple, Protocol
+
+from clusterboot.disk.rdb_files import RdbFile
+from clusterboot.nodes.views import Views
+from clusterboot.throwaway.rdb_server import Loaded, RdbServer
+from clusterboot.transfer.batches import Origin, Scan, Work
+from clusterboot.transfer.session import Session
+
+
+class Totals(NamedTuple):
+    """How many `keys` a source had in its slots, with those that have expired, and its `outdated` keys."""
+
+    keys: int
+    outdated: int = 0
+
+
+class Source(Protocol):
+    """An RDB file, a standalone server or a cluster. Its `name` is what the user has called it."""
+
+    name: str
+
+    async def origins(self) -> list[Origin]:
+        """Return the servers that have its keys now, one per shard."""
+
+    async def for_each_batch(self, target: Views, work: Work) -> Totals:
+        """Call `work` with all its keys."""
+
+
+class FileSource:
+    """An RDB file, which a local server loads when it is needed."""
+
+    def __init__(self, session: Session, file: RdbFile, server: RdbServer) -> None:
+        self.name = str(file.path)
+        self._session = session
+        self._file = file
+        self._server = server
+
+    async def origins(self) -> list[Origin]:
+        """Return the local server, with the file loaded."""
+        loaded = await self._load()
+        return [Origin(self.name, loaded.fleet, loaded.view, self._file.slots)]
+
+    async def for_each_batch(self, target: Views, work: Work) -> Totals:
+        """Call `work` with all keys in the slots of the file."""
+        scan = Scan(*await self.origins())
+        await scan.run(self._session, target, work)
+        return Totals((await self._load()).keys - scan.others, scan.others)
+
+    async def _load(self) -> Loaded:
+        attempt = object()  # each load counts its bytes from zero
+        return await self._server.load(
+            self._file, lambda size: self._session.deadline.progress(size, of=attempt)
+        )
