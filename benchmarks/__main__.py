@@ -117,7 +117,7 @@ def _restore(given: argparse.Namespace) -> Iterable[restoring.Restored]:
 
 
 def _import(given: argparse.Namespace) -> Iterable[importing.Imported]:
-    return importing.measure(_kinds(given, ("redis70", "redis810", "valkey91")), given.restored)
+    return importing.measure(_kinds(given, ("redis70", "redis810", "valkey91")), given.restored, given.runs)
 
 
 def _kinds(given: argparse.Namespace, default: Sequence[str]) -> list[str]:

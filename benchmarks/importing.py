@@ -10,6 +10,7 @@ makes the run a failure. redis-cli cannot copy keys whose names have a zero byte
 from __future__ import annotations
 
 import json
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -29,7 +30,7 @@ SHARE = 0.1
 
 @dataclass(frozen=True)
 class Imported(Result):
-    """One run: the seconds of each tool, and how many times as fast clusterboot was."""
+    """The seconds of each tool (a median for clusterboot), and how many times as fast clusterboot was."""
 
     server: str
     keys: int
@@ -43,20 +44,20 @@ class _PlainNames(Data):
         return super()._item(number)._replace(key=b"key:%d" % number)
 
 
-def measure(kinds: Iterable[str], keys: int) -> Iterator[Imported]:
-    """Copy once with each tool, on fresh servers of each kind."""
+def measure(kinds: Iterable[str], keys: int, runs: int) -> Iterator[Imported]:
+    """Copy once with redis-cli and `runs` times with clusterboot, on fresh servers of each kind."""
     for kind in kinds:
         with (
             Servers(kind, 1, slowlog=False, extra=("--cluster-enabled", "no")) as source,
             Servers(kind, 3, slowlog=False) as target,
             tempfile.TemporaryDirectory() as folder,
         ):
-            imported = _once(source, target, _PlainNames(keys), Path(folder, "target.yaml"))
-        print(imported, file=sys.stderr, flush=True)
-        yield imported
+            result = _once(source, target, _PlainNames(keys), Path(folder, "target.yaml"), runs)
+        print(result, file=sys.stderr, flush=True)
+        yield result
 
 
-def _once(source: Servers, target: Servers, data: Data, topology: Path) -> Imported:
+def _once(source: Servers, target: Servers, data: Data, topology: Path, runs: int) -> Imported:
     [old], new = source.addresses, target.addresses[0]
     clusterboot = (sys.executable, "-m", "clusterboot", "-q")
     topology.write_text(json.dumps({"version": 1, "nodes": target.addresses}))
@@ -73,9 +74,13 @@ def _once(source: Servers, target: Servers, data: Data, topology: Path) -> Impor
             raise RuntimeError(f"{target.kind}, {command[0]}: {problems}")
         return took
 
-    ours = seconds([*clusterboot, "restore", old, topology])
-    theirs = seconds([cli(target.kind), "--cluster", "import", new, "--cluster-from", old, "--cluster-copy"])
-    return Imported(target.kind, data.keys, round(theirs, 1), round(ours, 1), round(theirs / ours, 1))
+    restored = statistics.median(seconds([*clusterboot, "restore", old, topology]) for _ in range(runs))
+    imported = seconds(
+        [cli(target.kind), "--cluster", "import", new, "--cluster-from", old, "--cluster-copy"]
+    )
+    return Imported(
+        target.kind, data.keys, round(imported, 1), round(restored, 1), round(imported / restored, 1)
+    )
 
 
 def targets(results: Iterable[Imported]) -> Iterator[Target]:
@@ -91,7 +96,7 @@ HEADS = ("server", "redis-cli s", "keys/s", "clusterboot s", "keys/s", "times as
 def rows(results: Iterable[Imported]) -> Iterator[tuple[object, ...]]:
     """Yield the rows of the table with HEADS."""
     for run in results:
-        theirs, ours = (
+        imported, restored = (
             f"{round(run.keys / seconds, -2):,.0f}" for seconds in (run.redis_cli, run.clusterboot)
         )
-        yield run.server, run.redis_cli, theirs, run.clusterboot, ours, run.times
+        yield run.server, run.redis_cli, imported, run.clusterboot, restored, run.times

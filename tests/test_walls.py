@@ -54,7 +54,7 @@ ROOMS: dict[str, str] = {
     "render": PURE_ROOMS,
     "commands": (
         f"{PURE_ROOMS} background deadline wire disk local settings loop bootstrap roll throwaway "
-        "transfer backup restore render"
+        "manifest transfer backup restore render"
     ),
     "cli": "errors commands",
     "__main__": "cli",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import resource
 import shlex
 import sys
 from collections.abc import Iterator, Sequence
@@ -67,10 +68,14 @@ def _run(shell: Shell, arguments: Arguments, options: ConnectOptions, resume: st
     if options.timeout is None:
         limit_only_standstill(access.deadline)
     topology, files = access.topology, rdb_files([source for source in sources if not is_live(source)])
+    # Both are lazy: a live source needs no server program.
     binaries = (
-        [find_server(server)] if server else installed_servers(topology.servers.command, "--server PATH")
+        map(find_server, [server]) if server else installed_servers(topology.servers.command, "--server PATH")
     )
     console = shell.console(stderr=True)
+    if live:  # each fleet only makes room for its own connections
+        with suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
 
     def begin() -> None:
         shell.changed = True

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
 from itertools import compress
 from typing import NamedTuple, cast
@@ -12,15 +12,17 @@ from typing import NamedTuple, cast
 from clusterboot.loop.node_keys import used_databases
 from clusterboot.nodes.memory import data_size, memory
 from clusterboot.nodes.views import View, Views, number
-from clusterboot.slots import Slots, slot_of_bytes
+from clusterboot.slots import COUNT, Slots, slots_of
 from clusterboot.transfer.router import Router
 from clusterboot.transfer.session import Session, run_all
 from clusterboot.wire.ask import Asker
-from clusterboot.wire.raw import RawConnection, RawReply, for_each_key, packed
+from clusterboot.wire.raw import RawConnection, RawReply, any_rejected, for_each_key, packed
 from clusterboot.wire.replies import Rejected, raise_errors
 
-# A batch keeps the clients of a server waiting for a few milliseconds.
-_MAX_KEYS, _MAX_BYTES, _MIN_BYTES = 500, 2 * 2**20, 2**16
+# A server reads a batch in pieces, and serves its other clients in between.
+_MAX_KEYS, _MAX_BYTES, _MIN_BYTES = 2000, 2 * 2**20, 2**16
+# A target with a maxmemory needs room for all batches that are under way.
+_MAX_KEYS_IF_LIMITED = 500
 # Batches under way at once: the source, this process and the target each work on one.
 _AT_ONCE = 3
 
@@ -46,16 +48,11 @@ class Origin(NamedTuple):
         return max(1, data_size(self.view.info) // max(1, self.view.keys))
 
     @property
-    def free_memory(self) -> int | None:
-        """The bytes below its maxmemory, if it has one. Its replies count towards that limit."""
-        used, limit = memory(self.view)
-        return None if limit is None else limit - (used or 0)
-
-    @property
     def batch_bytes(self) -> int:
-        """How many bytes a batch may have."""
-        free = self.free_memory
-        return _MAX_BYTES if free is None else max(_MIN_BYTES, min(_MAX_BYTES, free // (2 * _AT_ONCE)))
+        """How many bytes a batch may have: replies count towards the maxmemory of a server."""
+        used, limit = memory(self.view)
+        share = (limit - used) // (2 * _AT_ONCE) if used and limit else _MAX_BYTES
+        return max(_MIN_BYTES, min(_MAX_BYTES, share))
 
     @property
     def expiry_command(self) -> str:
@@ -76,20 +73,6 @@ class Batch(NamedTuple):
     def only(self, wanted: list[bool]) -> Batch:
         """Return the batch with the keys that are `wanted`."""
         return self._replace(keys=[*compress(self.keys, wanted)], slots=[*compress(self.slots, wanted)])
-
-    def parts(self, sizes: Mapping[bytes, int]) -> Iterator[Batch]:
-        """Yield the batch in parts that are small enough; `sizes` has the bytes of large keys.
-
-        Newer servers list their keys slot by slot, so large keys with one hash tag come together.
-        """
-        start, total, limit = 0, 0, self.scan.origin.batch_bytes
-        for place, key in enumerate(self.keys if sizes else ()):
-            size = sizes.get(key, 0)
-            if total and total + size > limit:
-                yield self._replace(keys=self.keys[start:place], slots=self.slots[start:place])
-                start, total = place, 0
-            total += size
-        yield self._replace(keys=self.keys[start:], slots=self.slots[start:])
 
     async def sizes(self) -> list[int]:
         """Return the bytes of memory that each key takes; 0 for a key that is gone."""
@@ -135,7 +118,8 @@ class Scan:
     async def run(self, session: Session, views: Views, work: Work) -> None:
         """Call `work` with the keys, in batches for the cluster of `views`."""
         origin = self.origin
-        size = b"%d" % max(1, min(_MAX_KEYS, origin.batch_bytes // origin.average_size))
+        most = _MAX_KEYS_IF_LIMITED if any(memory(view)[1] for view in views.primaries) else _MAX_KEYS
+        size = b"%d" % max(1, min(most, origin.batch_bytes // origin.average_size))
         cursors = dict.fromkeys(used_databases(origin.view), b"")
         scanning = asyncio.Lock()
 
@@ -150,7 +134,7 @@ class Scan:
                         command = packed(b"SCAN", cursors[database] or b"0", b"COUNT", size)
                         with origin.explained():
                             cursors[database], *keys = await self._list(source, command)
-                    batch = Batch(self, database, keys, [*map(slot_of_bytes, keys)], source, target)
+                    batch = Batch(self, database, keys, slots_of(keys), source, target)
                     await self._handle(batch, work)
                     self._progress(session)
 
@@ -172,7 +156,8 @@ class Scan:
         return strings(source, await source.ask("SCAN", command, 1))
 
     async def _handle(self, batch: Batch, work: Work) -> None:
-        wanted = batch.only([*map(self.slots.__contains__, batch.slots)])
+        whole = len(self.slots) == COUNT or self.slots.issuperset(batch.slots)
+        wanted = batch if whole else batch.only([slot in self.slots for slot in batch.slots])
         self.keys += len(wanted.keys)
         self.others += len(batch.keys) - len(wanted.keys)
         if wanted.keys:
@@ -186,9 +171,13 @@ class Scan:
         with self.origin.explained():
             commands = b"".join(for_each_key(names, batch.keys))
             replies = await batch.source.ask(names[0], commands, len(names) * len(batch.keys))
-            if Rejected in map(type, replies):
+            if any_rejected(replies):
                 self._rejected(batch, replies)
         return replies
+
+    async def parts(self, batch: Batch) -> list[Batch]:
+        """Return a batch in parts whose values can be read at once. In random order, big keys rarely meet."""
+        return [batch]
 
     def _rejected(self, batch: Batch, replies: list[RawReply]) -> None:
         raise_errors(batch.source.node, *replies)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from array import array
 from collections import defaultdict
+from itertools import accumulate
 
 from clusterboot.command_lines import STATUS
 from clusterboot.errors import Cause, NodeFailed, Problem, refusal
@@ -24,11 +25,13 @@ from clusterboot.transfer.session import Session, refuse
 from clusterboot.transfer.shards import look_at_nodes, look_at_shards, owners
 from clusterboot.transfer.source import Totals
 from clusterboot.wire.ask import CLUSTER_NODES, PAUSE, until
-from clusterboot.wire.raw import RawConnection, RawReply, packed
+from clusterboot.wire.raw import RawConnection, RawReply, for_each_key, packed
 from clusterboot.wire.replies import Rejected, raise_errors
 
 # A slot that is marked for this many seconds was probably left half moved.
 _MOVE_SECONDS = 10.0
+# Keys with hash tags that are read at once if the user may not run MEMORY USAGE.
+_UNMEASURED_KEYS = 20
 _ELSEWHERE = ("MOVED ", "ASK ", "TRYAGAIN ", "CLUSTERDOWN Hash slot not served")
 _CLUSTER_NODES = packed(b"CLUSTER", b"NODES")
 
@@ -120,11 +123,14 @@ class ClusterSource:
         known = [views[first.name], *views.values()]
         reached, failures = await reach_members(session.fleet, first.host, known, skipped)
         self._unreached |= failures.keys()
-        nodes = [Node(view.name, *place) for place, view in reached.values()]
-        session.topology = session.topology._replace(nodes=(*session.topology.nodes, *nodes))
-        away = {node_id: why for node_id, why in failures.items() if node_id in with_slots} | away
-        away = {node_id: why for node_id, why in away.items() if node_id not in reached}
-        return views.updated({view.name: view for _, view in reached.values()}), away
+        views = views.updated({view.name: view for _, view in reached.values()})
+        # The topology may have an address that does not work, or a node that has left.
+        outdated = [id_ for id_ in away if id_ not in views.outside and views.served == ALL]
+        dropped = {away.pop(id_).node for id_ in outdated}
+        nodes = [node for node in session.topology.nodes if node.name not in dropped]
+        nodes += [Node(view.name, *place) for place, view in reached.values()]
+        session.topology = session.topology._replace(nodes=tuple(nodes))
+        return views, {id_: why for id_, why in failures.items() if id_ in with_slots} | away
 
 
 def _settled(view: View) -> Slots:
@@ -179,6 +185,18 @@ class _NodeScan(Scan):
             self.others += fresh.count(False)
             batch = batch.only(fresh)
         await super()._handle(batch, remembering)
+
+    async def parts(self, batch: Batch) -> list[Batch]:
+        """Measure a batch that has hash tags: a node lists keys slot by slot, so all of them may be big."""
+        if b"{" not in b"".join(batch.keys):
+            return [batch]
+        with self.origin.explained():
+            commands = b"".join(for_each_key(["MEMORY USAGE"], batch.keys))
+            replies = await batch.source.ask("MEMORY USAGE", commands, len(batch.keys))
+        limit = self.origin.batch_bytes
+        sizes = (size if isinstance(size, int) else limit // _UNMEASURED_KEYS for size in replies)
+        numbers = [total // limit for total in accumulate(sizes)]
+        return [batch.only([number == part for number in numbers]) for part in dict.fromkeys(numbers)]
 
     def _progress(self, session: Session) -> None:
         # Slots that move back and forth all the time must not keep the run going forever.

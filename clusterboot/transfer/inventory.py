@@ -18,7 +18,7 @@ from clusterboot.transfer.batches import Batch, Origin
 from clusterboot.transfer.libraries import obstacle
 from clusterboot.transfer.session import Session, refuse
 from clusterboot.transfer.shards import owners
-from clusterboot.transfer.source import Source
+from clusterboot.transfer.source import FileSource, Source
 from clusterboot.transfer.target_checks import SIZE_LIMITS, lacking_modules, lacks_databases, module_missing
 from clusterboot.wire.raw import for_each_key
 from clusterboot.wire.replies import Rejected, no_permission, raise_errors
@@ -32,16 +32,13 @@ _PER_COMMAND = 64
 _RESERVE = 1.1
 # Smaller keys are never refused, and never block a server.
 _BIG = 2**20
-# A whole batch of smaller keys is still only a few megabytes.
-_LARGE = 2**13
 
 
 class Inventory:
     """The totals of all sources that were added.
 
     `existing` is how many of their `keys` the target already has, and `needed` the extra bytes per primary.
-    These two are known only in a dry run, or if a primary has a maxmemory. `large_keys` has the sizes of the
-    keys that must not all be read at once.
+    These two are known only in a dry run, or if a primary has a maxmemory.
     """
 
     def __init__(
@@ -52,13 +49,12 @@ class Inventory:
         self._policy = policy
         self._measures_keys = dry_run or any(memory(view)[1] for view in owners(views))
         self._asks_target = self._measures_keys and any(view.keys for view in owners(views))
-        self._max_value = max_value
+        self.max_value = max_value
         self.shards = self.keys = self.outdated = self.expired = self.existing = 0
         self.needed: Counter[str] = Counter()
         self.libraries: dict[str, Library] = {}
         self._sent: Counter[str] = Counter()
         self._largest: Counter[str] = Counter()
-        self.large_keys: dict[bytes, int] = {}
         self._seen: dict[Source, set[int]] = {}
 
     async def add(self, source: Source, *, may_overlap: bool) -> None:
@@ -71,16 +67,15 @@ class Inventory:
                 with origin.explained():
                     self._add_libraries(source, await libraries(origin.fleet, origin.view))
         lacking = lacking_modules(views, origins)
-        if self._measures_keys or may_overlap or lacking or any(map(self._may_have_big_keys, origins)):
+        blocks_at = min(view.node_timeout for view in owners(views)) / 2 / MAX_SECONDS_PER_BYTE
+        # A live source is spared a second pass for that: its keys may grow after it anyway.
+        big = isinstance(source, FileSource) and data_size(origins[0].view.info) > min(
+            blocks_at, self.max_value
+        )
+        if self._measures_keys or may_overlap or lacking or big:
             await self._add_keys(source, origins, lacking, may_overlap=may_overlap)
         else:  # skip the scan, which takes a third of the run
             self.keys += sum(origin.view.keys for origin in origins)
-
-    def _may_have_big_keys(self, origin: Origin) -> bool:
-        """Return whether a server has enough data for a key that blocks a node, or a reply that fills it."""
-        blocks_at = min(view.node_timeout for view in owners(self._views)) / 2 / MAX_SECONDS_PER_BYTE
-        limits = (blocks_at, self._max_value, origin.free_memory)
-        return any(limit is not None and data_size(origin.view.info) > limit for limit in limits)
 
     async def _add_keys(
         self, source: Source, origins: Sequence[Origin], lacking: Mapping[str, str], *, may_overlap: bool
@@ -96,8 +91,7 @@ class Inventory:
                 raise Refused(module_missing(source.name, kind, *next(iter(lacking.items()))))
             sizes = await batch.sizes()
             batch, sizes = batch.only([*map(bool, sizes)]), [*filter(None, sizes)]
-            if max(sizes, default=0) > _LARGE:
-                await self._check_big_keys(batch, sizes)
+            await self._check_big_keys(batch, sizes)
             for slot, size, growth in zip(batch.slots, sizes, await self._growth(batch, sizes), strict=True):
                 owner = batch.target.owners[slot]
                 needed[owner] += growth
@@ -155,15 +149,13 @@ class Inventory:
     async def _check_big_keys(self, batch: Batch, sizes: list[int]) -> None:
         """Refuse a key that its owner does not take in one piece, and warn of one that blocks it for long."""
         for key, slot, size in zip(batch.keys, batch.slots, sizes, strict=True):
-            if size > _LARGE:
-                self.large_keys[key] = max(size, self.large_keys.get(key, 0))
             if size <= _BIG:
                 continue
             owner, origin = self._views[batch.target.owners[slot]], batch.scan.origin
             self._largest[owner.name] = max(size, self._largest[owner.name])
-            if size > self._max_value:
+            if size > self.max_value:
                 values = await batch._replace(keys=[key], slots=[slot]).values()
-                refuse(_too_long(key, len(dump)) for _, _, dump, _ in values if len(dump) >= self._max_value)
+                refuse(too_long(key, len(dump)) for _, _, dump, _ in values if len(dump) >= self.max_value)
             if size * MAX_SECONDS_PER_BYTE > owner.node_timeout / 2:
                 name = key.decode(errors="surrogateescape")
                 with origin.explained():
@@ -194,7 +186,8 @@ class Inventory:
                 yield refusal("too-little-memory", message, view.name, hint=hint)
 
 
-def _too_long(key: bytes, size: int) -> Problem:
+def too_long(key: bytes, size: int) -> Problem:
+    """Return the refusal of a key whose DUMP has more bytes than the target takes."""
     message = f"the key {_shown(key)} is {megabytes(size)}, more than the nodes accept in one command."
     enough = {setting: max(size * 5 // 4, default) for setting, default in SIZE_LIMITS.items()}
     commands = tuple(call((), f"CONFIG SET {setting} {value}") for setting, value in enough.items())

@@ -13,18 +13,24 @@ from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import Views, number
 from clusterboot.results import Existing
 from clusterboot.transfer.batches import Batch, Value
-from clusterboot.transfer.inventory import Inventory
+from clusterboot.transfer.inventory import Inventory, too_long
 from clusterboot.transfer.router import Router
-from clusterboot.transfer.session import Session
+from clusterboot.transfer.session import Session, refuse
 from clusterboot.transfer.source import Source
 from clusterboot.wire.ask import ask_all, ask_or_raise, now, text
+from clusterboot.wire.raw import HEADER
 from clusterboot.wire.replies import Rejected, explain
 
-_RESTORE = b"*%d\r\n$7\r\nRESTORE\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n$6\r\nABSTTL\r\n%b"
-_REPLACE = b"$7\r\nREPLACE\r\n"
+_START, _NO_TTL, _END = b"*%d\r\n$7\r\nRESTORE\r\n", b"\r\n$1\r\n0\r\n", b"\r\n$6\r\nABSTTL\r\n"
+_NOT_OK = Rejected("its reply is not OK", command="RESTORE")
 _PROGRESS_SECONDS = 0.1
 # Bytes of a command besides the value, and an upper bound for what one command adds to a backlog.
 _OVERHEAD, _MAX_BACKLOG_SHARE = 150, 2**20
+
+
+def _ttl(expires: int) -> bytes:
+    digits = b"%d" % expires
+    return b"\r\n%b%b\r\n" % (HEADER[len(digits)], digits)
 
 
 class KeyWriter:
@@ -59,18 +65,20 @@ class KeyWriter:
         self._session.report(Copied(done, max(done, self._inventory.keys), self.size, now() - self._start))
 
     async def _write(self, batch: Batch) -> None:
-        for part in batch.parts(self._inventory.large_keys):
+        for part in await batch.scan.parts(batch):
             await self._write_part(part)
 
     async def _write_part(self, batch: Batch) -> None:
         target, values = batch.target, await batch.values()
+        limit = self._inventory.max_value
+        refuse([too_long(key, len(dump)) for key, _, dump, _ in values if len(dump) >= limit])
         incoming = self._memory_for(batch, values) if self._limited else Counter()
         self._under_way += incoming
         await self._check_memory({name: self._under_way[name] for name in incoming})
         # Without REPLACE first: that is how the keys that exist are counted.
-        existing = await self._restore(target, values, b"")
+        existing = await self._restore(target, values, overwrite=False)
         if self._policy == "replace":
-            await self._restore(target, existing, _REPLACE)
+            await self._restore(target, existing, overwrite=True)
             self.replaced += len(existing)
         else:
             self.kept += len(existing)
@@ -89,26 +97,29 @@ class KeyWriter:
                 sizes[owner] += command + max(len(dump), average) + min(command, _MAX_BACKLOG_SHARE)
         return sizes
 
-    async def _restore(self, target: Router, values: Sequence[Value], option: bytes) -> list[Value]:
+    async def _restore(self, target: Router, values: Sequence[Value], *, overwrite: bool) -> list[Value]:
         """Send RESTORE for each value, and return those whose keys exist."""
-        words = 6 if option else 5
+        start, end = (_START % 6, _END + b"$7\r\nREPLACE\r\n") if overwrite else (_START % 5, _END)
         commands = [
-            _RESTORE % (words, len(key), key, len(time := b"%d" % expires), time, len(dump), dump, option)
-            for key, _, dump, expires in values
+            b"".join(
+                (start, HEADER[len(key)], key, _ttl(at) if at else _NO_TTL, HEADER[len(dump)], dump, end)
+            )
+            for key, _, dump, at in values
         ]
         slots = [slot for _, slot, _, _ in values]
         replies = await target.ask("RESTORE", slots, commands)
-        self.receivers |= {target.owners[slot] for slot in slots}
+        self.receivers.update(map(target.owners.__getitem__, slots))
+        sizes = [len(value[2]) for value, reply in zip(values, replies, strict=True) if reply == b"OK"]
+        self.keys += len(sizes)
+        self.size += sum(sizes)
+        if len(sizes) == len(values):
+            return []
         existing, problems = [], {}
-        for value, reply in zip(values, replies, strict=True):
-            _, slot, dump, _ = value
-            if not isinstance(reply, Rejected):
-                self.keys += 1
-                self.size += len(dump)
-            elif reply.startswith("BUSYKEY"):
+        for value, slot, reply in zip(values, slots, replies, strict=True):
+            if isinstance(reply, Rejected) and reply.startswith("BUSYKEY"):
                 existing.append(value)
-            elif (node := target.owners[slot]) not in problems:
-                problems[node] = explain(reply, node)
+            elif reply != b"OK" and (node := target.owners[slot]) not in problems:
+                problems[node] = explain(reply if isinstance(reply, Rejected) else _NOT_OK, node)
         if problems:
             raise NodeFailed(*problems.values())
         return existing

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from shlex import quote
 
+from clusterboot.command_lines import STATUS
 from clusterboot.errors import Cause, ClusterbootError, Problem, from_problems, node_problem
 from clusterboot.loop.refuse import missing_permissions
 from clusterboot.nodes.parsing import parse_info
@@ -20,12 +22,13 @@ from clusterboot.wire.replies import loading
 
 # The usual hints are for the nodes of a cluster that clusterboot manages.
 _HINTS = {
+    Cause.NOT_LISTENING: "check its host and port, and that it is running",
+    Cause.WRONG_LOGIN: "check 'auth' in its topology; --ask-pass is only for the target",
     Cause.NO_CLUSTER_NODE: "name each standalone server as a source of its own",
     Cause.NO_COMMAND: "save an RDB file of the source, and restore that",
 }
-_LOGIN_HINT = "check 'auth' in its topology; --ask-pass is only for the target"
 _ADDRESS_HINT = (
-    "for a password or TLS, name a topology file instead: 'clusterboot init old.yaml {} --password-env "
+    "check the port. For a password or TLS, name a topology file instead: 'clusterboot init old.yaml {} --password-env "
     "OLD_PASSWORD' writes one, and takes --username and --tls too"
 )
 
@@ -38,20 +41,25 @@ class LiveSession(Session):
         self.run = run
         self.name = name
         run.sources.append(self)
-        self._hints = _HINTS | {Cause.WRONG_LOGIN: _LOGIN_HINT}
-        if not has_file:
-            self._hints |= dict.fromkeys((Cause.WRONG_LOGIN, Cause.NO_SERVER), _ADDRESS_HINT.format(name))
+        self._has_file = has_file
         self._run_ids: dict[str, str] = {}
 
     def explain(self, problem: Problem) -> Problem:
         """Return a problem that says that it is about the source, with advice that fits."""
         if problem.source:
             return problem
-        problem = look_before_start(problem, self.views)
-        if hint := self._hints.get(problem.cause):
+        if (hint := self._hint(problem.cause)) and STATUS not in problem.advice and problem.advice:
             problem = problem.with_hint(hint)
+        problem = look_before_start(problem, self.views)
         start = "the source " if problem.message.startswith(self.name) else f"in the source {self.name}, "
         return problem._replace(message=start + problem.message, source=self.name)
+
+    def _hint(self, cause: Cause) -> str | None:
+        # A port with TLS closes the connection, or sends what is not a reply.
+        needs_file = Cause.WRONG_LOGIN | Cause.NO_SERVER | Cause.HUNG_UP
+        if cause in needs_file and not (self._has_file or self._run_ids):
+            return _ADDRESS_HINT.format(quote(self.name))
+        return _HINTS.get(cause)
 
     @contextmanager
     def explained(self) -> Iterator[None]:

@@ -15,13 +15,17 @@ from clusterboot.nodes.views import Views
 from clusterboot.slots import COUNT, Slots
 from clusterboot.transfer.session import Session
 from clusterboot.wire.ask import PAUSE, ask_all
-from clusterboot.wire.raw import RawConnection, RawReply
+from clusterboot.wire.raw import RawConnection, RawReply, any_rejected
 from clusterboot.wire.replies import Rejected
 
 # A command with such a reply has not run, and is sent again once its slot has an owner that serves it.
 _NOT_NOW = ("MOVED ", "ASK ", "TRYAGAIN ", "CLUSTERDOWN ")
 # Max bytes of the reply to one command.
 _MAX_REPLY = 2**16
+
+
+def _not_now(reply: RawReply) -> bool:
+    return isinstance(reply, Rejected) and reply.startswith(_NOT_NOW)
 
 
 class Router:
@@ -54,12 +58,10 @@ class Router:
             answers, problems = await ask_all(sent, partial(self._send, name, sent))
             if problems:
                 raise NodeFailed(*problems.values())
-            places = []
             for node, own in by_owner.items():
                 for place, reply in zip(own, answers[node], strict=False):
                     replies[place] = reply
-                    if isinstance(reply, Rejected) and reply.startswith(_NOT_NOW):
-                        places.append(place)
+            places = [place for place in places if _not_now(replies[place])] if any_rejected(replies) else []
             if places:
                 await self._wait_for(Slots.from_numbers(slots[place] for place in places), replies[places[0]])
         if self._session.waiting:

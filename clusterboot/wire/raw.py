@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
-from io import BytesIO
+from itertools import chain
 from math import inf
 from typing import TypeAlias
 
@@ -22,7 +22,18 @@ RawReply: TypeAlias = bytes | int | Rejected | None
 
 _CHUNK = 2**20
 _MAX_LINE = 2**16
-_BULK, _ARRAY, _INTEGER = b"$*:"
+_CACHED_SIZES = 1000
+_SIZES = {b"$%d" % size: size for size in range(_CACHED_SIZES)}
+_COMMON: dict[bytes, RawReply] = {b"+OK": b"OK", b":-1": -1, b"$-1": None}
+
+
+class _Headers(dict[int, bytes]):
+    def __missing__(self, size: int) -> bytes:
+        return b"$%d\r\n" % size
+
+
+HEADER = _Headers({size: line + b"\r\n" for line, size in _SIZES.items()})
+"""What comes before a string of each size. Looking it up is faster than formatting it."""
 
 
 def packed(*words: bytes) -> bytes:
@@ -34,7 +45,24 @@ def for_each_key(names: Iterable[str], keys: Iterable[bytes]) -> list[bytes]:
     """Return for each key the commands with these `names`, such as "MEMORY USAGE", as RESP."""
     starts = [packed(*name.encode().split(), b"").removesuffix(b"$0\r\n\r\n") for name in names]
     starts.append(b"")  # so that `join` puts the key after the last command too
-    return [(b"$%d\r\n%b\r\n" % (len(key), key)).join(starts) for key in keys]
+    return [(HEADER[len(key)] + key + b"\r\n").join(starts) for key in keys]
+
+
+def any_rejected(replies: Iterable[RawReply]) -> bool:
+    """Return whether one of many replies is an error."""
+    return Rejected in {*map(type, replies)}
+
+
+def _pieces(size: int, lines: Iterable[bytes]) -> list[bytes]:
+    """Return the lines of a string of `size` bytes with line breaks in it, as far as they have arrived."""
+    pieces, length = [], -2
+    for line in lines:
+        pieces.append(line)
+        if (length := length + 2 + len(line)) >= size:
+            break
+    if length > size:
+        raise ValueError("a string that is longer than announced")
+    return pieces
 
 
 class RawConnection:
@@ -87,40 +115,53 @@ class RawConnection:
             )
 
     async def _replies(self, name: str, number: int, max_bytes: float) -> list[RawReply]:
-        # A single loop, because a copy spends most of its time here.
         replies: list[RawReply] = []
-        received = BytesIO()
+        rest, missing = b"", 1
         while len(replies) < number:
-            line = received.readline()
-            if line[-1:] != b"\n":
-                begun, length = line, len(line) + 1
-            elif line[0] == _BULK and (size := int(line[1:])) >= 0:
-                value, end = received.read(size), received.read(2)
-                if end == b"\r\n":
-                    replies.append(value)
-                    continue
-                begun, length = line + value + end, len(line) + size + 2
-            elif line[0] == _ARRAY:
-                number += max(0, int(line[1:])) - 1  # its items are read as replies of their own
-                continue
-            else:
-                replies.append(int(line[1:]) if line[0] == _INTEGER else self._line_reply(name, line[:-2]))
-                continue
-            # Only the beginning of a reply has arrived.
-            max_bytes -= received.tell() - len(begun)
-            if not len(begun) < length <= max_bytes or len(line) > _MAX_LINE:
+            if not 0 < missing <= max_bytes:
                 raise ValueError("a reply that is too long")
-            received = BytesIO(await self._extended(begun, length - len(begun)))
+            data = await self._extended(rest, missing)
+            max_bytes -= len(data) - len(rest)
+            rest, missing, more = self._parse(name, data, replies)
+            number += more
+        if len(replies) > number:
+            raise ValueError("more replies than commands")
         return replies
+
+    def _parse(self, name: str, data: bytes, replies: list[RawReply]) -> tuple[bytes, int, int]:
+        """Add the complete replies in `data` to `replies`.
+
+        Returns the rest of the data, how many bytes it lacks at least, and how many more replies are to come
+        because the items of lists count as replies.
+        """
+        # A copy spends most of its time here, and one `split` is much faster than reading reply by reply.
+        *complete, last = data.split(b"\r\n")
+        lines, more = iter(complete), 0
+        for line in lines:
+            if line in _COMMON:
+                replies.append(_COMMON[line])
+            elif (size := _SIZES.get(line)) is not None or line[:1] == b"$":
+                size = size or int(line[1:])
+                if (value := next(lines, None)) is None or len(value) != size:
+                    pieces = _pieces(size, chain(() if value is None else (value,), lines))
+                    if not pieces or len(value := b"\r\n".join(pieces)) < size:
+                        rest = b"\r\n".join([line, *pieces, last])
+                        return rest, len(line) + size + 4 - len(rest), more
+                replies.append(value)
+            elif line[:1] == b"*":
+                more += max(0, int(line[1:])) - 1
+            else:
+                replies.append(int(line[1:]) if line[:1] == b":" else self._line_reply(name, line))
+        if len(last) > _MAX_LINE:
+            raise ValueError("a line that is too long")
+        return last, 1, more
 
     def _line_reply(self, name: str, line: bytes) -> RawReply:
         if line[:1] == b"+":
             return line[1:]
         if line[:1] == b"-":
             return Rejected(line[1:].decode(errors="replace"), self._user, name)
-        if line != b"$-1":
-            raise ValueError("not a reply in RESP2")
-        return None
+        raise ValueError("not a reply in RESP2")
 
     async def _extended(self, data: bytes, missing: int) -> bytes:
         """Return `data` with at least `missing` more bytes."""

@@ -17,6 +17,7 @@ from tests.servers.pool import Nodes, read_until
 
 # A node that is alone does not know its own address.
 SETTINGS = ("--repl-diskless-sync-delay", "0", "--cluster-announce-ip", "127.0.0.1")
+STANDALONE = ("--cluster-enabled", "no")
 LIBRARY = "#!lua name=orders\nredis.register_function('answer', function() return 42 end)"
 
 
@@ -67,9 +68,12 @@ class Cluster(Nodes):
         return process
 
 
-def release(process: Any, after: float = 0) -> None:
-    """Let a held restore continue, as if it had been stopped for `after` more seconds."""
-    print(after, file=process.stdin, flush=True)
+def release(process: Any, after: int = 0, again_after: int = 0) -> None:
+    """Let a held restore continue, as if it had been stopped for `after` more seconds.
+
+    It is held again after `again_after` batches, unless that is 0.
+    """
+    print(after, again_after, file=process.stdin, flush=True)
 
 
 def names_in(folder: Path) -> list[str]:

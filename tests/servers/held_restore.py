@@ -1,6 +1,7 @@
 """clusterboot, but the whole process pauses after the first batch of a restore, until a line comes on stdin.
 
-The line has a number of seconds, by which the clock then jumps.
+The line has a number of seconds, by which the clock then jumps, and the number of batches after which the
+process pauses again (0: never). Batches are small, so that a few thousand keys make many.
 """
 
 from __future__ import annotations
@@ -10,21 +11,25 @@ import sys
 import time
 
 from clusterboot.cli.main import main
+from clusterboot.transfer import batches
 from clusterboot.transfer.key_writer import KeyWriter
 
 write, monotonic = KeyWriter._write, time.monotonic
+batches_left = 1
 
 
 async def write_and_wait(writer, batch):
+    global batches_left
     await write(writer, batch)
-    if KeyWriter._write is not write:
-        KeyWriter._write = write
+    batches_left -= 1
+    if batches_left == 0:
         print("held", file=sys.stderr, flush=True)
-        seconds = float(sys.stdin.readline())
+        seconds, batches_left = map(int, sys.stdin.readline().split())
         time.monotonic = lambda: monotonic() + seconds
         await asyncio.sleep(0.001)  # overdue timers run before this batch counts as progress
 
 
 if __name__ == "__main__":
     KeyWriter._write = write_and_wait
+    batches._MAX_KEYS = 500
     main()

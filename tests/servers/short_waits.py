@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from clusterboot.cli.main import main
 from clusterboot.rebalance import balance, half_moved_slots
+from clusterboot.transfer import cluster_source
 
 if __name__ == "__main__":
     half_moved_slots.WATCH_SECONDS, half_moved_slots._LOOK_SECONDS = 0.5, 0.1
     balance._LOAD_SECONDS = 2
+    cluster_source._MOVE_SECONDS = 0.5
     main()
