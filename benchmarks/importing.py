@@ -66,7 +66,7 @@ def _once(source: Servers, target: Servers, data: Data, topology: Path, runs: in
 
     def seconds(command: Sequence[str | Path]) -> float:
         for index in range(len(target)):
-            target.call(index, "FLUSHALL", timeout=60.0)
+            target.call(index, "FLUSHALL", "SYNC", timeout=60.0)
         began = time.perf_counter()
         subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
         took = time.perf_counter() - began
