@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from math import inf
 
 from clusterboot.command_lines import REBALANCE
 from clusterboot.errors import Problem, warning
@@ -29,6 +30,12 @@ def memory(view: View) -> tuple[int | None, int | None]:
     names = ("used_memory", "mem_not_counted_for_evict", "maxmemory")
     used, apart, limit = (number(view.info.get(name, "")) for name in names)
     return max(0, used - apart) or None, limit or None
+
+
+def free_memory(view: View) -> float:
+    """Return the bytes that a node has below its maxmemory; infinite without a limit."""
+    used, limit = memory(view)
+    return limit - (used or 0) if limit else inf
 
 
 def is_full(view: View) -> bool:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
 from itertools import compress
 from typing import NamedTuple, cast
 
 from clusterboot.loop.node_keys import used_databases
-from clusterboot.nodes.memory import data_size, memory
+from clusterboot.nodes.memory import data_size, free_memory
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.slots import COUNT, Slots, slots_of
 from clusterboot.transfer.router import Router
@@ -20,17 +20,27 @@ from clusterboot.wire.raw import RawConnection, RawReply, any_rejected, for_each
 from clusterboot.wire.replies import Rejected, raise_errors
 
 # A server reads a batch in pieces, and serves its other clients in between.
-_MAX_KEYS, _MAX_BYTES, _MIN_BYTES = 2000, 2 * 2**20, 2**16
-# A target with a maxmemory needs room for all batches that are under way.
-_MAX_KEYS_IF_LIMITED = 500
-# Batches under way at once: the source, this process and the target each work on one.
-_AT_ONCE = 3
+_MAX_KEYS, _MAX_BYTES, _MIN_BYTES = 2000, 2**20, 2**15
+# Batches under way at once, so that the source, this process and the target all have work.
+_AT_ONCE = 6
+# These batches count towards the maxmemory of the target, so they are smaller if it has little free memory.
+_LITTLE_FREE, _MAX_KEYS_IF_LITTLE_FREE = 256 * 2**20, 250
 
-Value = tuple[bytes, int, bytes, int]
-"""A key, its slot, its DUMP, and when it expires: in Unix milliseconds, or 0 for a key without TTL.
 
-Not a NamedTuple, which takes several times as long to create.
-"""
+class Values(NamedTuple):
+    """Keys with their `slots`, their `dumps`, and when they expire: in Unix milliseconds, or -1 for never.
+
+    A list for each is much faster than an object for each key, because `map` and `zip` do the loops.
+    """
+
+    keys: list[bytes]
+    slots: list[int]
+    dumps: list[bytes]
+    expiry: list[int]
+
+    def only(self, wanted: list[bool]) -> Values:
+        """Return the values that are `wanted`."""
+        return Values._make([*compress(column, wanted)] for column in cast("Iterable[list[object]]", self))
 
 
 class Origin(NamedTuple):
@@ -50,9 +60,7 @@ class Origin(NamedTuple):
     @property
     def batch_bytes(self) -> int:
         """How many bytes a batch may have: replies count towards the maxmemory of a server."""
-        used, limit = memory(self.view)
-        share = (limit - used) // (2 * _AT_ONCE) if used and limit else _MAX_BYTES
-        return max(_MIN_BYTES, min(_MAX_BYTES, share))
+        return int(max(_MIN_BYTES, min(_MAX_BYTES, free_memory(self.view) / (2 * _AT_ONCE))))
 
     @property
     def expiry_command(self) -> str:
@@ -83,19 +91,20 @@ class Batch(NamedTuple):
         kinds = {*await self.scan.ask(self, "TYPE")}
         return {kind.decode(errors="replace") for kind in kinds if isinstance(kind, bytes)}
 
-    async def values(self) -> list[Value]:
+    async def values(self) -> Values:
         """Return the values of the keys that are still there."""
         command = self.scan.origin.expiry_command
         replies = await self.scan.ask(self, "DUMP", command)
-        base = self.scan.server_time() if command == "PTTL" else 0
-        # The time is -1 for a key without TTL, and -2 for a missing key.
-        return [
-            (key, slot, dump, 0 if expires == -1 else base + expires)
-            for key, slot, dump, expires in zip(
-                self.keys, self.slots, replies[::2], replies[1::2], strict=True
-            )
-            if isinstance(dump, bytes) and isinstance(expires, int) and expires != -2
-        ]
+        dumps, times = replies[::2], replies[1::2]
+        values = Values(self.keys, self.slots, cast("list[bytes]", dumps), cast("list[int]", times))
+        # A missing key has no dump, or the time -2.
+        if {*map(type, dumps)} != {bytes} or {*map(type, times)} != {int} or -2 in times:
+            pairs = zip(dumps, times, strict=True)
+            values = values.only([type(dump) is bytes and type(at) is int and at != -2 for dump, at in pairs])
+        if command == "PTTL":
+            base = self.scan.server_time()
+            return values._replace(expiry=[ttl if ttl == -1 else base + ttl for ttl in values.expiry])
+        return values
 
 
 Work = Callable[[Batch], Awaitable[None]]
@@ -118,7 +127,9 @@ class Scan:
     async def run(self, session: Session, views: Views, work: Work) -> None:
         """Call `work` with the keys, in batches for the cluster of `views`."""
         origin = self.origin
-        most = _MAX_KEYS_IF_LIMITED if any(memory(view)[1] for view in views.primaries) else _MAX_KEYS
+        most = (
+            _MAX_KEYS_IF_LITTLE_FREE if min(map(free_memory, views.primaries)) < _LITTLE_FREE else _MAX_KEYS
+        )
         size = b"%d" % max(1, min(most, origin.batch_bytes // origin.average_size))
         cursors = dict.fromkeys(used_databases(origin.view), b"")
         scanning = asyncio.Lock()

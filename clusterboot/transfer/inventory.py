@@ -8,13 +8,13 @@ from math import ceil
 
 from clusterboot.command_lines import call
 from clusterboot.errors import NodeFailed, Problem, Refused, refusal, warning
-from clusterboot.nodes.memory import backlog_growth, data_size, has_backlog, memory, percent
+from clusterboot.nodes.memory import backlog_growth, data_size, free_memory, has_backlog, memory, percent
 from clusterboot.nodes.views import View, Views
 from clusterboot.rebalance.big_keys import MAX_SECONDS_PER_BYTE, measure_key
 from clusterboot.rebalance.functions import Libraries, Library, libraries
 from clusterboot.rebalance.modules import first_of_module
 from clusterboot.results import Existing
-from clusterboot.transfer.batches import Batch, Origin
+from clusterboot.transfer.batches import Batch, Origin, Values
 from clusterboot.transfer.libraries import obstacle
 from clusterboot.transfer.session import Session, refuse
 from clusterboot.transfer.shards import owners
@@ -38,7 +38,7 @@ class Inventory:
     """The totals of all sources that were added.
 
     `existing` is how many of their `keys` the target already has, and `needed` the extra bytes per primary.
-    These two are known only in a dry run, or if a primary has a maxmemory.
+    These two are known only if the keys were measured.
     """
 
     def __init__(
@@ -47,9 +47,10 @@ class Inventory:
         self._session = session
         self._views = views
         self._policy = policy
+        self._dry_run = dry_run
         self._measures_keys = dry_run or any(memory(view)[1] for view in owners(views))
         self._asks_target = self._measures_keys and any(view.keys for view in owners(views))
-        self.max_value = max_value
+        self._max_value = max_value
         self.shards = self.keys = self.outdated = self.expired = self.existing = 0
         self.needed: Counter[str] = Counter()
         self.libraries: dict[str, Library] = {}
@@ -67,15 +68,23 @@ class Inventory:
                 with origin.explained():
                     self._add_libraries(source, await libraries(origin.fleet, origin.view))
         lacking = lacking_modules(views, origins)
-        blocks_at = min(view.node_timeout for view in owners(views)) / 2 / MAX_SECONDS_PER_BYTE
-        # A live source is spared a second pass for that: its keys may grow after it anyway.
-        big = isinstance(source, FileSource) and data_size(origins[0].view.info) > min(
-            blocks_at, self.max_value
-        )
-        if self._measures_keys or may_overlap or lacking or big:
+        if (
+            may_overlap
+            or lacking
+            or self._has_to_measure(source, sum(data_size(at.view.info) for at in origins))
+        ):
             await self._add_keys(source, origins, lacking, may_overlap=may_overlap)
         else:  # skip the scan, which takes a third of the run
             self.keys += sum(origin.view.keys for origin in origins)
+
+    def _has_to_measure(self, source: Source, size: int) -> bool:
+        """Return whether the sizes of the keys are needed, for a source with `size` bytes of them."""
+        targets = owners(self._views)
+        if isinstance(source, FileSource):
+            blocks_at = min(view.node_timeout for view in targets) / 2 / MAX_SECONDS_PER_BYTE
+            return self._measures_keys or size > min(blocks_at, self._max_value)
+        # A live source is spared a second pass if all its keys would easily fit into any one primary.
+        return self._dry_run or any(free_memory(view) - backlog_growth(view) < 2 * size for view in targets)
 
     async def _add_keys(
         self, source: Source, origins: Sequence[Origin], lacking: Mapping[str, str], *, may_overlap: bool
@@ -153,15 +162,20 @@ class Inventory:
                 continue
             owner, origin = self._views[batch.target.owners[slot]], batch.scan.origin
             self._largest[owner.name] = max(size, self._largest[owner.name])
-            if size > self.max_value:
+            if size > self._max_value:
                 values = await batch._replace(keys=[key], slots=[slot]).values()
-                refuse(too_long(key, len(dump)) for _, _, dump, _ in values if len(dump) >= self.max_value)
+                self.refuse_too_long(values)
             if size * MAX_SECONDS_PER_BYTE > owner.node_timeout / 2:
                 name = key.decode(errors="surrogateescape")
                 with origin.explained():
                     weight = await measure_key(origin.fleet, origin.view.name, batch.database, name)
                 if weight.seconds > owner.node_timeout / 2:
                     self._session.warn([_blocks(key, weight.seconds, owner)])
+
+    def refuse_too_long(self, values: Values) -> None:
+        """Raise Refused if a value has more bytes than the target takes in one command."""
+        if (size := max(map(len, values.dumps), default=0)) >= self._max_value:
+            refuse([_too_long(values.keys[[*map(len, values.dumps)].index(size)], size)])
 
     def memory_after(self, view: View) -> int:
         """Return about how many bytes a primary uses at most during the restore, with a reserve."""
@@ -186,8 +200,7 @@ class Inventory:
                 yield refusal("too-little-memory", message, view.name, hint=hint)
 
 
-def too_long(key: bytes, size: int) -> Problem:
-    """Return the refusal of a key whose DUMP has more bytes than the target takes."""
+def _too_long(key: bytes, size: int) -> Problem:
     message = f"the key {_shown(key)} is {megabytes(size)}, more than the nodes accept in one command."
     enough = {setting: max(size * 5 // 4, default) for setting, default in SIZE_LIMITS.items()}
     commands = tuple(call((), f"CONFIG SET {setting} {value}") for setting, value in enough.items())

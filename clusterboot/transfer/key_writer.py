@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import replace
+from itertools import repeat
 
 from clusterboot.errors import NodeFailed, node_problem
 from clusterboot.events import Copied
@@ -12,25 +13,30 @@ from clusterboot.nodes.memory import memory
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import Views, number
 from clusterboot.results import Existing
-from clusterboot.transfer.batches import Batch, Value
-from clusterboot.transfer.inventory import Inventory, too_long
+from clusterboot.transfer.batches import Batch, Values
+from clusterboot.transfer.inventory import Inventory
 from clusterboot.transfer.router import Router
-from clusterboot.transfer.session import Session, refuse
+from clusterboot.transfer.session import Session
 from clusterboot.transfer.source import Source
 from clusterboot.wire.ask import ask_all, ask_or_raise, now, text
-from clusterboot.wire.raw import HEADER
+from clusterboot.wire.raw import headers, packed
 from clusterboot.wire.replies import Rejected, explain
 
-_START, _NO_TTL, _END = b"*%d\r\n$7\r\nRESTORE\r\n", b"\r\n$1\r\n0\r\n", b"\r\n$6\r\nABSTTL\r\n"
 _NOT_OK = Rejected("its reply is not OK", command="RESTORE")
 _PROGRESS_SECONDS = 0.1
 # Bytes of a command besides the value, and an upper bound for what one command adds to a backlog.
 _OVERHEAD, _MAX_BACKLOG_SHARE = 150, 2**20
 
 
-def _ttl(expires: int) -> bytes:
-    digits = b"%d" % expires
-    return b"\r\n%b%b\r\n" % (HEADER[len(digits)], digits)
+def _restore_commands(values: Values, *options: bytes) -> list[bytes]:
+    """Return RESTORE for each value, as RESP."""
+    start, end = packed(b"RESTORE", b"", b"", b"", b"ABSTTL", *options).split(b"$0\r\n\r\n" * 3)
+    ttls = [
+        b"\r\n$1\r\n0\r\n" if at == -1 else b"\r\n$%d\r\n%d\r\n" % (len(str(at)), at) for at in values.expiry
+    ]
+    keys, dumps = values.keys, values.dumps
+    parts = zip(repeat(start), headers(keys), keys, ttls, headers(dumps), dumps, repeat(b"\r\n" + end))
+    return [*map(b"".join, parts)]
 
 
 class KeyWriter:
@@ -70,59 +76,52 @@ class KeyWriter:
 
     async def _write_part(self, batch: Batch) -> None:
         target, values = batch.target, await batch.values()
-        limit = self._inventory.max_value
-        refuse([too_long(key, len(dump)) for key, _, dump, _ in values if len(dump) >= limit])
+        self._inventory.refuse_too_long(values)
         incoming = self._memory_for(batch, values) if self._limited else Counter()
         self._under_way += incoming
         await self._check_memory({name: self._under_way[name] for name in incoming})
         # Without REPLACE first: that is how the keys that exist are counted.
-        existing = await self._restore(target, values, overwrite=False)
+        existing = await self._restore(target, values)
         if self._policy == "replace":
-            await self._restore(target, existing, overwrite=True)
-            self.replaced += len(existing)
+            await self._restore(target, existing, b"REPLACE")
+            self.replaced += len(existing.keys)
         else:
-            self.kept += len(existing)
+            self.kept += len(existing.keys)
         self._under_way -= incoming
         if now() - self._reported >= _PROGRESS_SECONDS:
             self._report()
 
-    def _memory_for(self, batch: Batch, values: Sequence[Value]) -> Counter[str]:
+    def _memory_for(self, batch: Batch, values: Values) -> Counter[str]:
         """Return about how many bytes a batch takes on each primary that has a maxmemory."""
         sizes: Counter[str] = Counter()
         average = batch.scan.origin.average_size
-        for _, slot, dump, _ in values:
+        for slot, dump in zip(values.slots, values.dumps, strict=True):
             if (owner := batch.target.owners[slot]) in self._limited:
                 # The node holds the command, the decoded value, and a copy in its replication backlog.
                 command = len(dump) + _OVERHEAD
                 sizes[owner] += command + max(len(dump), average) + min(command, _MAX_BACKLOG_SHARE)
         return sizes
 
-    async def _restore(self, target: Router, values: Sequence[Value], *, overwrite: bool) -> list[Value]:
+    async def _restore(self, target: Router, values: Values, *options: bytes) -> Values:
         """Send RESTORE for each value, and return those whose keys exist."""
-        start, end = (_START % 6, _END + b"$7\r\nREPLACE\r\n") if overwrite else (_START % 5, _END)
-        commands = [
-            b"".join(
-                (start, HEADER[len(key)], key, _ttl(at) if at else _NO_TTL, HEADER[len(dump)], dump, end)
-            )
-            for key, _, dump, at in values
-        ]
-        slots = [slot for _, slot, _, _ in values]
-        replies = await target.ask("RESTORE", slots, commands)
-        self.receivers.update(map(target.owners.__getitem__, slots))
-        sizes = [len(value[2]) for value, reply in zip(values, replies, strict=True) if reply == b"OK"]
-        self.keys += len(sizes)
-        self.size += sum(sizes)
-        if len(sizes) == len(values):
-            return []
-        existing, problems = [], {}
-        for value, slot, reply in zip(values, slots, replies, strict=True):
-            if isinstance(reply, Rejected) and reply.startswith("BUSYKEY"):
-                existing.append(value)
-            elif reply != b"OK" and (node := target.owners[slot]) not in problems:
+        replies = await target.ask("RESTORE", values.slots, _restore_commands(values, *options))
+        self.receivers |= target.asked
+        written = replies.count(b"OK")
+        self.keys += written
+        if written == len(replies):
+            self.size += sum(map(len, values.dumps))
+            return values.only([])
+        self.size += sum(
+            len(dump) for dump, reply in zip(values.dumps, replies, strict=True) if reply == b"OK"
+        )
+        exists = [isinstance(reply, Rejected) and reply.startswith("BUSYKEY") for reply in replies]
+        problems = {}
+        for slot, reply, busy in zip(values.slots, replies, exists, strict=True):
+            if not busy and reply != b"OK" and (node := target.owners[slot]) not in problems:
                 problems[node] = explain(reply if isinstance(reply, Rejected) else _NOT_OK, node)
         if problems:
             raise NodeFailed(*problems.values())
-        return existing
+        return values.only(exists)
 
     async def check_evictions(self) -> None:
         """Raise NodeFailed if one of the `receivers` has evicted keys."""

@@ -28,8 +28,8 @@ _HINTS = {
     Cause.NO_COMMAND: "save an RDB file of the source, and restore that",
 }
 _ADDRESS_HINT = (
-    "check the port. For a password or TLS, name a topology file instead: 'clusterboot init old.yaml {} --password-env "
-    "OLD_PASSWORD' writes one, and takes --username and --tls too"
+    "check the port. For a password or TLS, name a topology file instead: 'clusterboot init old.yaml {} "
+    "--password-env OLD_PASSWORD' writes one, and takes --username and --tls too"
 )
 
 

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from functools import partial
+from itertools import compress, count
 
 from clusterboot.errors import NodeFailed
 from clusterboot.events import Note
@@ -29,7 +30,10 @@ def _not_now(reply: RawReply) -> bool:
 
 
 class Router:
-    """Connections to the primaries, with one database selected. `owners` has the primary of each slot."""
+    """Connections to the primaries, with one database selected.
+
+    `owners` has the primary of each slot, and `asked` the nodes that commands were sent to.
+    """
 
     def __init__(self, session: Session, views: Views, database: int, stack: AsyncExitStack) -> None:
         self._session = session
@@ -38,6 +42,7 @@ class Router:
         self._stack = stack
         self._connections: dict[str, RawConnection] = {}
         self.owners = [""] * COUNT
+        self.asked: set[str] = set()
         self._learn(views)
 
     def _learn(self, views: Views) -> None:
@@ -48,26 +53,29 @@ class Router:
 
     async def ask(self, name: str, slots: Sequence[int], commands: Sequence[bytes]) -> list[RawReply]:
         """Send each command, all of this `name`, to the owner of its slot; return their replies in order."""
-        replies: list[RawReply] = [None] * len(commands)
-        places: Sequence[int] = range(len(commands))
-        while places:
-            by_owner: defaultdict[str, list[int]] = defaultdict(list)
-            for place in places:
-                by_owner[self.owners[slots[place]]].append(place)
-            sent = {node: [commands[place] for place in own] for node, own in by_owner.items()}
-            answers, problems = await ask_all(sent, partial(self._send, name, sent))
-            if problems:
-                raise NodeFailed(*problems.values())
-            for node, own in by_owner.items():
-                for place, reply in zip(own, answers[node], strict=False):
-                    replies[place] = reply
-            places = [place for place in places if _not_now(replies[place])] if any_rejected(replies) else []
-            if places:
-                await self._wait_for(Slots.from_numbers(slots[place] for place in places), replies[places[0]])
+        replies = await self._ask_owners(name, slots, commands)
+        while any_rejected(replies) and (places := [*compress(count(), map(_not_now, replies))]):
+            waiting = [slots[place] for place in places]
+            await self._wait_for(Slots.from_numbers(waiting), replies[places[0]])
+            again = await self._ask_owners(name, waiting, [commands[place] for place in places])
+            for place, reply in zip(places, again, strict=True):
+                replies[place] = reply
         if self._session.waiting:
             self._session.waiting = ""
             self._session.report(Note(""))
         return replies
+
+    async def _ask_owners(self, name: str, slots: Sequence[int], commands: Sequence[bytes]) -> list[RawReply]:
+        nodes = [*map(self.owners.__getitem__, slots)]
+        sent: defaultdict[str, list[bytes]] = defaultdict(list)
+        for node, command in zip(nodes, commands, strict=True):
+            sent[node].append(command)
+        self.asked |= sent.keys()
+        answers, problems = await ask_all(sent, partial(self._send, name, sent))
+        if problems:
+            raise NodeFailed(*problems.values())
+        unread = {node: iter(replies) for node, replies in answers.items()}
+        return [*map(next, map(unread.__getitem__, nodes))]
 
     async def _send(self, name: str, commands: dict[str, list[bytes]], node: str) -> list[RawReply]:
         connection = self._connections.get(node)
@@ -77,7 +85,9 @@ class Router:
             self._connections[node] = connection
             await connection.select(self._database)
         number = len(commands[node])
-        return await connection.ask(name, b"".join(commands[node]), number, number * _MAX_REPLY)
+        replies = await connection.ask(name, b"".join(commands[node]), number, number * _MAX_REPLY)
+        # A list is not a reply to such a command.
+        return replies if len(replies) == number else [Rejected("its reply is a list", command=name)] * number
 
     async def _wait_for(self, slots: Slots, reply: RawReply) -> None:
         """Give the cluster a moment, and read the owners again."""

@@ -39,7 +39,7 @@ _GREETING_SECONDS = 0.05
 # Over how many connections `spread` sends.
 _SPREAD = 16
 # Max raw connections to a node, and files that they write to.
-_RAW_FILES = 3
+_RAW_FILES = 6
 # Open files besides the connections: streams, event loop, records, probes of bus ports, name servers.
 _OTHER_FILES = 100
 

@@ -7,10 +7,11 @@ hundreds of megabytes.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
-from itertools import chain
+from itertools import chain, repeat
 from math import inf
+from operator import add
 from typing import TypeAlias
 
 from clusterboot.errors import NodeFailed, Problem
@@ -23,8 +24,9 @@ RawReply: TypeAlias = bytes | int | Rejected | None
 _CHUNK = 2**20
 _MAX_LINE = 2**16
 _CACHED_SIZES = 1000
+_OK = b"+OK\r\n"
 _SIZES = {b"$%d" % size: size for size in range(_CACHED_SIZES)}
-_COMMON: dict[bytes, RawReply] = {b"+OK": b"OK", b":-1": -1, b"$-1": None}
+_COMMON: dict[bytes, RawReply] = {b":-1": -1, b"$-1": None}
 
 
 class _Headers(dict[int, bytes]):
@@ -32,8 +34,12 @@ class _Headers(dict[int, bytes]):
         return b"$%d\r\n" % size
 
 
-HEADER = _Headers({size: line + b"\r\n" for line, size in _SIZES.items()})
-"""What comes before a string of each size. Looking it up is faster than formatting it."""
+_HEADERS = _Headers({size: line + b"\r\n" for line, size in _SIZES.items()})
+
+
+def headers(strings: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield what comes before each string in RESP. Looking it up is faster than formatting it."""
+    return map(_HEADERS.__getitem__, map(len, strings))
 
 
 def packed(*words: bytes) -> bytes:
@@ -41,11 +47,12 @@ def packed(*words: bytes) -> bytes:
     return b"*%d\r\n%b" % (len(words), b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words))
 
 
-def for_each_key(names: Iterable[str], keys: Iterable[bytes]) -> list[bytes]:
+def for_each_key(names: Iterable[str], keys: Sequence[bytes]) -> list[bytes]:
     """Return for each key the commands with these `names`, such as "MEMORY USAGE", as RESP."""
-    starts = [packed(*name.encode().split(), b"").removesuffix(b"$0\r\n\r\n") for name in names]
-    starts.append(b"")  # so that `join` puts the key after the last command too
-    return [(HEADER[len(key)] + key + b"\r\n").join(starts) for key in keys]
+    first, *others = (packed(*name.encode().split(), b"").removesuffix(b"$0\r\n\r\n") for name in names)
+    # The key joins these parts.
+    parts = (first, *(b"\r\n" + start for start in others), b"\r\n")
+    return [*map(bytes.join, map(add, headers(keys), keys), repeat(parts))]
 
 
 def any_rejected(replies: Iterable[RawReply]) -> bool:
@@ -134,6 +141,9 @@ class RawConnection:
         Returns the rest of the data, how many bytes it lacks at least, and how many more replies are to come
         because the items of lists count as replies.
         """
+        if data.startswith(_OK) and data == _OK * (number := len(data) // len(_OK)):
+            replies += [b"OK"] * number
+            return b"", 1, 0
         # A copy spends most of its time here, and one `split` is much faster than reading reply by reply.
         *complete, last = data.split(b"\r\n")
         lines, more = iter(complete), 0

@@ -1,7 +1,7 @@
 """clusterboot, but the whole process pauses after the first batch of a restore, until a line comes on stdin.
 
 The line has a number of seconds, by which the clock then jumps, and the number of batches after which the
-process pauses again (0: never). Batches are small, so that a few thousand keys make many.
+process pauses again (0: never). Few keys are under way at once, so that most are still to come.
 """
 
 from __future__ import annotations
@@ -31,5 +31,5 @@ async def write_and_wait(writer, batch):
 
 if __name__ == "__main__":
     KeyWriter._write = write_and_wait
-    batches._MAX_KEYS = 500
+    batches._MAX_KEYS, batches._AT_ONCE = 500, 3
     main()
