@@ -91,8 +91,10 @@ def _run(shell: Shell, arguments: Arguments, options: ConnectOptions, resume: st
                 session.warn((*access.warnings, *_spawned(file, topology)))
                 sessions = []
                 for name, login, has_file in live:
-                    own = await stack.enter_async_context(connected(login, None, tap=shell.tap))
-                    sessions.append(LiveSession(session, name, login.topology, own, has_file=has_file))
+                    source_fleet = await stack.enter_async_context(connected(login, None, tap=shell.tap))
+                    sessions.append(
+                        LiveSession(session, name, login.topology, source_fleet, has_file=has_file)
+                    )
                     sessions[-1].warn(login.warnings)
                 request = restoring.Request(sessions, files, binaries, existing, dry_run, begin, shell.tap)
                 return await restoring.restore(session, request)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -16,6 +18,7 @@ from clusterboot.topology import MAX_NODES, Node, Topology
 from clusterboot.topology.address import AddressError, parse
 
 _TOPOLOGY_SUFFIXES = (".yaml", ".yml", ".json")
+_LOGIN = re.compile(r"[^/:]*:[^/]*@")
 
 
 class Live(NamedTuple):
@@ -38,8 +41,13 @@ def check_arguments(sources: Sequence[Path], file: Path) -> None:
         raise usage_error("the topology file is missing.", "name it last, after the RDB files")
     if [*map(str, (*sources, file))].count(STDIN) > 1:
         raise usage_error("only one topology can come from stdin.", "name a file for the other one")
-    for source in filter(names_node, sources):
-        _addresses(source)
+    for source in sources:
+        if names_node(source) or (_LOGIN.match(str(source)) and not os.path.lexists(source)):
+            _addresses(source)
+        if source.name == manifest.TOPOLOGY and os.path.lexists(source.parent / manifest.NAME):
+            message = f"{source} is part of a backup, but as a source it stands for the live cluster."
+            hint = f"name the folder {source.parent} for the backup, or another file for the live cluster"
+            raise usage_error(message, hint)
 
 
 def live_sources(sources: Sequence[Path], options: ConnectOptions) -> Iterator[Live]:

@@ -37,7 +37,7 @@ async def reach_members(
     skipped: Container[str] = (),
     until: float | None = None,
 ) -> tuple[Answers, dict[str, Problem]]:
-    """Ask the members that `views` list, but for the ids in `skipped`; the first view is of a node at `host`.
+    """Ask the members that `views` list, except the ids in `skipped`; the first view is of a node at `host`.
 
     Returns those that answer, and by id why the others do not. Each member is asked where the others know it,
     then at its host name. Where the first node is behind NAT, or has the same address, `host` comes last,

@@ -256,13 +256,17 @@ def _state(name: str, health: NodeHealth | None, alone: Set[str], behind: Set[st
 
 
 def name_file(file: str | os.PathLike[str]) -> None:
-    """Let hints name the topology file of this command; that of stdin has no name."""
-    _called_with["file"] = "TOPOLOGY" if os.fspath(file) == "-" else shlex.quote(os.fspath(file))
+    """Let hints name the topology file of this command."""
+    _called_with["file"] = _quoted_file(os.fspath(file))
+
+
+def _quoted_file(file: str) -> str:
+    return "TOPOLOGY" if file == "-" else shlex.quote(file)  # stdin has no name
 
 
 def with_file(hint: str, source: str | None = None) -> str:
     """Return a hint that users can copy: with the topology file, or a `source`, in place of TOPOLOGY."""
-    file = shlex.quote(source) if source else _called_with["file"]
+    file = _quoted_file(source) if source else _called_with["file"]
 
     def command(match: re.Match[str]) -> str:
         _shown_with.add(file)

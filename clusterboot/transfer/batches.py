@@ -9,9 +9,11 @@ from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
 from itertools import compress
 from typing import NamedTuple, cast
 
+from clusterboot.errors import NodeFailed, Problem, node_problem
 from clusterboot.loop.node_keys import used_databases
 from clusterboot.nodes.memory import data_size, free_memory
-from clusterboot.nodes.views import View, Views, number
+from clusterboot.nodes.parsing import parse_fields
+from clusterboot.nodes.views import View, Views
 from clusterboot.slots import COUNT, Slots, slots_of
 from clusterboot.transfer.router import Router
 from clusterboot.transfer.session import Session, run_all
@@ -44,13 +46,17 @@ class Values(NamedTuple):
 
 
 class Origin(NamedTuple):
-    """A server that has the keys of some `slots` of a `source`. Its errors pass through `explained`."""
+    """A server that has the keys of some `slots` of a `source`. Its errors pass through `explained`.
+
+    Its clock is `ahead` of this machine's by that many seconds.
+    """
 
     source: str
     fleet: Asker
     view: View
     slots: Slots
     explained: Callable[[], AbstractContextManager[None]] = nullcontext
+    ahead: float = 0.0
 
     @property
     def average_size(self) -> int:
@@ -102,7 +108,7 @@ class Batch(NamedTuple):
             pairs = zip(dumps, times, strict=True)
             values = values.only([type(dump) is bytes and type(at) is int and at != -2 for dump, at in pairs])
         if command == "PTTL":
-            base = self.scan.server_time()
+            base = int(1000 * (time.time() + self.scan.origin.ahead))
             return values._replace(expiry=[ttl if ttl == -1 else base + ttl for ttl in values.expiry])
         return values
 
@@ -117,12 +123,6 @@ class Scan:
         self.origin = origin
         self.slots = {*origin.slots}
         self.keys = self.others = 0
-        self._began = time.time()
-
-    def server_time(self) -> int:
-        """Return the Unix milliseconds by the clock of the server, which may differ from this machine's."""
-        microseconds = number(self.origin.view.info.get("server_time_usec", "")) or 1e6 * self._began
-        return int(microseconds / 1000 + 1000 * (time.time() - self._began))
 
     async def run(self, session: Session, views: Views, work: Work) -> None:
         """Call `work` with the keys, in batches for the cluster of `views`."""
@@ -156,6 +156,10 @@ class Scan:
         view = self.origin.view
         with self.origin.explained():
             source = await connections.enter_async_context(self.origin.fleet.raw(view.name))
+            # The connections share a cursor, which means nothing to another process.
+            [info, *_] = strings(source, await source.ask("INFO", packed(b"INFO", b"server"), 1))
+            if parse_fields(info.decode(errors="replace")).get("run_id", "") != view.run_id:
+                raise NodeFailed(another_process(view.name))
             await source.select(database)
             if view.version >= (7, 2, 0):
                 # Reading all keys would make them all look recently used. The copy also works without this.
@@ -187,15 +191,25 @@ class Scan:
         return replies
 
     async def parts(self, batch: Batch) -> list[Batch]:
-        """Return a batch in parts whose values can be read at once. In random order, big keys rarely meet."""
+        """Return a batch in parts whose values can be read at once.
+
+        SCAN returns keys in random order, so a batch rarely has several big ones.
+        """
         return [batch]
 
     def _rejected(self, batch: Batch, replies: list[RawReply]) -> None:
         raise_errors(batch.source.node, *replies)
 
 
+def another_process(name: str) -> Problem:
+    """Return that a server of a source has another run_id than before."""
+    message = f"{name} has restarted during the restore, or its address leads to several servers."
+    hint = "check that it still has its keys, and that the address is not that of a load balancer"
+    return node_problem("primary-changed", message, name, hint=hint)
+
+
 def strings(source: RawConnection, replies: list[RawReply]) -> list[bytes]:
     """Return replies that have to be strings; raises NodeFailed for others."""
     if {*map(type, replies)} != {bytes}:
-        raise_errors(source.node, *replies, Rejected("its reply is not a list of keys", command="SCAN"))
+        raise_errors(source.node, *replies, Rejected("its reply has the wrong type", command="SCAN"))
     return cast("list[bytes]", replies)

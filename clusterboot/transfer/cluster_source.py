@@ -35,8 +35,12 @@ _UNMEASURED_KEYS = 20
 _ELSEWHERE = ("MOVED ", "ASK ", "TRYAGAIN ", "CLUSTERDOWN Hash slot not served")
 _CLUSTER_NODES = packed(b"CLUSTER", b"NODES")
 
-# By database and slot, the hashes of the keys that were read before the slot moved.
-_Read = defaultdict[tuple[int, int], set[int]]
+
+class _Reading:
+    """One pass over the cluster, with the `hashes` of the keys that were read before their slots moved."""
+
+    def __init__(self) -> None:
+        self.hashes: defaultdict[tuple[int, int], set[int]] = defaultdict(set)  # by database and slot
 
 
 class ClusterSource:
@@ -67,42 +71,44 @@ class ClusterSource:
 
     async def for_each_batch(self, target: Views, work: Work) -> Totals:
         """Call `work` with the keys of one primary after the other, until all slots have been read."""
-        run, read = self._session.run, _Read(set)
+        run, reading = self._session.run, _Reading()
         unread, keys = ALL, 0
         while unread:
             views, before = await self._look(), unread
             stable = unread - _marked(views)
             for view in owners(views):
                 if slots := view.me.slots & stable & unread:
-                    scan = await self._scan(view, slots, read, target, work)
+                    scan = await self._scan(view, slots, reading, target, work)
                     unread, keys = unread - Slots.from_numbers(scan.slots), keys + scan.keys
-            waiting = f"waiting for the {unread.named} of {self.name} to stop moving"
-            if run.waiting != (waiting := waiting if unread == before else ""):
+            waiting = (
+                f"waiting for the {unread.named} of {self.name} to stop moving" if unread == before else ""
+            )
+            if waiting != run.waiting:
                 run.waiting = waiting
                 run.report(Note(waiting))
             await asyncio.sleep(4 * PAUSE if waiting else 0)
         return Totals(keys)
 
-    async def _scan(self, view: View, slots: Slots, read: _Read, target: Views, work: Work) -> _NodeScan:
+    async def _scan(
+        self, view: View, slots: Slots, reading: _Reading, target: Views, work: Work
+    ) -> _NodeScan:
         """Read some slots from a primary; the `slots` of the result are those that are complete."""
         session = self._session
-        scan = _NodeScan(session.origin(view, slots), read)
+        scan = _NodeScan(session.origin(view, slots), reading)
         try:
             with session.explained():
-                # The look may be old. INFO says which databases have keys, and counts only for the slots that
-                # the node still serves after it.
+                # INFO first, then the slots: its list of databases is valid only for slots that the node
+                # still serves afterwards.
                 view = await session.with_info(view)
                 view = with_peers(session.fleet, view, "", *await session.fleet.ask(view.name, CLUSTER_NODES))
-            scan = _NodeScan(session.origin(view, slots & _settled(view)), read)
-            await scan.run(session.run, target, work)
+            scan = _NodeScan(session.origin(view, slots & _settled(view)), reading)
+            await session.read(scan, target, work)
         except NodeFailed as failed:
-            # A node that has given away its slots may be stopped at once.
-            problem = failed.problems[0]
-            if not (problem.source and problem.cause in Cause.MAY_PASS | Cause.CLUSTER_DOWN):
+            if not failed.problems[0].source:
                 raise
-            if (later := (await self._look()).get(view.name)) and any(
-                s in scan.slots for s in later.me.slots
-            ):
+            # A node that has handed over its slots may be stopped or restarted at once.
+            later = (await self._look()).get(view.name)
+            if later and later.me.slots & slots:
                 raise
             scan.slots.clear()
         scan.remember()
@@ -115,6 +121,7 @@ class ClusterSource:
     async def _look_at_members(self, session: Session) -> tuple[Views, dict[str, Problem]]:
         """Return the views of all members that answer, and by id the problems of the others."""
         views, away = await look_at_nodes(session)
+        refuse(why for why in away.values() if why.cause is Cause.NO_CLUSTER_NODE)
 
         with_slots = {line.id for line in views.lines if line.slots}
         # Trying a replica that is out of reach takes seconds, and it has nothing to read.
@@ -124,8 +131,11 @@ class ClusterSource:
         reached, failures = await reach_members(session.fleet, first.host, known, skipped)
         self._unreached |= failures.keys()
         views = views.updated({view.name: view for _, view in reached.values()})
-        # The topology may have an address that does not work, or a node that has left.
-        outdated = [id_ for id_ in away if id_ not in views.outside and views.served == ALL]
+        # A member that was just reached may be in the topology too, with an address that does not work.
+        unknown = [
+            id_ for id_, why in away.items() if id_ not in views.outside and why.cause in Cause.MAY_PASS
+        ]
+        outdated = unknown if reached and views.served == ALL else []
         dropped = {away.pop(id_).node for id_ in outdated}
         nodes = [node for node in session.topology.nodes if node.name not in dropped]
         nodes += [Node(view.name, *place) for place, view in reached.values()]
@@ -134,7 +144,7 @@ class ClusterSource:
 
 
 def _settled(view: View) -> Slots:
-    """Return the slots of which a node has all keys."""
+    """Return the slots that a node serves and that are not being moved."""
     return view.me.slots - view.me.marked
 
 
@@ -151,19 +161,19 @@ def _half_moved(slots: Slots, views: Views) -> Problem:
 
 
 class _NodeScan(Scan):
-    """A pass over a primary, which gives up the `slots` that move, and skips the keys that were `read`."""
+    """One scan of a primary. It drops `slots` that move, and skips keys that an earlier scan has handled."""
 
-    def __init__(self, origin: Origin, read: _Read) -> None:
+    def __init__(self, origin: Origin, reading: _Reading) -> None:
         super().__init__(origin)
-        self._read = read
+        self._reading = reading
         self._own_line = b""
         self._redirected: set[tuple[int, int]] = set()
         # By database, the slot and the hash of each key that is done: ten bytes per key.
         self._done = defaultdict[int, "tuple[array[int], array[int]]"](lambda: (array("H"), array("q")))
 
     async def _list(self, source: RawConnection, command: bytes) -> list[bytes]:
-        # A server runs the commands of one packet together, so no slot moves between these two.
-        nodes, *listed = strings(source, await source.ask("SCAN", _CLUSTER_NODES + command, 2))
+        # In one packet, so that a slot cannot leave and come back between the two.
+        *listed, nodes = strings(source, await source.ask("SCAN", command + _CLUSTER_NODES, 2))
         flags = nodes.find(b" myself,")
         line = nodes[nodes.rfind(b"\n", 0, max(0, flags)) + 1 :].partition(b"\n")[0]
         if (state := line.split(b" ", 6)[-1]) != self._own_line:  # without the times of pings
@@ -179,9 +189,11 @@ class _NodeScan(Scan):
             slots.extend(wanted.slots)
             hashes.extend(map(hash, wanted.keys))
 
-        if self._read:
+        if self._reading.hashes:
             pairs = zip(batch.keys, batch.slots, strict=True)
-            fresh = [hash(key) not in self._read.get((batch.database, slot), ()) for key, slot in pairs]
+            fresh = [
+                hash(key) not in self._reading.hashes.get((batch.database, slot), ()) for key, slot in pairs
+            ]
             self.others += fresh.count(False)
             batch = batch.only(fresh)
         await super()._handle(batch, remembering)
@@ -200,7 +212,7 @@ class _NodeScan(Scan):
 
     def _progress(self, session: Session) -> None:
         # Slots that move back and forth all the time must not keep the run going forever.
-        this_pass = (id(self._read), self.origin.view.name, self.origin.slots)
+        this_pass = (self._reading, self.origin.view.name, self.origin.slots)
         session.deadline.progress(self.keys + self.others, of=this_pass)
 
     def _rejected(self, batch: Batch, replies: list[RawReply]) -> None:
@@ -213,10 +225,10 @@ class _NodeScan(Scan):
                 raise_errors(batch.source.node, reply)
 
     def remember(self) -> None:
-        """Note which keys of the slots that were given up are done, so that the next pass skips these."""
+        """Note which keys of the dropped slots are done, so that the next scan skips these."""
         self.keys -= len(self._redirected)
-        if given_up := {*self.origin.slots} - self.slots:
+        if dropped := {*self.origin.slots} - self.slots:
             for database, (slots, hashes) in self._done.items():
                 for slot, key_hash in zip(slots, hashes, strict=True):
-                    if slot in given_up and (database, key_hash) not in self._redirected:
-                        self._read[database, slot].add(key_hash)
+                    if slot in dropped and (database, key_hash) not in self._redirected:
+                        self._reading.hashes[database, slot].add(key_hash)

@@ -71,7 +71,7 @@ class Inventory:
         if (
             may_overlap
             or lacking
-            or self._has_to_measure(source, sum(data_size(at.view.info) for at in origins))
+            or self._has_to_measure(source, sum(data_size(origin.view.info) for origin in origins))
         ):
             await self._add_keys(source, origins, lacking, may_overlap=may_overlap)
         else:  # skip the scan, which takes a third of the run

@@ -79,15 +79,17 @@ class KeyWriter:
         self._inventory.refuse_too_long(values)
         incoming = self._memory_for(batch, values) if self._limited else Counter()
         self._under_way += incoming
-        await self._check_memory({name: self._under_way[name] for name in incoming})
-        # Without REPLACE first: that is how the keys that exist are counted.
-        existing = await self._restore(target, values)
-        if self._policy == "replace":
-            await self._restore(target, existing, b"REPLACE")
-            self.replaced += len(existing.keys)
-        else:
-            self.kept += len(existing.keys)
-        self._under_way -= incoming
+        try:
+            await self._check_memory({name: self._under_way[name] for name in incoming})
+            # Without REPLACE first: that is how the keys that exist are counted.
+            existing = await self._restore(target, values)
+            if self._policy == "replace":
+                await self._restore(target, existing, b"REPLACE")
+                self.replaced += len(existing.keys)
+            else:
+                self.kept += len(existing.keys)
+        finally:
+            self._under_way -= incoming
         if now() - self._reported >= _PROGRESS_SECONDS:
             self._report()
 

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from shlex import quote
 
-from clusterboot.command_lines import STATUS
-from clusterboot.errors import Cause, ClusterbootError, Problem, from_problems, node_problem
+from clusterboot.command_lines import STATUS, UP
+from clusterboot.errors import Cause, ClusterbootError, Problem, from_problems, warning
 from clusterboot.loop.refuse import missing_permissions
 from clusterboot.nodes.parsing import parse_info
-from clusterboot.nodes.views import View
+from clusterboot.nodes.views import View, Views, number
 from clusterboot.safety.absent_nodes import look_before_start
 from clusterboot.slots import Slots
 from clusterboot.topology import Topology
-from clusterboot.transfer.batches import Origin
+from clusterboot.transfer.batches import Origin, Scan, Work, another_process
 from clusterboot.transfer.session import Session, refuse
 from clusterboot.wire.ask import Asker, ask_or_raise, text
 from clusterboot.wire.replies import loading
@@ -48,18 +49,22 @@ class LiveSession(Session):
         """Return a problem that says that it is about the source, with advice that fits."""
         if problem.source:
             return problem
-        if (hint := self._hint(problem.cause)) and STATUS not in problem.advice and problem.advice:
+        if (hint := self._hint(problem)) and problem.advice and STATUS not in problem.advice:
             problem = problem.with_hint(hint)
         problem = look_before_start(problem, self.views)
         start = "the source " if problem.message.startswith(self.name) else f"in the source {self.name}, "
         return problem._replace(message=start + problem.message, source=self.name)
 
-    def _hint(self, cause: Cause) -> str | None:
-        # A port with TLS closes the connection, or sends what is not a reply.
-        needs_file = Cause.WRONG_LOGIN | Cause.NO_SERVER | Cause.HUNG_UP
-        if cause in needs_file and not (self._has_file or self._run_ids):
+    def _hint(self, problem: Problem) -> str | None:
+        # A port with TLS closes the first connection, or sends what is not a reply.
+        maybe_tls = problem.cause in Cause.NO_SERVER | Cause.HUNG_UP and not self._run_ids
+        if (maybe_tls or problem.cause is Cause.WRONG_LOGIN) and not self._has_file:
             return _ADDRESS_HINT.format(quote(self.name))
-        return _HINTS.get(cause)
+        return (
+            "check that this is the right source"
+            if UP in problem.advice and not problem.node
+            else _HINTS.get(problem.cause)
+        )
 
     @contextmanager
     def explained(self) -> Iterator[None]:
@@ -74,23 +79,35 @@ class LiveSession(Session):
         super().warn(map(self.explain, problems))
 
     async def away(self) -> list[Problem]:
-        """Return the problems of the nodes that do not answer, but not that a server is standalone."""
+        """Return only the problems that may be temporary: a standalone server refuses CLUSTER INFO."""
         return [problem for problem in await super().away() if problem.cause in Cause.MAY_PASS]
 
     async def with_info(self, view: View) -> View:
-        """Return a view with the INFO of now; raises if the server has restarted since it was first asked."""
+        """Return a view with fresh INFO; raises if the server has restarted since it was first asked."""
         [reply] = await ask_or_raise(self.fleet, view.name, ("INFO",))
         info, databases = parse_info(text(reply))
         view = replace(view, info=info, databases=databases)
         refuse([loading(view.name)] if info.get("loading") == "1" else [])
         if self._run_ids.setdefault(view.name, view.run_id) != view.run_id:
-            message = f"{view.name} has restarted during the restore, so it may have lost keys."
-            refuse([node_problem("primary-changed", message, view.name, hint="check that it has its keys")])
+            refuse([another_process(view.name)])
         return view
 
     def origin(self, view: View, slots: Slots) -> Origin:
-        """Return a server of the source that has the keys of these slots."""
-        return Origin(self.name, self.fleet, view, slots, self.explained)
+        """Return a server of the source that has the keys of these slots; its INFO has to be fresh."""
+        microseconds = number(view.info.get("server_time_usec", ""))
+        ahead = microseconds / 1e6 - time.time() if microseconds else 0.0
+        return Origin(self.name, self.fleet, view, slots, self.explained, ahead)
+
+    async def read(self, scan: Scan, target: Views, work: Work) -> None:
+        """Run a scan, and warn if the server has evicted keys during it."""
+        await scan.run(self.run, target, work)
+        before = scan.origin.view
+        with self.explained():
+            after = await self.with_info(before)
+        if number(after.info.get("evicted_keys", "")) > number(before.info.get("evicted_keys", "")):
+            message = f"{before.name} has evicted keys while it was read, and the copy may lack these."
+            hint = "that is normal for a cache; otherwise raise its maxmemory"
+            self.warn([warning("source-evicts", message, before.name, hint=hint)])
 
     async def refuse_unreadable(self, origins: Iterable[Origin]) -> None:
         """Raise NodeFailed unless the user may read all keys of these servers."""

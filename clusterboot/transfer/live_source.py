@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from clusterboot.errors import warning
+from clusterboot.errors import Refused, refusal, warning
 from clusterboot.nodes.views import View, Views
 from clusterboot.slots import ALL
 from clusterboot.transfer.batches import Origin, Scan, Work
@@ -36,16 +36,16 @@ class ServerSource:
         with session.explained():
             origin = session.origin(await session.with_info(self._view), ALL)
             await session.refuse_unreadable([origin])
-        if not origin.view.in_sync:
-            message = (
-                f"{origin.view.name} is a replica that is not in sync, so its keys may be old or missing."
-            )
-            hint = "name its primary as the source, if that is still running"
-            session.warn([warning("replica-behind", message, origin.view.name, hint=hint)])
+            if not origin.view.in_sync:
+                name, hint = origin.view.name, "name its primary as the source, if that is still running"
+                message = f"{name} is a replica that is not in sync, so its keys may be old or missing."
+                if not origin.view.keys:
+                    raise Refused(refusal("replica-behind", message, name, hint=hint))
+                session.warn([warning("replica-behind", message, name, hint=hint)])
         return [origin]
 
     async def for_each_batch(self, target: Views, work: Work) -> Totals:
         """Call `work` with the keys of all databases."""
         scan = Scan(*await self.origins())
-        await scan.run(self._session.run, target, work)
+        await self._session.read(scan, target, work)
         return Totals(scan.keys)

@@ -133,6 +133,17 @@ def test_a_full_disk_leaves_nothing(tmp_path, monkeypatch):
     assert names_in(tmp_path) == []
 
 
-def test_an_address_as_the_source_is_not_repeated():
-    outcome = run("restore", "redis://:a-secret@127.0.0.1:1", "topology.yaml", exit=2)
-    assert "a-secret" not in outcome.err
+@pytest.mark.parametrize(
+    "source", ["redis://:a-secret@127.0.0.1:1", "user:a-secret@127.0.0.1:1", "user:a-secret@host"]
+)
+def test_a_source_with_a_password_is_not_repeated(source):
+    outcome = run("restore", source, "topology.yaml", "-o", "json", exit=2)
+    assert outcome.codes() == ["usage"]
+    assert "a-secret" not in outcome.out + outcome.err
+
+
+def test_the_topology_in_a_backup_is_not_taken_for_the_live_cluster(tmp_path):
+    for name in (manifest.NAME, manifest.TOPOLOGY):
+        (tmp_path / name).touch()
+    outcome = run("restore", tmp_path / manifest.TOPOLOGY, "topology.yaml", exit=2)
+    assert "is part of a backup" in outcome.err

@@ -18,12 +18,13 @@ import pytest
 import yaml
 from typer.main import get_command
 
+from benchmarks import importing
 from clusterboot.cli.flags import app
 from clusterboot.pytest_plugin import _OPTIONS
 from clusterboot.topology import load
 from tests.harness.cli import ROOT, environment, program
 from tests.harness.messages import messages
-from tests.harness.servers import binary
+from tests.harness.servers import Servers, binary
 from tests.throwaway.test_pytest_plugin import LOAD
 
 README = (ROOT / "README.md").read_text()
@@ -150,6 +151,12 @@ def test_the_speed_of_a_restore_is_that_of_the_benchmark() -> None:
         assert " | ".join([*seconds, f"{row['keys_per_second']:,}", *calls]) in table
 
 
+def test_the_speed_of_a_live_copy_is_that_of_the_benchmark() -> None:
+    runs = json.loads((ROOT / "benchmarks/results/importing.json").read_text())["importing"]
+    for _, *figures in importing.rows(importing.Imported(**run) for run in runs):
+        assert " | ".join(map(str, figures)) in PAGES["compare"]
+
+
 def test_every_message_has_one_entry_with_its_text_and_a_next_step() -> None:
     # Problems in a topology file need no entry: docs/topology.md explains the format.
     codes = {message.code for message in messages() if not message.code.startswith("topology-")}
@@ -212,7 +219,7 @@ def test_the_examples_of_the_pages_run(tmp_path: Path, script: str, expected: st
 @pytest.mark.server
 def test_one_server_becomes_a_cluster_and_back_as_the_page_says(tmp_path: Path, redis_cli: str) -> None:
     host = f"127.{randrange(10, 250)}.0.9"
-    look, move = (block.replace("10.0.0.1", host) for block in blocks(PAGES["from-one-server"], "sh"))
+    look, move, copy = (block.replace("10.0.0.1", host) for block in blocks(PAGES["from-one-server"], "sh"))
     config = tmp_path / "redis.conf"
     own = f"bind {host}\nport 6379\ndir {tmp_path}\ndaemonize yes\nlogfile log\n"
     start = f"{binary('valkey91')} {config}\nuntil {redis_cli} -h {host} PING | grep PONG; do sleep 0.1; done"
@@ -235,5 +242,9 @@ def test_one_server_becomes_a_cluster_and_back_as_the_page_says(tmp_path: Path, 
         config.write_text(own)
         run("\n".join(move.splitlines()[:2]))
         assert run(f"{redis_cli} -h {host} MGET a b c") == "1\n2\n3\n"
+        with Servers("valkey91", 2) as cluster:
+            (tmp_path / "orders.yaml").write_text(cluster.topology())
+            run("clusterboot up orders.yaml")
+            assert "3 keys from 1 shard into 2\n" in run(copy.replace("10.0.0.9", host))
     finally:
         run(f"{redis_cli} -h {host} SHUTDOWN NOSAVE")

@@ -15,7 +15,7 @@ from tests.harness.load import Data
 from tests.harness.resp import Connection
 from tests.harness.servers import module
 from tests.harness.writer import writing
-from tests.servers.backups import LIBRARY, SETTINGS, STANDALONE, Cluster
+from tests.servers.backups import LIBRARY, SETTINGS, STANDALONE, Cluster, load_balancer
 from tests.servers.backups import cluster as cluster
 from tests.servers.pool import problems
 
@@ -190,6 +190,7 @@ def test_what_cannot_be_copied_is_refused_before_the_first_key(cluster):
         ([plain.address], 3, "other-databases"),
         ([plain.addresses[1]], 3, "module-missing"),
         ([plain.file()], 5, "cluster-disabled"),
+        ([plain.file("mixed.yaml", nodes=[other.address, plain.address])], 5, "cluster-disabled"),
     ):
         outcome = target.restore(*sources, exit=status)
         assert (outcome.codes()[0], outcome.json()["changed"], target.keys()) == (code, False, 0)
@@ -206,6 +207,8 @@ def test_a_replica_can_be_the_source_and_is_named_if_it_is_not_in_sync(cluster):
     servers.until(lambda: servers.info(1, "replication")["master_link_status"] == "down", "it has noticed")
     outcome = target.restore(servers.addresses[1], "--existing", "replace")
     assert (outcome.codes("warnings"), outcome.json()["replaced"]) == (["replica-behind"], 1)
+    empty = cluster(1, *STANDALONE, "--replicaof", "127.0.0.1", str(servers.ports[0]))
+    assert target.restore(empty.address, "--existing", "keep", exit=3).codes() == ["replica-behind"]
 
 
 def test_a_key_that_is_too_big_for_the_target_is_named_with_the_way_to_continue(cluster):
@@ -240,3 +243,17 @@ def test_a_full_cache_evicts_next_to_nothing_and_keeps_its_order_of_eviction(clu
     assert target.restore(source.address).json()["keys"] == 1501
     assert source.info(0, "stats")["evicted_keys"] == "0"
     assert source.ok(0, "OBJECT", "IDLETIME", "old") >= 1000
+
+
+def test_an_address_that_leads_to_several_servers_is_not_scanned_with_one_cursor(cluster):
+    servers, target = cluster(2, *STANDALONE), cluster(1).form()
+    for address in servers.addresses:
+        Data(3000).fill(address, standalone=True)
+    with load_balancer(servers.ports) as address:
+        [problem] = problems(target.restore(address, exit=5))
+    assert (problem["code"], "leads to several servers" in problem["message"]) == ("primary-changed", True)
+
+
+def test_a_cluster_that_was_never_formed_is_not_to_be_formed(cluster):
+    [problem] = problems(cluster(1).form().restore(cluster(1).address, exit=3))
+    assert (problem["code"], problem["hint"]) == ("slots-missing", "check that this is the right source")

@@ -8,6 +8,7 @@ import pytest
 
 from tests.harness.cli import run
 from tests.harness.load import Data
+from tests.harness.shards import shards
 from tests.harness.writer import writing
 from tests.servers.backups import STANDALONE, release
 from tests.servers.backups import cluster as cluster
@@ -157,3 +158,27 @@ def test_a_source_that_hangs_is_named_and_the_run_can_be_continued(cluster):
     assert problems(outcome)[1]["message"].startswith(f"the source {source.address} ")
     target.obey(target.path, problems(outcome)[0])
     assert data.compare(target.address) == []
+
+
+def test_a_primary_that_hands_over_and_restarts_before_its_turn_is_not_needed(cluster):
+    source, target, data = cluster(4).form(replicas=1), cluster(1).form(), Data(6000)
+    data.fill(source.address)
+    last = max(shards(source.address), key=lambda shard: min(shard.slots))
+    primary, replica = map(source.addresses.index, (last.address, *last.replicas))
+    source.wait_replicated(primary)
+    with target.held_restore(source.path) as process:
+        source.ok(replica, "CLUSTER", "FAILOVER")
+        source.until(lambda: source.ok(primary, "ROLE")[0] == "slave", "the roles have changed")
+        source.servers.restart(primary)
+        release(process)
+        assert_copied(finish(process), data, target)
+
+
+def test_a_source_that_evicts_keys_is_named(cluster):
+    source, target = cluster(1, *STANDALONE, "--maxmemory-policy", "allkeys-random"), cluster(1).form()
+    Data(20_000).fill(source.address, standalone=True)
+    with target.held_restore(source.address) as process:
+        source.configure({"maxmemory": str(int(source.info(0, "memory")["used_memory"]) // 2)})
+        release(process)
+        outcome = finish(process)
+    assert (outcome.exit, outcome.codes("warnings")) == (0, ["source-evicts"])
