@@ -93,8 +93,8 @@ MODULES: dict[str, str] = {
     ),
     "throwaway": "remains guardian_client guardian cluster fixture rdb_server",
     "transfer": (
-        "session shards snapshot router batches source live_session cluster_source live_source target_checks "
-        "libraries inventory key_writer"
+        "session shards snapshot router batches source live_session node_scan cluster_source live_source "
+        "target_checks libraries inventory key_writer"
     ),
     "render": (
         "troubleshooting words github page problems tables plan_text reporter deferred text live json script"

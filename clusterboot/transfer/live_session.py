@@ -60,11 +60,9 @@ class LiveSession(Session):
         maybe_tls = problem.cause in Cause.NO_SERVER | Cause.HUNG_UP and not self._run_ids
         if (maybe_tls or problem.cause is Cause.WRONG_LOGIN) and not self._has_file:
             return _ADDRESS_HINT.format(quote(self.name))
-        return (
-            "check that this is the right source"
-            if UP in problem.advice and not problem.node
-            else _HINTS.get(problem.cause)
-        )
+        if UP in problem.advice and not problem.node:  # it was never formed
+            return "check that this is the right source"
+        return _HINTS.get(problem.cause)
 
     @contextmanager
     def explained(self) -> Iterator[None]:

@@ -77,7 +77,7 @@ class Cluster(Nodes):
 def release(process: Any, after: int = 0, again_after: int = 0) -> None:
     """Let a held restore continue, as if it had been stopped for `after` more seconds.
 
-    It is held again after `again_after` batches, unless that is 0.
+    It is held again `again_after` batches later, unless that is 0: between listing keys and reading them.
     """
     print(after, again_after, file=process.stdin, flush=True)
 

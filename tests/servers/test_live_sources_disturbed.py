@@ -94,6 +94,8 @@ def test_the_copy_follows_a_failover(cluster):
     data.fill(source.address)
     source.wait_replicated(0)
     with target.held_restore(source.path) as process:
+        release(process, again_after=1)
+        read_until(process, process.stderr, "held\n")
         source.ok(1, "CLUSTER", "FAILOVER", "TAKEOVER")
         source.until(lambda: source.ok(0, "ROLE")[0] == "slave", "the roles have changed")
         release(process)

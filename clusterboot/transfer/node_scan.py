@@ -1,0 +1,108 @@
+"""Scans one primary of a live cluster, and notices which of its slots move during that time.
+
+SCAN misses keys that arrive behind its cursor, or leave ahead of it. So a slot is complete only if the node
+served it, unmarked, at every SCAN.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections import defaultdict
+from itertools import accumulate
+
+from clusterboot.loop.survey import with_peers
+from clusterboot.nodes.views import View
+from clusterboot.slots import Slots
+from clusterboot.transfer.batches import Batch, Origin, Scan, Work, strings
+from clusterboot.transfer.session import Session
+from clusterboot.wire.raw import RawConnection, RawReply, for_each_key, packed
+from clusterboot.wire.replies import Rejected, raise_errors
+
+# Keys with hash tags that are read at once if the user may not run MEMORY USAGE.
+_UNMEASURED_KEYS = 20
+_ELSEWHERE = ("MOVED ", "ASK ", "TRYAGAIN ", "CLUSTERDOWN Hash slot not served")
+_CLUSTER_NODES = packed(b"CLUSTER", b"NODES")
+
+
+class Reading:
+    """One pass over the cluster, with the `hashes` of the keys that were read before their slots moved."""
+
+    def __init__(self) -> None:
+        self.hashes: defaultdict[tuple[int, int], set[int]] = defaultdict(set)  # by database and slot
+
+
+def settled(view: View) -> Slots:
+    """Return the slots that a node serves and that are not being moved."""
+    return view.me.slots - view.me.marked
+
+
+class NodeScan(Scan):
+    """One scan of a primary. It drops `slots` that move, and skips keys that an earlier scan has handled."""
+
+    def __init__(self, origin: Origin, reading: Reading) -> None:
+        super().__init__(origin)
+        self._reading = reading
+        self._own_line = b""
+        self._redirected: set[tuple[int, int]] = set()
+        # By database, the slot and the hash of each key that is done: ten bytes per key.
+        self._done = defaultdict[int, "tuple[array[int], array[int]]"](lambda: (array("H"), array("q")))
+
+    async def _list(self, source: RawConnection, command: bytes) -> list[bytes]:
+        # In one packet, so that a slot cannot leave and come back between the two.
+        *listed, nodes = strings(source, await source.ask("SCAN", command + _CLUSTER_NODES, 2))
+        flags = nodes.find(b" myself,")
+        line = nodes[nodes.rfind(b"\n", 0, max(0, flags)) + 1 :].partition(b"\n")[0]
+        if (state := line.split(b" ", 6)[-1]) != self._own_line:  # without the times of pings
+            origin, self._own_line = self.origin, state
+            view = with_peers(origin.fleet, origin.view, "", line.decode(errors="replace"))
+            self.slots.difference_update(origin.slots - settled(view))
+        return listed
+
+    async def _handle(self, batch: Batch, work: Work) -> None:
+        async def remembering(wanted: Batch) -> None:
+            await work(wanted)
+            slots, hashes = self._done[wanted.database]
+            slots.extend(wanted.slots)
+            hashes.extend(map(hash, wanted.keys))
+
+        if read := self._reading.hashes:
+            pairs = zip(batch.keys, batch.slots, strict=True)
+            fresh = [hash(key) not in read.get((batch.database, slot), ()) for key, slot in pairs]
+            self.others += fresh.count(False)
+            batch = batch.only(fresh)
+        await super()._handle(batch, remembering)
+
+    async def parts(self, batch: Batch) -> list[Batch]:
+        """Measure a batch that has hash tags: a node lists keys slot by slot, so all of them may be big."""
+        if b"{" not in b"".join(batch.keys):
+            return [batch]
+        with self.origin.explained():
+            commands = b"".join(for_each_key(["MEMORY USAGE"], batch.keys))
+            replies = await batch.source.ask("MEMORY USAGE", commands, len(batch.keys))
+        limit = self.origin.batch_bytes
+        sizes = (size if isinstance(size, int) else limit // _UNMEASURED_KEYS for size in replies)
+        numbers = [total // limit for total in accumulate(sizes)]
+        return [batch.only([number == part for number in numbers]) for part in dict.fromkeys(numbers)]
+
+    def _progress(self, session: Session) -> None:
+        # Slots that move back and forth all the time must not keep the run going forever.
+        this_pass = (self._reading, self.origin.view.name, self.origin.slots)
+        session.deadline.progress(self.keys + self.others, of=this_pass)
+
+    def _rejected(self, batch: Batch, replies: list[RawReply]) -> None:
+        per_key = len(replies) // len(batch.keys)
+        for place, reply in enumerate(replies):
+            if isinstance(reply, Rejected) and reply.startswith(_ELSEWHERE):
+                self.slots.discard(batch.slots[place // per_key])
+                self._redirected.add((batch.database, hash(batch.keys[place // per_key])))
+            else:
+                raise_errors(batch.source.node, reply)
+
+    def remember(self) -> None:
+        """Note which keys of the dropped slots are done, so that the next scan skips these."""
+        self.keys -= len(self._redirected)
+        if dropped := {*self.origin.slots} - self.slots:
+            for database, (slots, hashes) in self._done.items():
+                for slot, key_hash in zip(slots, hashes, strict=True):
+                    if slot in dropped and (database, key_hash) not in self._redirected:
+                        self._reading.hashes[database, slot].add(key_hash)
