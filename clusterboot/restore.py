@@ -108,6 +108,7 @@ class _Restore:
                 for source in reversed(sources):  # the last file is still loaded
                     session.doing = f"restoring {source.name}"
                     await writer.copy(source)
+                writer.report()
             await self._confirm(views, writer)
 
     async def _look(self) -> Views:

@@ -39,6 +39,9 @@ def check_arguments(sources: Sequence[Path], file: Path) -> None:
     """Raise UsageError for arguments that cannot be right, before any of them is printed."""
     if file.suffix == ".rdb":
         raise usage_error("the topology file is missing.", "name it last, after the RDB files")
+    if names_node(file):
+        hint = "name its topology file last; 'clusterboot init --from HOST:PORT' writes one"
+        raise usage_error("the target is an address.", hint)
     if [*map(str, (*sources, file))].count(STDIN) > 1:
         raise usage_error("only one topology can come from stdin.", "name a file for the other one")
     for source in sources:
@@ -67,9 +70,9 @@ def _addresses(source: Path) -> list[Endpoint]:
     try:
         pattern = parse(str(source))
         if pattern.count > MAX_NODES:
-            raise AddressError
+            raise AddressError(f"it stands for more than {MAX_NODES:,} servers")
         return [Endpoint(host, port) for host, port, _ in pattern.addresses()]
-    except AddressError:
-        # The address is not repeated: it may have a password in it.
+    except AddressError as error:
+        # The error does not repeat an address that may have a password in it.
         hint = "write it as in 10.0.0.9:6379; for a password or TLS, name a topology file instead"
-        raise usage_error("a source is not a valid HOST:PORT.", hint) from None
+        raise usage_error(f"a source is not a valid HOST:PORT: {error}.", hint) from None

@@ -226,7 +226,8 @@ def restore(page: Page, result: results.RestoreResult) -> None:
     if result.dry_run:
         fits = f"they fit: the fullest primary would use {result.fullest} % of its maxmemory"
         fits = "no primary has a maxmemory" if result.fullest is None else fits
-        page.line(f"  the keys need about {words.size(result.memory)} of memory; {fits}", hang=4)
+        memory = f"{words.size(result.memory)} {'more' if result.replaced else 'of'} memory"
+        page.line(f"  the keys need about {memory}; {fits}", hang=4)
     elif result.live:
         page.line("  writes to the source since the copy began may be missing", hang=4)
 

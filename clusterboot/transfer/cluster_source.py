@@ -111,6 +111,8 @@ class ClusterSource:
         known = [views[first.name], *views.values()]
         reached, failures = await reach_members(session.fleet, first.host, known, skipped)
         self._unreached |= failures.keys()
+        if (reached.keys() | failures.keys()) - away.keys():
+            self._session.lists_all_members = False
         views = views.updated({view.name: view for _, view in reached.values()})
         # A member that was just reached may be in the topology too, with an address that does not work.
         unknown = away.keys() - views.outside.keys() if reached and views.served == ALL else ()

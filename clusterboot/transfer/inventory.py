@@ -9,9 +9,9 @@ from math import ceil
 from clusterboot.command_lines import call
 from clusterboot.errors import NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.nodes.memory import backlog_growth, data_size, free_memory, has_backlog, memory, percent
-from clusterboot.nodes.views import View, Views
+from clusterboot.nodes.views import View, Views, number
 from clusterboot.rebalance.big_keys import MAX_SECONDS_PER_BYTE, measure_key
-from clusterboot.rebalance.functions import Libraries, Library, libraries
+from clusterboot.rebalance.functions import Library, libraries
 from clusterboot.rebalance.modules import first_of_module
 from clusterboot.results import Existing
 from clusterboot.transfer.batches import Batch, Origin, Values
@@ -64,9 +64,7 @@ class Inventory:
         self.shards += len(origins)
         refuse(await lacks_databases(session.fleet, views, origins))
         for origin in origins:
-            if origin.view.info.get("number_of_libraries") != "0":
-                with origin.explained():
-                    self._add_libraries(source, await libraries(origin.fleet, origin.view))
+            await self._add_libraries(origin)
         lacking = lacking_modules(views, origins)
         if (
             may_overlap
@@ -118,10 +116,21 @@ class Inventory:
         correction = max(1.0, keys * average / max(1, measured))
         self.needed.update({name: int(size * correction) for name, size in needed.items()})
 
-    def _add_libraries(self, source: Source, incoming: Libraries) -> None:
+    async def _add_libraries(self, origin: Origin) -> None:
+        if not number(origin.view.info.get("number_of_libraries", "1")):
+            return  # so the user needs no permission for functions
+        with origin.explained():
+            incoming = await libraries(origin.fleet, origin.view)
+        if not incoming and "number_of_libraries" in origin.view.info:
+            message = (
+                f"the functions of {origin.source} are not restored: FUNCTION is renamed or disabled there."
+            )
+            self._session.warn(
+                [warning("functions-differ", message, hint="load them on all primaries yourself")]
+            )
         for name, library in incoming.items():
             if other := obstacle(name, library, self.libraries):
-                message = f"the library {name} in {source.name} is not restored: "
+                message = f"the library {name} in {origin.source} is not restored: "
                 message += f"an earlier shard has its own {other}."
                 hint = "the shards had different functions: check them after the restore"
                 self._session.warn([warning("functions-differ", message, hint=hint)])

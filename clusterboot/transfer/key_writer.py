@@ -63,12 +63,12 @@ class KeyWriter:
         totals = await source.for_each_batch(self._views, self._write)
         self.outdated += totals.outdated
         self.expired += max(0, totals.keys - (self.keys + self.kept - done))
-        self._report()
 
-    def _report(self) -> None:
+    def report(self, expected: int = 0) -> None:
+        """Report the progress, as a share of the keys that are `expected`; without them, as complete."""
         self._reported = now()
         done = self.keys + self.kept  # a live source may have more keys by now
-        self._session.report(Copied(done, max(done, self._inventory.keys), self.size, now() - self._start))
+        self._session.report(Copied(done, max(done, expected), self.size, now() - self._start))
 
     async def _write(self, batch: Batch) -> None:
         for part in await batch.scan.parts(batch):
@@ -91,7 +91,7 @@ class KeyWriter:
         finally:
             self._under_way -= incoming
         if now() - self._reported >= _PROGRESS_SECONDS:
-            self._report()
+            self.report(self._inventory.keys)
 
     def _memory_for(self, batch: Batch, values: Values) -> Counter[str]:
         """Return about how many bytes a batch takes on each primary that has a maxmemory."""

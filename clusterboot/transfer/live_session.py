@@ -6,10 +6,10 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from shlex import quote
 
 from clusterboot.command_lines import STATUS, UP
-from clusterboot.errors import Cause, ClusterbootError, Problem, from_problems, warning
+from clusterboot.errors import Cause, ClusterbootError, Problem, from_problems, steps, warning
+from clusterboot.loop.node_keys import used_databases
 from clusterboot.loop.refuse import missing_permissions
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import View, Views, number
@@ -28,10 +28,6 @@ _HINTS = {
     Cause.NO_CLUSTER_NODE: "name each standalone server as a source of its own",
     Cause.NO_COMMAND: "save an RDB file of the source, and restore that",
 }
-_ADDRESS_HINT = (
-    "check the port. For a password or TLS, name a topology file instead: 'clusterboot init old.yaml {} "
-    "--password-env OLD_PASSWORD' writes one, and takes --username and --tls too"
-)
 
 
 class LiveSession(Session):
@@ -42,6 +38,7 @@ class LiveSession(Session):
         self.run = run
         self.name = name
         run.sources.append(self)
+        self.lists_all_members = True
         self._has_file = has_file
         self._run_ids: dict[str, str] = {}
 
@@ -49,20 +46,31 @@ class LiveSession(Session):
         """Return a problem that says that it is about the source, with advice that fits."""
         if problem.source:
             return problem
-        if (hint := self._hint(problem)) and problem.advice and STATUS not in problem.advice:
-            problem = problem.with_hint(hint)
+        if problem.advice and STATUS not in problem.advice:
+            problem = self._with_own_hint(problem)
         problem = look_before_start(problem, self.views)
+        if STATUS in problem.advice and self._has_file and not self.lists_all_members:
+            # To `status`, members that the file does not list are strangers that may be retired.
+            step = f"add the other members to 'nodes' in {self.name}, at the addresses that clients use"
+            problem = problem._replace(unless=steps(step, problem.unless or ""))
         start = "the source " if problem.message.startswith(self.name) else f"in the source {self.name}, "
         return problem._replace(message=start + problem.message, source=self.name)
 
-    def _hint(self, problem: Problem) -> str | None:
+    def _with_own_hint(self, problem: Problem) -> Problem:
+        if not self._has_file and problem.cause is Cause.WRONG_LOGIN:
+            problem = problem._replace(message=f"{problem.node} asks for a password.")
+            return self._needs_file(problem, "put", "auth: {password_env: OLD_PASSWORD}")
         # A port with TLS closes the first connection, or sends what is not a reply.
-        maybe_tls = problem.cause in Cause.NO_SERVER | Cause.HUNG_UP and not self._run_ids
-        if (maybe_tls or problem.cause is Cause.WRONG_LOGIN) and not self._has_file:
-            return _ADDRESS_HINT.format(quote(self.name))
+        if not (self._has_file or self._run_ids) and problem.cause in Cause.NO_SERVER | Cause.HUNG_UP:
+            tls = "tls: {ca: ca.pem}  # and 'cert' and 'key', if it asks for a client certificate"
+            return self._needs_file(problem, "check the port; if it uses TLS, put", tls)
         if UP in problem.advice and not problem.node:  # it was never formed
-            return "check that this is the right source"
-        return _HINTS.get(problem.cause)
+            return problem.with_hint("check that this is the right source")
+        return problem.with_hint(_HINTS[problem.cause]) if problem.cause in _HINTS else problem
+
+    def _needs_file(self, problem: Problem, start: str, login: str) -> Problem:
+        hint = f"{start} these lines into old.yaml, and name that file as the source:"
+        return problem.with_hint(hint, extra_lines=("version: 1", f'nodes: ["{self.name}"]', login))
 
     @contextmanager
     def explained(self) -> Iterator[None]:
@@ -109,10 +117,10 @@ class LiveSession(Session):
 
     async def refuse_unreadable(self, origins: Iterable[Origin]) -> None:
         """Raise NodeFailed unless the user may read all keys of these servers."""
-        needed = [
-            (origin.view.name, (command,))
-            for origin in origins
-            for command in ("SCAN", "DUMP", origin.expiry_command, "SELECT")
-            if command != "SELECT" or origin.view.last_database
-        ]
-        refuse(await missing_permissions(self.fleet, needed))
+        needed, selects = [], []
+        for origin in origins:
+            name = origin.view.name
+            needed += [(name, (command,)) for command in ("SCAN", "DUMP", origin.expiry_command)]
+            if others := [database for database in used_databases(origin.view) if database]:
+                selects += [(name, ("SELECT", str(database))) for database in (*others, 0)]
+        refuse(await missing_permissions(self.fleet, needed, selects))

@@ -114,7 +114,8 @@ async def lacks_databases(fleet: Asker, views: Views, origins: Sequence[Origin])
         if isinstance(reply, Rejected):
             keys = count(sum(origin.view.databases.get(last, 0) for origin in origins), "key")
             message = f"{origins[0].source} has {keys} in database {last}, which {view.name} does not have."
-            hint = f"restore into Valkey 9 or later, with 'cluster-databases {last + 1}' on all nodes"
+            hint = f"restore into Valkey 9 or later, with 'cluster-databases {last + 1}' on all nodes. "
+            hint += "Valkey cannot read keys of Redis 7.4 or later: move those to database 0 instead"
             return [refusal("other-databases", message, view.name, hint=hint)]
     return []
 

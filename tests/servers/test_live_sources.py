@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import re
-import shlex
 import threading
 from contextlib import contextmanager
 
@@ -129,12 +128,12 @@ def test_each_side_has_its_own_login_and_the_users_of_the_docs_are_enough(server
     assert (problem["code"], "only for the target" in problem["hint"]) == ("wrong-password", True)
 
 
-def test_a_password_needs_a_topology_file_which_the_hint_writes(cluster, tmp_path):
+def test_a_password_needs_a_topology_file_which_the_hint_has(cluster, tmp_path):
     source, target = cluster(1, *STANDALONE, password="a-secret"), cluster(1).form()
     source.ok(0, "SET", "key", "value")
     [problem] = problems(target.restore(source.address, exit=5))
     assert problem["message"].startswith(f"the source {source.address} asks for a password")
-    run(*shlex.split(re.search("'clusterboot (.*?)'", problem["hint"])[1]), cwd=tmp_path)
+    (tmp_path / "old.yaml").write_text(problem["hint"].partition("\n")[2])
     target.restore(tmp_path / "old.yaml", env={"OLD_PASSWORD": "a-secret"})
     assert target.ok(0, "GET", "key") == "value"
 
@@ -161,6 +160,8 @@ def test_members_are_reached_at_their_announced_addresses(start, cluster, tmp_pa
     outcome = target.restore(source.address, "--existing", "keep", exit=5)
     assert outcome.codes() == ["shard-unavailable", "connection-refused"]
     assert problems(outcome)[0]["commands"] == [f"clusterboot status {source.address}"]
+    [problem, _] = problems(target.restore(given, "--existing", "keep", exit=5))
+    assert problem["unless"].startswith(f"add the other members to 'nodes' in {given}")
 
 
 def test_several_sources_are_merged_unless_they_have_the_same_key(cluster):
@@ -257,3 +258,17 @@ def test_an_address_that_leads_to_several_servers_is_not_scanned_with_one_cursor
 def test_a_cluster_that_was_never_formed_is_not_to_be_formed(cluster):
     [problem] = problems(cluster(1).form().restore(cluster(1).address, exit=3))
     assert (problem["code"], problem["hint"]) == ("slots-missing", "check that this is the right source")
+
+
+def test_functions_that_cannot_be_listed_are_not_left_out_silently(cluster):
+    source = cluster(1, *STANDALONE, "--rename-command", "FUNCTION", "FN", kind="redis70")
+    source.ok(0, "FN", "LOAD", LIBRARY)
+    assert cluster(1).form().restore(source.address).codes("warnings") == ["functions-differ"]
+
+
+def test_a_database_that_the_user_may_not_read_is_found_before_the_first_key(cluster):
+    source = cluster(1, *STANDALONE, kind="valkey91")
+    target = cluster(1, "--cluster-databases", "2", kind="valkey91").form()
+    Data(100, databases=2).fill(source.address, standalone=True)
+    outcome = target.restore(source.file(auth=source.user("+@all", "~*", "db=0")), exit=5)
+    assert (outcome.codes(), target.keys()) == (["no-permission"], 0)
