@@ -229,7 +229,6 @@ def backup(
 
 @command(
     "clusterboot restore backups/monday topology.yaml --dry-run",
-    "clusterboot restore backups/monday topology.yaml",
     "clusterboot restore 10.0.0.9:6379 topology.yaml",
 )
 def restore(

@@ -157,7 +157,7 @@ class Scan:
         with self.origin.explained():
             source = await connections.enter_async_context(self.origin.fleet.raw(view.name))
             # The connections share a cursor, which means nothing to another process.
-            [info, *_] = strings(source, await source.ask("INFO", packed(b"INFO", b"server"), 1))
+            [info] = strings(source, await source.ask("INFO", packed(b"INFO", b"server"), 1))
             if parse_fields(info.decode(errors="replace")).get("run_id", "") != view.run_id:
                 raise NodeFailed(another_process(view.name))
             await source.select(database)

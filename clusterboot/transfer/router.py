@@ -85,9 +85,7 @@ class Router:
             self._connections[node] = connection
             await connection.select(self._database)
         number = len(commands[node])
-        replies = await connection.ask(name, b"".join(commands[node]), number, number * _MAX_REPLY)
-        # A list is not a reply to such a command.
-        return replies if len(replies) == number else [Rejected("its reply is a list", command=name)] * number
+        return await connection.ask(name, b"".join(commands[node]), number, number * _MAX_REPLY)
 
     async def _wait_for(self, slots: Slots, reply: RawReply) -> None:
         """Give the cluster a moment, and read the owners again."""

@@ -96,8 +96,9 @@ class RawConnection:
         return self._reader.at_eof()
 
     async def ask(self, name: str, commands: bytes, number: int, max_bytes: float = inf) -> list[RawReply]:
-        """Send `number` commands of this `name`, and return their replies; a list is replaced by its items.
+        """Send `number` commands of this `name`, and return their replies.
 
+        Only SCAN may answer with a list, which is replaced by its items: the cursor, and the keys.
         Error replies are `Rejected` values. Replies of more than `max_bytes` in total are a failure.
         """
         start = asyncio.get_running_loop().time()
@@ -123,16 +124,16 @@ class RawConnection:
 
     async def _replies(self, name: str, number: int, max_bytes: float) -> list[RawReply]:
         replies: list[RawReply] = []
-        rest, missing = b"", 1
-        while len(replies) < number:
+        rest, missing, expected = b"", 1, number
+        while len(replies) < expected:
             if not 0 < missing <= max_bytes:
                 raise ValueError("a reply that is too long")
             data = await self._extended(rest, missing)
             max_bytes -= len(data) - len(rest)
             rest, missing, more = self._parse(name, data, replies)
-            number += more
-        if len(replies) > number:
-            raise ValueError("more replies than commands")
+            expected += more
+        if not number <= len(replies) == expected:
+            raise ValueError("not one reply for each command")
         return replies
 
     def _parse(self, name: str, data: bytes, replies: list[RawReply]) -> tuple[bytes, int, int]:
@@ -158,7 +159,7 @@ class RawConnection:
                         rest = b"\r\n".join([line, *pieces, last])
                         return rest, len(line) + size + 4 - len(rest), more
                 replies.append(value)
-            elif line[:1] == b"*":
+            elif line[:1] == b"*" and name == "SCAN":
                 more += max(0, int(line[1:])) - 1
             else:
                 replies.append(int(line[1:]) if line[:1] == b":" else self._line_reply(name, line))

@@ -6,9 +6,11 @@ import asyncio
 from unittest.mock import Mock
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from clusterboot.errors import NodeFailed, node_problem
-from clusterboot.wire.raw import RawConnection
+from clusterboot.wire.raw import RawConnection, packed
 
 MARK = b"0123456789" * 4
 
@@ -45,7 +47,7 @@ def test_replies_and_files_are_the_same_in_pieces_of_any_size(size):
         b"*2\r\n$1\r\n7\r\n*2\r\n$4\r\n\r\n$\xff\r\n$0\r\n\r\n:-2\r\n$-1\r\n+OK\r\n-BUSYKEY no\r\n*0\r\n"
     )
     expected = [b"7", b"\r\n$\xff", b"", -2, None, b"OK", "BUSYKEY no"]
-    assert received(replies, size, lambda connection: connection.ask("X", b"", 6)) == expected
+    assert received(replies, size, lambda connection: connection.ask("SCAN", b"", 6)) == expected
     file = b"REDIS0010\n\r\n" + MARK[:-1]
     for body in (b"$EOF:%b\r\n%b%b" % (MARK, file, MARK), b"$%d\r\n%b*1\r\n" % (len(file), file)):
         assert received(b"\n\n+FULLRESYNC id 0\r\n\n" + body, size, whole_file) == file
@@ -68,9 +70,27 @@ def test_a_file_that_ends_early_is_an_error(data):
         b"+" + b"x" * 2000,
         b"$1\r\nxyz\r\n",
         b"HTTP\r\n",
+        b"*0\r\n",
+        b"+OK\r\n" * 2,
     ],
 )
 def test_odd_and_endless_replies_are_errors(data):
     with pytest.raises(NodeFailed) as raised:
-        received(data, 100, lambda connection: connection.ask("X", b"", 1, max_bytes=1000))
+        received(data, 100, lambda connection: connection.ask("SCAN", b"", 1, max_bytes=1000))
     assert raised.value.problems[0].code == "ValueError"
+
+
+@given(
+    st.lists(
+        st.lists(st.sampled_from([b"\r", b"\n", b"\r\n", b"$1", b"+OK\r\n", b"x" * 999])).map(b"".join),
+        min_size=1,
+    ),
+    st.integers(5, 2000),
+)
+def test_strings_that_look_like_replies_stay_strings(strings, size):
+    assert received(packed(*strings), size, lambda connection: connection.ask("SCAN", b"", 1)) == strings
+
+
+def test_only_scan_may_answer_with_a_list():
+    with pytest.raises(NodeFailed):
+        received(packed(b"a", b"b"), 100, lambda connection: connection.ask("DUMP", b"", 1))
