@@ -161,9 +161,6 @@ class Scan:
             if parse_fields(info.decode(errors="replace")).get("run_id", "") != view.run_id:
                 raise NodeFailed(another_process(view.name))
             await source.select(database)
-            if view.version >= (7, 2, 0):
-                # Reading all keys would make them all look recently used. The copy also works without this.
-                await source.ask("CLIENT NO-TOUCH", packed(b"CLIENT", b"NO-TOUCH", b"ON"), 1)
         return source
 
     async def _list(self, source: RawConnection, command: bytes) -> list[bytes]:
