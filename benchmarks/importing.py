@@ -45,7 +45,7 @@ class _PlainNames(Data):
 
 
 def measure(kinds: Iterable[str], keys: int, runs: int) -> Iterator[Imported]:
-    """Copy once with redis-cli and `runs` times with clusterboot, on fresh servers of each kind."""
+    """On fresh servers, copy with redis-cli, and `runs` times before and after it with clusterboot."""
     for kind in kinds:
         with (
             Servers(kind, 1, slowlog=False, extra=("--cluster-enabled", "no")) as source,
@@ -74,10 +74,13 @@ def _once(source: Servers, target: Servers, data: Data, topology: Path, runs: in
             raise RuntimeError(f"{target.kind}, {command[0]}: {problems}")
         return took
 
-    restored = statistics.median(seconds([*clusterboot, "restore", old, topology]) for _ in range(runs))
+    restore = [*clusterboot, "restore", old, topology]
+    # The speed of a shared machine drifts, so the short runs come before and after the long one.
+    before = [seconds(restore) for _ in range(runs)]
     imported = seconds(
         [cli(target.kind), "--cluster", "import", new, "--cluster-from", old, "--cluster-copy"]
     )
+    restored = statistics.median([*before, *(seconds(restore) for _ in range(runs))])
     return Imported(
         target.kind, data.keys, round(imported, 1), round(restored, 1), round(imported / restored, 1)
     )
