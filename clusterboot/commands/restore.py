@@ -54,7 +54,7 @@ def restore(shell: Shell, arguments: Arguments, options: ConnectOptions) -> Exit
         if isinstance(failed, OutOfTime):  # the next run starts at the first key again
             resume = _resuming_command(without_option(sys.argv[1:], "--timeout"), existing)
         problems = _resumable(failed.problems, resume) if shell.changed else failed.problems
-        if shell.changed and not shell.json:
+        if outcome.keys and shell.changed and not shell.json:
             shell.note(f"at least {words.large(outcome.keys, 'key')} restored before this")
         return shell.fail("restore", problems, render.json.restore(outcome, names, problems))
     shell.result(lambda: render.json.restore(result, names), lambda page: render.text.restore(page, result))

@@ -1,4 +1,4 @@
-"""What the sources contain, and what that means for the target: all are read before a key is written."""
+"""What the sources contain, and what that means for the target: checked before a key is written."""
 
 from __future__ import annotations
 
