@@ -66,7 +66,7 @@ MODULES: dict[str, str] = {
         "rules wrong_values loader"
     ),
     "nodes": (
-        "views history ports memory parsing borrowed versions addressing clones masterauth "
+        "views history ports memory parsing borrowed versions addressing clones masterauth disputes "
         "leftover_settings lost_primaries waiting_replicas"
     ),
     "plan": "spread placement copy_pace steps shares contents open_slots restart_order",
@@ -74,7 +74,7 @@ MODULES: dict[str, str] = {
         "held_copies newer_replicas absent_nodes rescue unlisted_nodes leaving preflight separate_clusters"
     ),
     "diagnosis": ("verdict bus blocked wrong_address lasting gaps priority reasons replicas diagnose"),
-    "goal": "stages situation refusals standalone differences adopt examine describe",
+    "goal": "primaries stages situation refusals standalone differences adopt examine describe",
     "wire": "node_commands replies traffic raw ask pauses tls connection resolve failures client",
     "disk": "records kept_values installation topology_file log new_backup rdb_files",
     "local": "process binary server spawned spawn_plan launch shutdown clusters",
@@ -89,7 +89,7 @@ MODULES: dict[str, str] = {
     "rebalance": (
         "big_keys schedule slot_owners conflicting_values role_changes slot_survey "
         "target_memory claims successors modules functions measure copying resurrected_keys balance atomic "
-        "move half_moved_slots retire take_over rebalance"
+        "move half_moved_slots epoch_bump detach retire take_over rights rebalance"
     ),
     "throwaway": "remains guardian_client guardian cluster fixture rdb_server",
     "transfer": (

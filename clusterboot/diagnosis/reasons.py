@@ -14,10 +14,11 @@ from clusterboot.command_lines import REBALANCE, UP, call
 from clusterboot.diagnosis.priority import in_order
 from clusterboot.diagnosis.verdict import Judge, NodeHealth, Verdict
 from clusterboot.errors import Exit, Kind, Lasting, Problem, Urgency, not_ready
+from clusterboot.nodes.disputes import disputes
 from clusterboot.nodes.memory import is_full
 from clusterboot.nodes.views import Views
 from clusterboot.slots import NONE, Slots, union
-from clusterboot.wording import agree, count, join_words, shortened
+from clusterboot.wording import agree, clause, count, join_words, shortened
 
 _UP = f"run '{UP}': it does what is missing"
 _PATIENCE = "gossip may still be under way: look again in a moment"
@@ -212,6 +213,21 @@ def _links_and_roles(facts: Symptoms) -> Iterator[Problem]:
             yield symptom("roles-disagree", message, name, peer, _PATIENCE)
 
 
+def _disputed_owners(facts: Symptoms) -> Iterator[Problem]:
+    for owner, former, slots, dissenters in () if facts.judge.mesh_only else disputes(facts.views):
+        yield not_ready(
+            "slots-disputed",
+            f"{slots.named} moved to {owner}, but {clause(dissenters, 'lists')} {former} as the owner, "
+            f"and gossip will not correct that: {owner} has the lower config epoch.",
+            owner,
+            former,
+            f"run '{REBALANCE}': it raises the config epoch of {owner} if that cannot cost any key",
+            commands=(REBALANCE,),
+            lasting=Lasting.SETTING,
+            replaces=frozenset({"roles-disagree"}),
+        )
+
+
 def _links(facts: Symptoms, name: str, health: NodeHealth) -> Iterator[Problem]:
     explained = facts.explained
     unseen: Sequence[str] = health.unseen
@@ -283,6 +299,7 @@ def _cluster_state(facts: Symptoms) -> Iterator[Problem]:
 
 _RULES = (
     _writes_refused,
+    _disputed_owners,
     _links_and_roles,
     _slots_unserved,
     _replicas_missing,

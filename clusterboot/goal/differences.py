@@ -12,6 +12,7 @@ from functools import partial
 from clusterboot.addresses import is_loopback
 from clusterboot.command_lines import REBALANCE, UP
 from clusterboot.errors import Kind, Problem, warning
+from clusterboot.goal.primaries import one_more_primary, with_slots
 from clusterboot.goal.situation import Situation
 from clusterboot.goal.stages import NEW, owned_and_wanted
 from clusterboot.nodes.versions import Formats, failover_warnings, reads
@@ -49,18 +50,28 @@ def _other_roles(situation: Situation) -> Iterator[Problem]:
 
 
 def _other_number_of_primaries(situation: Situation) -> Iterator[Problem]:
-    pins, fresh = situation.kept, situation.from_file
+    topology, pins, fresh = situation.topology.staying, situation.kept, situation.from_file
     serving = sum(spot.role == "primary" for spot in pins.values())
     wanted = sum(spot.role == "primary" for spot in fresh.spots.values())
     free = len(fresh.spots) - len(pins)
+    if topology.primaries:
+        serving = sum(situation.end.spots[node.name].role == "primary" for node in topology.nodes)
     # Free nodes can still become the missing primaries.
-    if situation.fails_over or not pins or serving == wanted or (serving < wanted and free):
+    elif serving < wanted and free:
         return
+    if situation.fails_over or not pins or serving == wanted:
+        return
+    today, other = with_slots(topology, serving), with_slots(topology, wanted)
+    hint = f"set 'primaries: {other}' in the topology and run '{REBALANCE}'"
+    if topology.primaries:
+        hint = f"run '{REBALANCE}', which changes their number"
+        serving, wanted = serving - (wanted - topology.primaries), topology.primaries
+    elif today != other:
+        hint = f"set 'primaries: {today}' in the topology to keep them; or set 'primaries: {other}' and run "
+        hint += f"'{REBALANCE}'"
     verb, primaries = "is" if serving == 1 else "are", count(serving, "primary", "primaries")
     message = f"there {verb} {primaries}, the topology asks for {wanted}: the primaries are kept."
-    drains = f"'{REBALANCE}' drains primaries that are replicas by the file"
-    other_way = f"spell out every role: {drains}" if serving > wanted else "add a node to it"
-    yield warning("primaries-differ", message, hint=f"adapt 'replicas' in the topology, or {other_way}")
+    yield warning("primaries-differ", message, hint=hint)
 
 
 def _fewer_replicas(situation: Situation) -> Iterator[Problem]:
@@ -98,7 +109,7 @@ def roles_differ(topology: Topology, fresh: Placement, pins: Pins, formats: Form
     demoted = {pins.get(node.name, NEW).primary for node in topology.nodes if spelled_role(node) == "primary"}
     # Where two nodes have swapped their roles, the warning about the new replica names both.
     others = (node for node in topology.nodes if node.name not in demoted)
-    problems = [problem for node in others for problem in _role_differs(node, pins, called)]
+    problems = [problem for node in others for problem in _role_differs(topology, node, pins, called)]
     yield from problems
     at_risk = [*_majority_at_risk(topology, pins, formats)]
     named = {problem.node for problem in problems}
@@ -118,7 +129,7 @@ def roles_differ(topology: Topology, fresh: Placement, pins: Pins, formats: Form
     yield from at_risk
 
 
-def _role_differs(node: Node, pins: Pins, called: Collection[str]) -> Iterator[Problem]:
+def _role_differs(topology: Topology, node: Node, pins: Pins, called: Collection[str]) -> Iterator[Problem]:
     name, wanted, role = node.name, node.replica_of, spelled_role(node)
     pin = pins.get(name)
     if pin is None:
@@ -126,8 +137,8 @@ def _role_differs(node: Node, pins: Pins, called: Collection[str]) -> Iterator[P
     if pin.role == "replica" and role == "primary":
         hint = f"'{REBALANCE}' swaps the roles back; or swap them in the topology"
         if all(head in called for head, other in pins.items() if other.role == "primary"):
-            reset = f"run CLUSTER RESET SOFT on {name}, which empties this replica"
-            hint = f"{reset}, then '{REBALANCE}'; or change its role in the topology"
+            edit = "" if topology.primaries else f"{one_more_primary(topology, pins)}, then "
+            hint = f"{edit}run '{REBALANCE}', which makes it a primary; or change its role in the topology"
         message = (
             f"{name} is a replica of {pin.primary} now, not a primary as in the topology: a failover is kept."
         )

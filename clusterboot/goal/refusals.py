@@ -11,8 +11,10 @@ from collections.abc import Callable, Iterator
 
 from clusterboot.command_lines import REBALANCE, TAKEOVER, call
 from clusterboot.errors import Problem, refusal
+from clusterboot.goal.primaries import one_more_primary, primaries_key
 from clusterboot.goal.situation import Situation
-from clusterboot.nodes.views import grouped
+from clusterboot.goal.stages import NEW
+from clusterboot.nodes.views import grouped, number
 from clusterboot.plan.contents import load_not_counted, load_word
 from clusterboot.plan.placement import called_primaries
 from clusterboot.safety.separate_clusters import outranked_owners, split_refusals
@@ -138,11 +140,11 @@ def _role_out_of_reach(situation: Situation) -> Iterator[Problem]:
         if name in called and name in situation.pins:
             primary = situation.pins[name].primary
             message = (
-                f"{name} is a primary by the topology and a replica of {primary} now, and can take the place "
-                "of no primary: only an empty node can become one more."
+                f"{name} is a primary in the topology, but a replica of {primary} now, and there is no "
+                "primary that it could replace."
             )
-            reset = f"run CLUSTER RESET SOFT on {name}, which empties this replica"
-            hint = f"{reset}, then run this again; or change its role in the topology"
+            hint = f"{one_more_primary(situation.topology.staying, situation.kept)}, then run this again; or "
+            hint += "change its role in the topology"
             yield refusal("role-out-of-reach", message, name, primary, hint)
 
 
@@ -166,14 +168,15 @@ def _too_many_leave(situation: Situation) -> Iterator[Problem]:
     owners = [name for name, pin in situation.pins.items() if pin.slots]
     leaving = [name for name in owners if name in topology.leaving | emptied]
     too_many = len(leaving) - len(owners) // 2
-    if not situation.stages or too_many <= 0:
+    # With `primaries` the file says what remains, and the stages drain at most half of them at once.
+    if not situation.stages or too_many <= 0 or topology.primaries:
         return
-    if emptied - topology.leaving:
-        what = "leave or become replicas"
-        hint = "let at most half of them do so at once: the rest in another run"
-    else:
+    what = "leave or become replicas"
+    hint = f"set {primaries_key(topology.staying, situation.end.spots)} to drain them in stages"
+    if emptied <= topology.leaving:
         what, later = "leave", join_words(leaving[-too_many:])
-        hint = f"for this run list {later} under 'nodes' and not under 'retire'; then retire the rest"
+        two_runs = f"for this run list {later} under 'nodes' and not under 'retire', then retire the rest"
+        hint = f"{two_runs}; or {hint}"
     serving = count(len(owners), "primary that serves", "primaries that serve")
     message = f"{shortened(leaving)} are to {what}, which are more than half of the {serving} slots."
     yield refusal("retire-too-many", message, leaving[0], hint=hint)
@@ -187,10 +190,34 @@ def _too_few_replicas_left(situation: Situation) -> Iterator[Problem]:
     if situation.stages and topology.leaving and few:
         lacks = [f"{name} would have {have[name] or 'none'} of {topology.replicas}" for name in few]
         hint = "add nodes, or lower 'replicas' in the topology"
-        if len(placement.spots) >= 3 * (1 + topology.replicas):
+        if topology.primaries:
+            hint = "add nodes, or lower 'primaries' or 'replicas' in the topology"
+        elif len(placement.spots) >= 3 * (1 + topology.replicas):
             hint = f"write 'role: replica' for a primary that stays; or {hint}"
         message = f"without the nodes that are to leave there are too few replicas: {shortened(lacks)}."
         yield refusal("retire-too-few-left", message, few[0], hint=hint)
+
+
+def _writes_would_stop(situation: Situation) -> Iterator[Problem]:
+    """Refuse to make replicas primaries if a primary would have fewer than min-replicas-to-write then."""
+    future, pins = situation.future, situation.pins
+    if not (situation.stages and future.promoted):
+        return
+    at_end = Counter(future.placement.primary_of.values())
+    remaining = Counter(pin.primary for name, pin in pins.items() if name not in future.promoted)
+    fewest = {name: at_end[name] for name, spot in future.placement.spots.items() if spot.role == "primary"}
+    fewest |= {name: min(fewest[name], remaining[name]) for name in fewest if pins.get(name, NEW).slots}
+    needed = {name: number(situation.views[name].config.get("min-replicas-to-write", "")) for name in fewest}
+    if blocked := [name for name in fewest if fewest[name] < needed[name]]:
+        least = min(fewest[name] for name in blocked)
+        yield refusal(
+            "writes-would-stop",
+            f"{shortened(blocked)} would refuse all writes, with fewer replicas than min-replicas-to-write.",
+            blocked[0],
+            hint=f"lower min-replicas-to-write to {least}, also in the configuration files",
+            commands=(call(situation.views, f"CONFIG SET min-replicas-to-write {least}"), REBALANCE),
+            unless="if every write has to reach a replica, add nodes to the topology instead, and stop here",
+        )
 
 
 Rule = Callable[[Situation], Iterator[Problem]]
@@ -206,6 +233,7 @@ _RULES: tuple[Rule, ...] = (
     _failing_members,
     _too_many_leave,
     _too_few_replicas_left,
+    _writes_would_stop,
 )
 # What these rules find counts only if a second look finds it again.
 _DOUBTFUL: tuple[Rule, ...] = (_outranked_owners, _orphaned_replicas, _slots_held, _failing_members)

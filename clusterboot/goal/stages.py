@@ -1,6 +1,7 @@
 """The stages between what a cluster is and what `--rebalance` makes of it. Pure.
 
-    failovers → replicas of other primaries → slots → replicas of drained primaries → members leave
+    failovers → spare replicas become primaries → replicas of other primaries → slots
+    → drained primaries and their replicas follow other primaries → members leave
 
 Every stage is planned from a new look, when all nodes agree on the one before; so none has to be remembered.
 The final target has the roles and members of the file. In the next one, what serves stays as it is, and new
@@ -10,9 +11,10 @@ nodes come where they will stay.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from clusterboot.goal.primaries import spare_replicas, surplus_primaries
 from clusterboot.nodes.versions import Formats, reads
 from clusterboot.nodes.views import Views
 from clusterboot.plan.contents import Contents, moves_by_contents
@@ -21,13 +23,14 @@ from clusterboot.plan.placement import (
     Placement,
     Spot,
     called_primaries,
+    fresh_primaries,
     place,
     primary_count,
     spelled_role,
 )
 from clusterboot.plan.shares import Wanted, moves, wants_of
 from clusterboot.plan.spread import improved_pairs
-from clusterboot.plan.steps import Failover, Forget, Replicate, Reset, Step
+from clusterboot.plan.steps import Failover, Forget, MoveSlots, Replicate, Reset, Step, detaching
 from clusterboot.safety.leaving import Leaver
 from clusterboot.slots import ALL, COUNT, NONE, Slots, union
 from clusterboot.topology import Topology
@@ -37,26 +40,31 @@ class Future(NamedTuple):
     """The roles of the nodes that stay, once everything is done, and how they come about.
 
     `heirs` are replicas that take the place of their primaries (by the name of the primary), `emptied` the
-    primaries that give all their slots away. `placement` has the slots as they are served now.
+    primaries that give all their slots away, `promoted` the replicas that become additional primaries, in
+    order. `placement` has the slots as they are served now.
     """
 
     placement: Placement
     heirs: Mapping[str, str]
     emptied: frozenset[str]
+    promoted: tuple[str, ...] = ()
 
 
 def final_target(topology: Topology, pins: Pins, formats: Formats, *, rebalance: bool) -> Future:
     """Return where the nodes of `topology` go that stay, around `pins` (what all nodes are).
 
     A replica takes the place of its primary where that one is to leave and primaries would be missing; with
-    `rebalance` also where the file swaps their roles, even between shards. Without it all other roles stay.
+    `rebalance` also where the file swaps their roles, even between shards, and the number of primaries
+    changes to that of the file. Without it all other roles stay.
     """
     staying = topology.staying
     replicas = {node.name for node in staying.nodes if spelled_role(node) == "replica"}
     ended = topology.leaving | replicas if rebalance else topology.leaving
     ending = [name for name, pin in pins.items() if pin.role == "primary" and name in ended]
     heirs = _heirs(topology, pins, formats, ending, rebalance=rebalance)
-    demoted = set(ending) - topology.leaving
+    surplus, spares = _resized(staying, pins, heirs, ending, formats) if rebalance else ([], [])
+    heirs = {head: heir for head, heir in heirs.items() if head not in surplus}
+    demoted = {*ending, *surplus} - topology.leaving
     succeeds = {heir: head for head, heir in heirs.items()}
     emptied = {name for name in topology.leaving | demoted if name not in heirs and pins.get(name, NEW).slots}
     unplaced = topology.leaving | (demoted - heirs.keys())
@@ -71,15 +79,30 @@ def final_target(topology: Topology, pins: Pins, formats: Formats, *, rebalance:
         elif heir not in unplaced:
             spots[name] = Spot("replica", heir)
     if rebalance:
+        spots |= dict.fromkeys(spares, NEW)
         spots |= _spelled_replicas(staying, spots)
     elsewhere = union(pins[name].slots for name in emptied)
     placed = place(staying, spots, formats, elsewhere)
     if rebalance:
         placed = _spread(staying, placed, formats)
-    return Future(placed, heirs, frozenset(emptied))
+    # The replicas of a shard that is dissolved were free for any place.
+    former_replicas = (name for name in placed.spots if pins.get(name, NEW).primary and name not in succeeds)
+    promoted = (name for name in former_replicas if placed.spots[name].role == "primary")
+    return Future(placed, heirs, frozenset(emptied), tuple(dict.fromkeys((*spares, *promoted))))
 
 
 NEW = Spot("primary")
+
+
+def _resized(
+    topology: Topology, pins: Pins, heirs: Mapping[str, str], ending: Sequence[str], formats: Formats
+) -> tuple[list[str], list[str]]:
+    """Return the primaries that become replicas, and the replicas that become primaries, for their number."""
+    heads = (name for name, pin in pins.items() if pin.role == "primary")
+    successors = {head: heirs.get(head, head) for head in heads if head in heirs or head not in ending}
+    planned = fresh_primaries(topology, formats) if topology.primaries else set()
+    surplus = surplus_primaries(topology, pins, successors, planned)
+    return surplus, spare_replicas(topology, pins, successors, planned)
 
 
 def _heirs(
@@ -128,7 +151,8 @@ def _heirs(
             )
     heirs: dict[str, str] = {}
     for heir, head in sorted(ranks, key=ranks.__getitem__):
-        swapped = able.get(heir) == head and head not in leaving
+        # With `primaries` the shard may be one too many: then `missing` decides.
+        swapped = able.get(heir) == head and head not in leaving and not topology.primaries
         if heir in able and head not in heirs and (heir in called or swapped or missing > 0):
             heirs[head] = heir
             del able[heir]
@@ -196,17 +220,22 @@ def stages(
     Where slots are balanced by their `contents`, and these are not known yet, nothing follows the replicas.
     """
     ready = {head: heir for head, heir in to_be.heirs.items() if pins[heir].primary == head}
-    failovers = tuple((Failover(heir, head),) for head, heir in ready.items())
+    failovers = tuple((Failover(heir, head),) for head, heir in ready.items() if pins[head].slots)
     coming = tuple(Replicate(heir, head) for head, heir in to_be.heirs.items() if head not in ready)
     if coming:
         # Nothing else can be planned before these have the data of the primaries that they succeed.
         return (*failovers, coming)
+    # Servers hold no election for a primary without slots. And TAKEOVER is not safe: the replica may follow
+    # another shard by then, and would take its slots without the keys.
+    promoted = (*(heir for head, heir in ready.items() if not pins[head].slots), *to_be.promoted)
+    detaches = tuple(detaching(name, pins[name].primary or "", views) for name in promoted)
     first, later = _attaches(pins, to_be)
     owned, wants = owned_and_wanted(topology, pins, to_be)
-    steps: tuple[tuple[Step, ...], ...] = (*failovers, tuple(first))
+    steps: tuple[tuple[Step, ...], ...] = (*failovers, detaches, tuple(first))
     if contents is not None or not by_contents(topology, views):
         moving = _moves(owned, wants, contents) if owned else ()
-        steps += (moving, tuple(later), _leave(topology, leavers, views))
+        later += _demotions(pins, to_be) if owned else ()
+        steps += (*_in_halves(moving, owned, to_be.emptied), tuple(later), _leave(topology, leavers, views))
     return tuple(stage for stage in steps if stage)
 
 
@@ -215,11 +244,36 @@ def by_contents(topology: Topology, views: Views) -> bool:
     return topology.balance != "slots" and any(view.keys for view in views.primaries)
 
 
-def _moves(owned: Mapping[str, Slots], wants: Wanted, contents: Contents | None) -> tuple[Step, ...]:
+def _moves(owned: Mapping[str, Slots], wants: Wanted, contents: Contents | None) -> tuple[MoveSlots, ...]:
     if contents is None or not contents.of(ALL):
         return moves(owned, wants)
     weights = {name: want for name, want in wants.items() if not isinstance(want, Slots)}
     return moves_by_contents(owned, weights, contents)
+
+
+def _in_halves(
+    steps: Sequence[MoveSlots], owned: Mapping[str, Slots], emptied: Collection[str]
+) -> Iterator[tuple[Step, ...]]:
+    """Yield the moves in stages, each of which drains at most half of the primaries that have slots then.
+
+    Only primaries with slots vote, and those that stay must be able to keep the cluster up on their own.
+    """
+    owners = sum(map(bool, owned.values()))
+    waiting = [name for name in owned if name in emptied]
+    while steps:
+        half = max(1, owners // 2)
+        waiting, owners = waiting[half:], owners - half
+        yield tuple(step for step in steps if step.node not in waiting)
+        steps = [step for step in steps if step.node in waiting]
+
+
+def _demotions(pins: Pins, to_be: Future) -> list[Replicate]:
+    """Return the steps of primaries that become replicas without a failover, once they are empty."""
+    return [
+        Replicate(name, primary)
+        for name, primary in to_be.placement.primary_of.items()
+        if name in pins and pins[name].role == "primary" and not (name in to_be.heirs and pins[name].slots)
+    ]
 
 
 def _attaches(pins: Pins, to_be: Future) -> tuple[list[Replicate], list[Replicate]]:

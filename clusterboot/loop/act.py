@@ -21,36 +21,38 @@ from clusterboot.wire.replies import Command, Rejected, explain
 _MAX_PIPELINED = 100
 # FLUSHALL keeps functions. CLUSTER RESET deletes those of a replica, which refuses this command.
 FLUSH_FUNCTIONS: Command = ("FUNCTION", "FLUSH")
+_WITHOUT_ARGUMENTS = {steps.BumpEpoch: "BUMPEPOCH", steps.Failover: "FAILOVER", steps.Reset: "RESET HARD"}
 
 
 def command(step: steps.OneCommand, views: Mapping[str, View]) -> Command:
     """Return the command of a step; `views` give ids and versions."""
     match step:
         case steps.SetEpoch(_, epoch):
-            return ("CLUSTER", "SET-CONFIG-EPOCH", str(epoch))
+            words = ["SET-CONFIG-EPOCH", str(epoch)]
         case steps.AddSlots(node, slots):
-            return _add_slots(slots, views[node])
+            words = _add_slots(slots, views[node])
         case steps.DropSlots(_, _, slots):
-            return ("CLUSTER", "DELSLOTS", *map(str, slots))
+            words = ["DELSLOTS", *map(str, slots)]
         case steps.Meet(_, _, host, port, bus_port):
-            return ("CLUSTER", "MEET", host, str(port), *([str(bus_port)] if bus_port else []))
+            words = ["MEET", host, str(port), *([str(bus_port)] if bus_port else [])]
         case steps.Replicate(_, primary):
-            return ("CLUSTER", "REPLICATE", views[primary].id)
-        case steps.Failover():
-            return ("CLUSTER", "FAILOVER")
+            words = ["REPLICATE", views[primary].id]
+        case steps.Detach(_, _, by):
+            words = by.split()
         case steps.TakeOver():
             # FORCE needs the votes of a majority, so it cannot split the cluster in two.
-            return ("CLUSTER", "FAILOVER", "FORCE" if step.votes else "TAKEOVER")
+            words = ["FAILOVER", "FORCE" if step.votes else "TAKEOVER"]
         case steps.Forget(_, _, node_id):
-            return ("CLUSTER", "FORGET", node_id)
-        case steps.Reset():
-            return ("CLUSTER", "RESET", "HARD")
+            words = ["FORGET", node_id]
+        case _:
+            words = _WITHOUT_ARGUMENTS[type(step)].split()
+    return ("CLUSTER", *words)
 
 
-def _add_slots(slots: Slots, view: View) -> Command:
+def _add_slots(slots: Slots, view: View) -> list[str]:
     if view.kind == "valkey" or view.version.major >= 7:
-        return ("CLUSTER", "ADDSLOTSRANGE", *(str(end) for pair in slots.ranges for end in pair))
-    return ("CLUSTER", "ADDSLOTS", *map(str, slots))
+        return ["ADDSLOTSRANGE", *(str(end) for pair in slots.ranges for end in pair)]
+    return ["ADDSLOTS", *map(str, slots)]
 
 
 class Actor:

@@ -50,7 +50,7 @@ class NoRebalance:
     `gone` are the ids of nodes that are off for good, as a person knows, and `taken_over` is how the cluster
     stood once replicas had their places. `contents` are those of all slots, once they are known, `transfers`
     the moves that were measured last. `unfinished` says what is left while a stage is taken; with
-    `all_moved`, only that all members agree.
+    `all_moved`, only that all members agree. The nodes in `new_ids` are reset by this run, and join again.
     """
 
     def __init__(self, run: Run) -> None:
@@ -65,6 +65,7 @@ class NoRebalance:
         self.retired: tuple[str, ...] = ()
         self.unfinished: Problem | None = None
         self.all_moved = False
+        self.new_ids: set[str] = set()
 
     async def take_over_goal(self) -> Goal | None:
         """Return the goal that replicas take the place of nodes that are gone, if any have to."""
@@ -239,6 +240,7 @@ def assess(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
         # Only once: how full a node is changes from look to look. With the flag it is about to change.
         run.warn(() if run.request.rebalance else uneven_memory(run.topology, views))
     ids = run.goal.judge.ids if run.goal is not None else {}
+    ids = {name: node_id for name, node_id in ids.items() if name not in run.rebalance.new_ids}
     if problems := during_run(ids, views, goal.refusals, acted=bool(run.actor.done)):
         raise from_problems(problems)
     does_all = run.request.rebalance and not run.dry_run

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from math import inf
 
 from clusterboot.command_lines import REBALANCE
@@ -64,6 +65,12 @@ def data_size(info: Mapping[str, str]) -> int:
     """Return the bytes that the keys of a node take, with their tables, by its INFO."""
     used, *others = (number(info.get(name, "")) for name in ("used_memory", *_NOT_KEYS))
     return max(0, used - sum(others))
+
+
+def without_keys(view: View) -> View:
+    """Return the view as it will be once the node has deleted its keys."""
+    used = number(view.info.get("used_memory", "")) - data_size(view.info)
+    return replace(view, info={**view.info, "used_memory": str(used)}, databases={})
 
 
 def has_backlog(view: View) -> bool:

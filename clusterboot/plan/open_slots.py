@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from clusterboot.command_lines import STATUS
 from clusterboot.errors import Problem, refusal, steps
+from clusterboot.nodes.disputes import disputes
 from clusterboot.nodes.history import was_promoted
 from clusterboot.nodes.versions import cannot_move
 from clusterboot.nodes.views import Item, Views
@@ -180,7 +181,7 @@ def lone_nodes_with_keys(views: Views) -> frozenset[str]:
 
 def needs_settling(views: Views) -> bool:
     """Return whether there is anything for `settle`."""
-    return bool(keys_without_slots(views) or half_moved(views) or disputed_slots(views))
+    return bool(keys_without_slots(views) or half_moved(views) or disputed_slots(views) or disputes(views))
 
 
 def move_state(views: Views) -> tuple[object, ...]:

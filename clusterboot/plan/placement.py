@@ -66,7 +66,7 @@ def place(
     if topology.slots == "none":
         # A mesh only: no slots, no replicas and no warnings.
         return Placement({node.name: pins.get(node.name, Spot("primary")) for node in topology.nodes})
-    fresh = _fresh_primaries(topology, formats)
+    fresh = fresh_primaries(topology, formats)
     primaries = _primaries_around(topology, pins, fresh, formats) if pins else fresh
     slots = _slots_of(topology, primaries, pins, fresh, elsewhere)
     wish = _primary_of_replicas(topology, fresh, {}, {}, formats)
@@ -81,14 +81,16 @@ def place(
 
 
 def primary_count(topology: Topology) -> int:
-    """Return how many primaries the file asks for: those that it names if it has every role.
+    """Return how many primaries the file asks for, including those with `slots: none`.
 
-    Otherwise `nodes // (1 + replicas)`, but never a node that the file calls a replica.
+    That is `primaries`, or those that it names if it has every role, or `nodes // (1 + replicas)`. A node
+    that the file calls a replica never counts.
     """
-    replicas = sum(spelled_role(node) == "replica" for node in topology.nodes)
-    if all(spelled_role(node) for node in topology.nodes):
-        return len(topology.nodes) - replicas
-    return min(len(topology.nodes) // (1 + topology.replicas), len(topology.nodes) - replicas)
+    nodes = topology.nodes
+    most = sum(spelled_role(node) != "replica" for node in nodes)
+    if topology.primaries is not None:
+        return min(topology.primaries + sum(node.slots == NONE for node in nodes), most)
+    return most if all(map(spelled_role, nodes)) else min(len(nodes) // (1 + topology.replicas), most)
 
 
 def spelled_role(node: Node) -> Role | None:
@@ -104,7 +106,7 @@ def called_primaries(topology: Topology) -> set[str]:
     return named | {node.replica_of for node in topology.nodes if node.replica_of}
 
 
-def _fresh_primaries(topology: Topology, formats: Formats) -> set[str]:
+def fresh_primaries(topology: Topology, formats: Formats) -> set[str]:
     """Return the primaries on fresh nodes: those that the file names, then a spread over zones and hosts."""
     named = called_primaries(topology)
     unnamed = [node for node in topology.nodes if spelled_role(node) is None and node.name not in named]

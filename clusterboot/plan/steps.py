@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from clusterboot.nodes.addressing import meeting_point
 from clusterboot.nodes.ports import dials_old_address
@@ -77,6 +77,45 @@ class Failover(NamedTuple):
     kind: str = "failover"
 
 
+class Detach(NamedTuple):
+    """Let `node`, a replica in sync with `peer`, delete its keys and become a primary: `CLUSTER <by>`."""
+
+    node: str
+    peer: str
+    by: Literal["REPLICATE NO ONE", "RESET SOFT", "RESET HARD"]
+    kind: str = "detach"
+
+    @property
+    def stays_member(self) -> bool:
+        """Whether the node keeps its links; otherwise it has to join again."""
+        return self.by == "REPLICATE NO ONE"
+
+    @property
+    def changes_id(self) -> bool:
+        """Whether the node gets a new id, so that all members have to forget the old one."""
+        return self.by == "RESET HARD"
+
+
+def detaching(replica: str, primary: str, views: Views) -> Detach:
+    """Return the step that makes a replica an empty primary, with the mildest command that works.
+
+    Since Redis 7.2 nodes have shard ids, and RESET SOFT keeps that of the former primary. CLUSTER SHARDS
+    would then list one shard with two primaries, and only the slots of one of them.
+    """
+    if views[replica].kind == "valkey" and views[replica].version >= (9, 1):
+        return Detach(replica, primary, "REPLICATE NO ONE")
+    without_shard_ids = all((1,) < view.version < (7, 2) for view in views.values())
+    return Detach(replica, primary, "RESET SOFT" if without_shard_ids else "RESET HARD")
+
+
+class BumpEpoch(NamedTuple):
+    """Give `node` the highest config epoch, so that all nodes accept it as the owner of `slots`."""
+
+    node: str
+    slots: Slots
+    kind: str = "epoch-bump"
+
+
 class TakeOver(NamedTuple):
     """Let the replica `node` take the place of `peer`, a primary that is gone (its name, else its address).
 
@@ -119,7 +158,8 @@ class Reset(NamedTuple):
     kind: str = "reset"
 
 
-OneCommand = SetEpoch | AddSlots | DropSlots | Meet | Replicate | Failover | TakeOver | Forget | Reset
+_OnSlots = SetEpoch | BumpEpoch | AddSlots | DropSlots
+OneCommand = _OnSlots | Meet | Replicate | Failover | Detach | TakeOver | Forget | Reset
 """A step that is one command."""
 
 Step = OneCommand | MoveSlots

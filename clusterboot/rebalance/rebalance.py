@@ -1,17 +1,12 @@
 """The stages of `--rebalance`: each is taken on a cluster that is Ready, and ends with a new look.
 
 If a stage ends early, because a node was lost in the middle, the next look finds all that is left to do.
-
-`Rebalance.rights` has the commands that the ACL users of all members must be allowed, which is checked before
-the first change. Every member needs the same rights, because it may take the place of another one after a
-failover. docs/security.md has the rules. In any state, servers refuse these commands or do not change
-anything.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
 
@@ -24,13 +19,13 @@ from clusterboot.loop.first_goal import first_goal
 from clusterboot.loop.lock import find_other_run
 from clusterboot.loop.run import NoRebalance, Run, Work, assess, examined, look_again, next_goal
 from clusterboot.loop.unserved_keys import unserved
-from clusterboot.nodes.borrowed import counts_load
-from clusterboot.nodes.versions import why_copied
+from clusterboot.nodes.memory import without_keys
 from clusterboot.nodes.views import Views, grouped
 from clusterboot.plan.contents import Contents
 from clusterboot.plan.open_slots import half_moved, keys_without_slots, lone_nodes_with_keys, needs_settling
 from clusterboot.plan.steps import (
     AddSlots,
+    Detach,
     Failover,
     Forget,
     MoveSlots,
@@ -41,36 +36,22 @@ from clusterboot.plan.steps import (
     connected_groups,
 )
 from clusterboot.rebalance.balance import read
+from clusterboot.rebalance.detach import detach, was_interrupted
+from clusterboot.rebalance.epoch_bump import end_disputes
 from clusterboot.rebalance.functions import copy_functions
 from clusterboot.rebalance.half_moved_slots import settle
 from clusterboot.rebalance.measure import measure
 from clusterboot.rebalance.move import Mover
 from clusterboot.rebalance.retire import retire
+from clusterboot.rebalance.rights import needed_rights
 from clusterboot.rebalance.role_changes import attach, fail_over, not_rebalanced
 from clusterboot.rebalance.slot_owners import agreed
 from clusterboot.rebalance.take_over import TakingOver
 from clusterboot.safety import preflight
 from clusterboot.safety.preflight import ids_of_away, know_only_members
 from clusterboot.slots import union
-from clusterboot.wire.node_commands import probes
 from clusterboot.wire.replies import Command
 from clusterboot.wording import shortened
-
-_FAILOVER = probes("CLUSTER FAILOVER", "CLUSTER REPLICATE")
-_LEAVE = probes("CLUSTER FORGET", "CLUSTER RESET", "CLUSTER MYID")
-_COUNT = probes("CLUSTER COUNTKEYSINSLOT")  # for the keys that no client finds
-_MOVE = probes("FUNCTION LIST", "FUNCTION LOAD")
-_READ = probes("CLUSTER GETKEYSINSLOT", "MEMORY USAGE", "SCAN")
-_COUNT_LOAD = probes("CLUSTER SLOT-STATS", "CONFIG SET")
-_JOBS = probes("CLUSTER MIGRATESLOTS", "CLUSTER GETSLOTMIGRATIONS")
-_COPY = probes(
-    *("CLUSTER SETSLOT", "CLUSTER GETKEYSINSLOT", "MIGRATE"),
-    *("SELECT", "RESTORE-ASKING"),  # MIGRATE sends these two to the target
-    # For keys with two values, and for ends of a move that die.
-    *("CLIENT PAUSE", "DEL", "WATCH", "MULTI", "EXEC", "ASKING"),
-    *("TYPE", "EXISTS", "PTTL", "DUMP", "STRLEN", "LLEN", "ZCARD", "HLEN", "GETRANGE", "LRANGE", "ZRANGE"),
-    *("HSCAN", "HGET", "SSCAN", "SISMEMBER", "SCARD", "MEMORY USAGE", "SCAN"),
-)
 
 # Seconds in which new nodes and the others meet. Then a new primary waits for its timeout.
 _MEETING = 0.35
@@ -125,10 +106,13 @@ class Rebalance(NoRebalance):
     def before_forming(self, goal: Goal) -> Work | None:
         """Return what has to be done before the cluster is formed: replicas that take over, or to `begin`.
 
-        But nodes with keys that are not members yet join first: their keys are examined then.
+        But nodes with keys that are not members yet join first: their keys are examined then. A replica
+        that a killed run has half detached is not joined first.
         """
         if _heirs(goal):
             return self._take_over
+        if self._begun and any(was_interrupted(step, goal.views) for step in _detaches(*goal.stages[:1])):
+            return self._do_stage
         if self._begun or not self.has_work(goal):
             return None
         loaded = lone_nodes_with_keys(goal.views)
@@ -154,35 +138,9 @@ class Rebalance(NoRebalance):
         other_run = await find_other_run(run.fleet, views, run.lock)
         return [other_run] if other_run else foreign_job_refusals(jobs, views)
 
-    def rights(self, goal: Goal) -> Iterator[tuple[str, Command]]:
-        """Yield the commands that the users of all members must be allowed, in a harmless form."""
-        run, stages, views = self._run, goal.stages, goal.views
-        if not self.has_work(goal):
-            return
-        kinds = {type(step) for stage in stages for step in stage}
-        measured = by_contents(run.topology, views)
-        # Some keys are copied whatever the method of the moves.
-        copies = needs_settling(views) or bool(self._unserved)
-        # If in the last stage replicas change their primary, slots may have to move after it.
-        replicates_last = bool(stages) and isinstance(stages[-1][0], Replicate)
-        moves = measured or copies or replicates_last or MoveSlots in kinds
-        # On Redis, slots are copied if the user may not start tasks.
-        jobs = {name for name, view in views.items() if view.kind == "valkey" and not why_copied(view, view)}
-        common = (
-            ((("INFO",),), any(view.me.replica for view in views.values())),
-            (_COUNT, any(view.keys for view in views.values())),
-            (_FAILOVER, measured or kinds & {Failover, Replicate}),
-            (_LEAVE, run.members.leaving.leavers),
-            (_MOVE, moves),
-            (_READ, measured),
-            (_COPY, copies or (moves and jobs != views.keys())),
-            ((("SELECT", "x"),), any(view.databases.keys() - {0} for view in views.values())),
-        )
-        by_load = measured and run.topology.balance == "load"
-        for name, view in views.items():
-            own = (_JOBS, moves and name in jobs), (_COUNT_LOAD, by_load and not counts_load(view.config))
-            commands = chain(*(commands for commands, needed in (*common, *own) if needed))
-            yield from ((name, command) for command in commands)
+    def rights(self, goal: Goal) -> Iterable[tuple[str, Command]]:
+        """Return the commands that the users of all members must be allowed, in a harmless form."""
+        return needed_rights(self._run, goal, unserved=bool(self._unserved)) if self.has_work(goal) else ()
 
     async def measure(self, goal: Goal) -> Goal:
         """Find out which slots move, and how; returns the goal then, and raises what forbids it."""
@@ -196,7 +154,8 @@ class Rebalance(NoRebalance):
                 # Even if clients write from now on, this run goes by the number of slots.
                 self.contents = Contents(run.topology.balance, {})
         if moves := _moves(chain(*goal.stages)):
-            self.transfers = await measure(run.fleet, moves, goal.views, self.contents)
+            emptied = {step.node: without_keys(goal.views[step.node]) for step in _detaches(*goal.stages)}
+            self.transfers = await measure(run.fleet, moves, goal.views.updated(emptied), self.contents)
         return goal
 
     async def finish_half_moved(self) -> None:
@@ -254,6 +213,7 @@ class Rebalance(NoRebalance):
             run.report(Note("there are keys that no client finds: watching whether somebody moves slots"))
         self._mover.joined = frozenset()
         if await settle(run.fleet, run.names, goal.views, self._mover, lost):
+            await end_disputes(run.fleet, run.actor, run.names)
             self.transfers, self.repaired = (), True
             return await next_goal(run)
         return goal
@@ -315,6 +275,9 @@ class Rebalance(NoRebalance):
         run, first = self._run, stage[0]
         if isinstance(first, Failover):
             await fail_over(run.fleet, run.actor, first, views, self._waiting)
+        elif isinstance(first, Detach):
+            self.new_ids |= {step.node for step in _detaches(stage) if step.changes_id}
+            await detach(run.fleet, run.actor, _detaches(stage), views)
         elif isinstance(first, Replicate):
             replicates = [step for step in stage if isinstance(step, Replicate)]
             await attach(run.fleet, run.actor, run.boost, replicates, views, run.deadline.progress)
@@ -372,6 +335,8 @@ def _describe(stage: Sequence[Step], moved: int = 0) -> str:
         return f"{first.node} takes the place of {first.peer}"
     if isinstance(first, Replicate):
         return f"{first.node} to {first.primary}"
+    if isinstance(first, Detach):
+        return f"{names} from replica to primary"
     return names
 
 
@@ -386,6 +351,10 @@ def _unfinished(stages: Sequence[Sequence[Step]], moved: int = 0) -> Problem:
 
 def _moves(steps: Iterable[Step]) -> list[MoveSlots]:
     return [step for step in steps if isinstance(step, MoveSlots)]
+
+
+def _detaches(*stages: Iterable[Step]) -> list[Detach]:
+    return [step for step in chain(*stages) if isinstance(step, Detach)]
 
 
 def _slots(stage: Iterable[Step]) -> int:

@@ -183,13 +183,15 @@ async def attach(
     for primary, group in grouped((step.primary, step) for step in steps).items():
         names = [step.node for step in group]
         await boost.hold(names, elections=True)
-        await _send(actor, group, views)
+        await send_or_fail(actor, group, views)
         await asyncio.gather(*(_synced(fleet, step, views[primary], progress) for step in group))
         await boost.release(names)
 
 
-async def _send(actor: Actor, steps: Sequence[Replicate], views: Views) -> None:
-    """Send steps, and again those that are refused for a transient reason; NodeFailed if a refusal stays."""
+async def send_or_fail(
+    actor: Actor, steps: Sequence[OneCommand], views: Views, seconds: float = _SEND_SECONDS
+) -> None:
+    """Send steps, and repeat for `seconds` those that are refused for now; NodeFailed if one is not taken."""
     refused: set[OneCommand] = {*steps}
 
     async def send() -> set[OneCommand]:
@@ -197,7 +199,7 @@ async def _send(actor: Actor, steps: Sequence[Replicate], views: Views) -> None:
         refused = await actor.send([step for step in steps if step in refused], views)
         return refused
 
-    await until(send, _SEND_SECONDS)
+    await until(send, seconds)
     problems = [actor.refusals[step] for step in refused]
     problems += [actor.failures[step.node] for step in steps if step.node in actor.failures]
     if problems:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from itertools import groupby
 from typing import Any
 
 from rich.cells import cell_len
@@ -66,12 +67,12 @@ def add_steps(page: Page, planned: Plan, transfers: Sequence[Transfer] = (), *, 
     """Add the steps by kind, in the order in which they are sent; of a `big` plan only the first of each."""
     most = MAX_STEPS if big else len(planned.steps) + len(transfers)
     page.line(("Steps, in order", HEAD))
-    for kind, name in words.STEPS.items():
-        steps: list[Any] = [step for step in planned.steps if step.kind == kind]
+    for kind, group in groupby(planned.steps, key=lambda step: step.kind):
+        steps: list[Any] = [*group]
         if kind == "slots-move":
             _add_moves(page, steps, transfers, most)
-        elif steps:
-            page.line(f"  {words.count(len(steps), name)}")
+        else:
+            page.line(f"  {words.count(len(steps), words.STEPS[kind])}")
             add = _add_meets if kind == "meet" else _add_forgets if kind == "forget" else _add_rows
             add(page, steps, most)
 
@@ -80,7 +81,7 @@ def _add_rows(page: Page, steps: Sequence[Step], most: int) -> None:
     """Add a line for each step: its node, and what the node is to be or to do."""
     rows = [(clean(step.node), _value(step)) for step in steps[:most]]
     columns = list(zip(*rows, strict=True))
-    if isinstance(steps[0], kinds.Replicate | kinds.Failover) and not _fits(page, columns):
+    if isinstance(steps[0], kinds.Replicate | kinds.Failover | kinds.Detach) and not _fits(page, columns):
         # The second name goes below the first, both whole.
         for replica, primary in rows:
             page.line(f"    {replica}", hang=None)
@@ -106,7 +107,7 @@ def _value(step: Step) -> str:
     match step:
         case kinds.SetEpoch():
             return str(step.epoch)
-        case kinds.AddSlots():
+        case kinds.AddSlots() | kinds.BumpEpoch():
             return step.slots.short
         case kinds.DropSlots():
             return f"{step.slots.short}, which {clean(step.peer)} keeps"
@@ -114,6 +115,8 @@ def _value(step: Step) -> str:
             return f"of {clean(step.primary)}"
         case kinds.Failover():
             return f"in place of {clean(step.peer)}"
+        case kinds.Detach():
+            return f"drops its copy of {clean(step.peer)} ({step.by})"
         case kinds.TakeOver():
             since = "since its own start" if step.silence is None else f"for {words.duration(step.silence)}"
             how = "by votes" if step.votes else "by TAKEOVER"
@@ -156,8 +159,6 @@ def _peer(meet: Meet) -> str:
 def _add_moves(page: Page, planned: Sequence[MoveSlots], transfers: Sequence[Transfer], most: int) -> None:
     """Add the first `most` moves: the `transfers`, else what is `planned`, whose keys were not counted."""
     steps = [transfer.step for transfer in transfers] or planned
-    if not steps:
-        return
     keys = f" with {words.large(sum(move.keys for move in transfers), 'key')}" if transfers else ""
     if sizes := [move.size for move in transfers if move.size is not None]:
         keys += f", about {words.size(sum(sizes))}"

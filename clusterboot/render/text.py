@@ -88,8 +88,7 @@ def _boost(page: Page, boost: results.BoostReport, *, verbose: bool, slow: bool)
 def _dry_run(page: Page, result: results.UpResult) -> None:
     shape = words.shape(result.topology, result.target, meet_only=result.mesh_only)
     groups = result.plan.groups
-    missing = [step for step in result.plan.steps if not (result.transfers and isinstance(step, MoveSlots))]
-    missing += [transfer.step for transfer in result.transfers]
+    missing = result.plan.steps
     finished = f"{words.large(result.half_moved, 'half-moved slot')} would be finished"
     if missing:
         so_far = f"; they form {groups} groups so far" if 1 < groups < len(result.topology.nodes) else ""

@@ -43,12 +43,14 @@ _shown_with: set[str] = set()
 # By kind, in the order in which they are sent.
 STEPS = {
     "take-over": "takeover",
+    "epoch-bump": "epoch bump",
     "epoch": "config epoch",
     "slots-drop": "duplicate",
     "slots": "slot range",
     "meet": "MEET",
     "replicate": "REPLICATE",
     "failover": "FAILOVER",
+    "detach": "promotion",
     "slots-move": "slot move",
     "forget": "FORGET",
     "reset": "RESET",

@@ -165,6 +165,7 @@ ALL_SLOTS = Must("auto or none", _typed("string", enum=["auto", "none"]))
 BALANCE = Must("slots, keys, memory or load", _typed("string", enum=["slots", "keys", "memory", "load"]))
 TLS_VERSION = Must('"1.2" or "1.3", in quotes', _typed("string", enum=["1.2", "1.3"]))
 VERSION = Must("1", _typed("integer", const=1, maximum=1, minimum=1))
+PRIMARIES = Must("a whole number from 1 to 2000", _typed("integer", maximum=2000, minimum=1))
 REPLICAS = Must("a whole number from 0 to 1999", _typed("integer", maximum=1999, minimum=0))
 WEIGHT = Must("a number above 0, at most 1000", _typed("number", exclusiveMinimum=0, maximum=1000), float)
 SOME_SLOTS = Must("a slot or a range such as 0-5460", _SOME_SLOTS, _some_slots)
@@ -192,6 +193,9 @@ _FILE_KEYS = {
     "nodes": Key(NODES, "Addresses, ranges of addresses, or mappings; at most 2000 nodes."),
     "retire": Key(
         MEMBERS, "Members that are to leave the cluster: addresses, node ids, or mappings; at most 2000."
+    ),
+    "primaries": Key(
+        PRIMARIES, "Number of primaries with slots, also for --rebalance. Default: nodes // (1 + replicas)."
     ),
     "replicas": Key(REPLICAS, "Replicas per primary, unless every role is given. Default: 0."),
     "slots": Key(ALL_SLOTS, "auto: cover all 16384 slots. none: only join the nodes.", "auto"),

@@ -43,7 +43,7 @@ def _load(text: str, folder: Path, problems: Problems) -> Topology:
 
         explain_refusals(refusals, values, span, problems)
     problems.finish()
-    plain = ("name", "replicas", "slots", "balance", "tls", "servers")
+    plain = ("name", "primaries", "replicas", "slots", "balance", "tls", "servers")
     own = {key: given[key] for key in plain if key in given}
     topology = Topology((), **own, **given.get("plan", {}))
     drafts = expand("nodes", given["nodes"], span, problems)

@@ -120,8 +120,10 @@ class Servers(NamedTuple):
 class Topology(NamedTuple):
     """A whole topology file, with `nodes` in its order.
 
-    `slots` is "none" if the nodes are only joined. With --rebalance each primary gets its share of what
-    `balance` measures. `hub` is a node name. `retire` are members that are to
+    `primaries` is the number of primaries with slots, if the file gives one. `slots` is "none" if the nodes
+    are only joined. With --rebalance each primary gets its share of what `balance` measures.
+
+    `hub` is a node name. `retire` are members that are to
     leave; their names differ from those of all `nodes`. A run adds those that it finds alive to its `nodes`,
     with their names in `leaving`; the ids of the others are in `gone`. `warnings` are non-fatal problems.
     """
@@ -129,6 +131,7 @@ class Topology(NamedTuple):
     nodes: tuple[Node, ...]
     name: str | None = None
     replicas: int = 0
+    primaries: int | None = None
     slots: Literal["auto", "none"] = "auto"
     balance: Balance = "slots"
     strategy: Strategy = "star"

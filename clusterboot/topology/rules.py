@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from clusterboot.addresses import is_loopback
-from clusterboot.slots import COUNT, Slots, split, union
+from clusterboot.slots import COUNT, NONE, Slots, split, union
 from clusterboot.topology.excerpts import Span, but_not, may_hold_secret, quoted
 from clusterboot.topology.file_problems import Problems
 from clusterboot.topology.keys import Draft
@@ -31,7 +31,8 @@ def check_nodes(
     find = partial(_find_node, check_unique(drafts, problems), by_name(leavers), problems)
     _check_roles(drafts, find, problems)
     # Counts are only checked where no other problem distorts them.
-    primaries = 0 if problems else _check_counts(drafts, topology, span, problems)
+    check_counts = _check_counts if topology.primaries is None else partial(_check_primaries, bool(leavers))
+    primaries = 0 if problems else check_counts(drafts, topology, span, problems)
     _check_keys(drafts, topology, problems)
     if topology.slots == "none" and topology.balance != "slots":
         message = "'balance' has no effect with slots: none, which assigns no slots"
@@ -41,7 +42,7 @@ def check_nodes(
     if not problems and topology.slots == "auto":
         _check_cover(drafts, primaries, problems)
         if not problems:
-            _check_weights(drafts, topology, problems)
+            _check_weights(drafts, primaries, topology, problems)
     _warn_of_slots(drafts, problems)
     _warn_of_loopback(drafts, problems)
     _warn_of_zones(drafts, problems)
@@ -191,6 +192,45 @@ def _check_counts(drafts: list[Draft], topology: Topology, span: Span, problems:
     return primaries
 
 
+def _check_primaries(
+    retires: bool, drafts: list[Draft], topology: Topology, span: Span, problems: Problems
+) -> int:
+    """Check that `primaries` fits the roles and the nodes; return the number with those that get no slots."""
+    wanted, place = topology.primaries or 0, span.at("primaries")
+    if topology.slots == "none":
+        message = "'primaries' has no effect with slots: none, which assigns no slots"
+        problems.add("topology-no-effect", message, place, hint="leave out 'primaries', or use slots: auto")
+        return 0
+    empty = sum(draft.slots == NONE for draft in drafts)
+    replicas = sum(draft.role == "replica" for draft in drafts)
+    least = sum(draft.role == "primary" for draft in drafts) - empty
+    most = len(drafts) - replicas - empty
+    if wanted < least:
+        message = (
+            f"primaries: {wanted}, but role, slots or replica_of make {least} nodes primaries with slots"
+        )
+        hint = f"write primaries: {least}, or remove these keys for the nodes that are to become replicas"
+        problems.add("topology-primaries", message, place, hint=hint)
+    elif wanted > most:
+        excluded = {"replicas by role or replica_of": replicas, "nodes with slots: none": empty}
+        others = [words for words, number in {**excluded, "nodes under 'retire'": retires}.items() if number]
+        nodes = f"only {count(most, 'node')}" if most else "no node"
+        message = f"primaries: {wanted}, but {nodes} can have slots"
+        message += f": {join_words(others)} do not count" if others else ""
+        hint = "add nodes" + (", or remove role and replica_of from some replicas" if replicas else "")
+        hint = f"write primaries: {most}; or {hint}" if most else hint
+        problems.add("topology-primaries", message, place, hint=hint)
+    elif (left := len(drafts) - wanted - empty) < wanted * topology.replicas:
+        needed = wanted * (1 + topology.replicas) + empty
+        message = (
+            f"primaries: {wanted} with replicas: {topology.replicas} needs {needed} nodes, and the file "
+        )
+        message += f"lists {len(drafts)}: {count(left, 'node')} {agree('is', range(left))} left for replicas"
+        hint = f"add {count(needed - len(drafts), 'node')}, or write replicas: {left // wanted}"
+        problems.warn("topology-replicas", message, span.at("replicas"), None, hint)
+    return wanted + empty
+
+
 def _check_overlaps(drafts: list[Draft], problems: Problems) -> None:
     given = [draft.slots or Slots() for draft in drafts]
     claims = sorted((*ends, number) for number, slots in enumerate(given) for ends in slots.ranges)
@@ -243,9 +283,10 @@ def _warn_of_slots(drafts: list[Draft], problems: Problems) -> None:
             problems.warn("topology-slots", message, draft.span.at("slots"), draft.name, hint)
 
 
-def _check_weights(drafts: list[Draft], topology: Topology, problems: Problems) -> None:
+def _check_weights(drafts: list[Draft], primaries: int, topology: Topology, problems: Problems) -> None:
     """Check that each weight gives at least one slot, where the file itself names the primaries."""
-    if topology.replicas and any(draft.role is None for draft in drafts):
+    chosen = topology.replicas or primaries < sum(draft.role != "replica" for draft in drafts)
+    if chosen and any(draft.role is None for draft in drafts):
         return
     takers = [draft for draft in drafts if draft.role != "replica" and draft.slots is None]
     shares = split(_free_slots(drafts), [draft.weight for draft in takers]) if takers else []

@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from clusterboot.addresses import Endpoint
+from clusterboot.slots import NONE
 from clusterboot.topology.document import BROKEN, EMPTY, plain_value
 from clusterboot.topology.model import Auth, Node, Tls, Topology
 
@@ -26,6 +27,7 @@ def starter(
     tls: Tls | None = None,
     replicas: int = 0,
     spare: Endpoint | None = None,
+    primaries: int = 0,
 ) -> str:
     """Return a file with `entries` (addresses and ranges) as nodes, and what is often needed as comments.
 
@@ -36,6 +38,7 @@ def starter(
         node = flow({"host": spare.host, "port": spare.port, "zone": "eu-1a"})
         lines.append(f"  # - {node}  # a replica goes to another zone than its primary")
     lines.append(f"replicas: {replicas}  # per primary")
+    lines += _primaries(primaries)
     if auth is None:
         lines.append("# auth: {password_env: REDIS_PASSWORD}  # the variable that holds the password")
     if tls is None:
@@ -59,7 +62,13 @@ def described(topology: Topology, source: str, auth: Auth | None = None, tls: Tl
         lines.append(f"replicas: {topology.replicas}  # per primary, for nodes that are added")
     if topology.slots == "none":
         lines.append("slots: none")
+    else:
+        lines += _primaries(sum(node.role != "replica" and node.slots != NONE for node in topology.nodes))
     return "\n".join((*lines, *_access(auth, tls), ""))
+
+
+def _primaries(number: int) -> list[str]:
+    return [f"# primaries: {number}  # with this key, --rebalance changes their number"] if number else []
 
 
 def _access(auth: Auth | None, tls: Tls | None) -> Iterator[str]:

@@ -333,7 +333,7 @@ def test_a_rebalance_restores_roles_without_moving_slots(case: tuple[World, Topo
     assert live(world, top) == []
 
 
-def test_a_replica_cannot_become_an_additional_primary() -> None:
+def test_a_replica_becomes_an_additional_primary_only_with_the_key() -> None:
     world = running(3, 1)
     top = file(world, world.servers, p1=P, p2=P, p3=P, p1_1={"slots": Slots.parse("0-99")})
     adopted, _ = assess(world, top)
@@ -341,7 +341,7 @@ def test_a_replica_cannot_become_an_additional_primary() -> None:
     adopted, _ = assess(world, top, rebalance=False)
     assert adopted.refusals == ()
     [hint] = [warning.hint for warning in adopted.target.warnings if warning.code == "failed-over"]
-    assert "CLUSTER RESET SOFT on p1-1" in str(hint)
+    assert str(hint).startswith("set 'primaries: 4' in the topology, then run")
 
 
 def test_slots_stay_though_the_file_gives_them_to_a_replica() -> None:

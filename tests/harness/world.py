@@ -20,6 +20,7 @@ from clusterboot.errors import Problem
 from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.plan.steps import (
     AddSlots,
+    Detach,
     DropSlots,
     Failover,
     Forget,
@@ -185,9 +186,9 @@ class World:
                 assert self[primary].primary is None, f"{step}: can only replicate a primary"
                 assert server.primary or not (server.slots or server.keys), f"{step}: not empty"
                 server.primary = primary
-            case Failover(_, peer):
+            case Failover(_, peer) | Detach(_, peer):
                 assert server.primary == peer, f"{step}: not its replica"
-                self._fail_over(server, self[peer])
+                self._promote(server, step)
             case MoveSlots(_, peer, wanted):
                 assert not wanted - server.slots, f"{step}: not its slots"
                 assert self[peer].primary is None, f"{step}: to a replica"
@@ -207,8 +208,14 @@ class World:
                 server.id, server.primary = f"{int(node_id, 16) + 0xABC000:040x}", None
                 server.knows, server.epoch = set(), 0
 
-    def _fail_over(self, heir: Server, primary: Server) -> None:
-        """Let `heir` take the slots and the replicas of `primary`, which becomes its replica."""
+    def _promote(self, heir: Server, step: Failover | Detach) -> None:
+        """Make a replica an empty primary, or let it swap places with its primary."""
+        primary = self[step.peer]
+        if isinstance(step, Detach):
+            heir.primary, heir.keys = None, 0
+            heir.knows = heir.knows if step.stays_member else set()
+            return
+        assert primary.slots, f"{step}: servers hold no election for a primary without slots"
         heir.slots, primary.slots = primary.slots, NONE
         for server in self.servers.values():
             if server.primary == primary.name:

@@ -6,7 +6,6 @@ import json as standard
 import re
 import typing
 from collections.abc import Mapping, Sequence
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -15,13 +14,25 @@ from hypothesis import strategies as st
 from rich.cells import cell_len
 
 from clusterboot.diagnosis.verdict import NodeHealth
-from clusterboot.plan.steps import AddSlots, DropSlots, Failover, MoveSlots, Plan, SetEpoch, Step, TakeOver
-from clusterboot.render import json, plan_text, text, words
+from clusterboot.plan.steps import (
+    AddSlots,
+    BumpEpoch,
+    Detach,
+    DropSlots,
+    Failover,
+    MoveSlots,
+    Plan,
+    Replicate,
+    SetEpoch,
+    Step,
+    TakeOver,
+)
+from clusterboot.render import json, plan_text, words
 from clusterboot.render.page import OPTIONAL, Column, Page
 from clusterboot.results import Transfer
 from clusterboot.slots import Slots
-from tests.render.moving import dry, grown, steps
-from tests.render.paper import console, draw, golden, written
+from tests.render.moving import grown, steps
+from tests.render.paper import console, golden, written
 
 ROWS = (("127.0.0.1:7001", "primary", "0-16383", "valkey 9.1.2"), ("127.0.0.1:7002", "replica", "", "x"))
 
@@ -118,6 +129,8 @@ ONE_EACH = {
     for step in (
         *steps(grown()),
         SetEpoch("a", 1),
+        BumpEpoch("a", Slots.of([(99, 99)])),
+        Detach("d", "a", "RESET SOFT"),
         AddSlots("a", Slots.of([(0, 99)])),
         DropSlots("b", "a", Slots.of([(0, 99)])),
         TakeOver("b", "c", votes=False, keys=1009, silence=12),
@@ -159,13 +172,11 @@ def test_a_move_that_was_not_measured_is_shown_without_keys() -> None:
     assert "keys" not in shown
 
 
-def test_steps_are_counted_once_whether_or_not_the_plan_has_the_moves() -> None:
-    whole = dry()
-    bare = whole._replace(plan=Plan(tuple(step for step in whole.plan.steps if step.kind != "slots-move"), 1))
-    consoles = [console(1000, height=1000) for _ in "ab"]
-    for to, result in zip(consoles, (whole, bare), strict=True):
-        draw(partial(text.up, result=result), to)
-    assert written(consoles[0]) == written(consoles[1])
+def test_steps_are_shown_in_the_order_of_the_plan() -> None:
+    move = MoveSlots("b", "a", Slots.of([(0, 99)]))
+    shown = drawn([Replicate("c", "a"), Detach("d", "a", "RESET HARD"), move, Replicate("b", "a")])
+    assert re.findall(r"^  1 (\w+)", shown, re.MULTILINE) == ["REPLICATE", "promotion", "slot", "REPLICATE"]
+    assert "d  drops its copy of a (RESET HARD)" in shown
 
 
 @pytest.mark.parametrize("width", [40, 80, 100])

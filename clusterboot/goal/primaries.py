@@ -1,0 +1,109 @@
+"""Which primaries become replicas, and which replicas become primaries, to get the number in the file. Pure.
+
+Only the key `primaries` changes the number of primaries with slots. The number that follows from `replicas`
+does not: it drops when a dead node is removed from the file, and that must not drain a healthy primary.
+
+A run that was interrupted chooses the same nodes again.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from clusterboot.plan.placement import Pins, Spot, called_primaries, primary_count, spelled_role
+from clusterboot.plan.spread import pick
+from clusterboot.slots import COUNT, NONE
+from clusterboot.topology import Node, Topology
+
+
+def surplus_primaries(
+    topology: Topology, pins: Pins, successors: Mapping[str, str], planned: Collection[str]
+) -> list[str]:
+    """Return the primaries whose shards are one too many, or more.
+
+    `successors` has, for each primary whose shard is not dissolved anyway, the node that will lead it.
+    `planned` are the primaries on fresh nodes.
+    """
+    called = called_primaries(topology)
+    too_many = len(successors) + len(_named_replicas(topology, pins, successors)) - primary_count(topology)
+    unnamed = [head for head, successor in successors.items() if successor not in called]
+    # A primary without slots gives way to a new node that the file calls a primary, even without the key.
+    waiting = len(called - pins.keys())
+    giving_way = max(0, min(waiting, too_many + waiting), too_many if topology.primaries else 0)
+    empty = [head for head in unnamed if not pins[head].slots][:giving_way]
+    if not topology.primaries or too_many <= len(empty):
+        return empty
+    serving = [head for head in unnamed if head not in empty]
+    # Those that have given most of their slots away are the first to go.
+    few = COUNT // len(successors) // 2
+    serving.sort(key=lambda head: (len(pins[head].slots) < few, successors[head] not in planned))
+    nodes = {node.name: node for node in topology.nodes}
+    named = [node for node in topology.nodes if node.name in called]
+    keep = pick([nodes[successors[head]] for head in serving], named, len(unnamed) - too_many)
+    kept = {node.name for node in keep}
+    return [*empty, *(head for head in serving if successors[head] not in kept)]
+
+
+def spare_replicas(
+    topology: Topology, pins: Pins, successors: Mapping[str, str], planned: Collection[str]
+) -> list[str]:
+    """Return the replicas that become additional primaries, in order. New nodes are used up first.
+
+    The arguments are those of `surplus_primaries`.
+    """
+    if not topology.primaries:
+        return []
+    named = _named_replicas(topology, pins, successors)
+    leading = {*successors.values(), *named}
+    able = [node for node in topology.nodes if spelled_role(node) != "replica"]
+    taken = [node for node in able if node.name in leading or node.name not in pins]
+    spare = [node for node in able if node.name in pins and pins[node.name].primary]
+    spare = sorted((node for node in spare if node.name not in leading), key=lambda n: n.name not in planned)
+    replicas = Counter(pins[n.name].primary for n in topology.nodes if n.name in pins.keys() - leading)
+    return [*named, *_spread(spare, taken, primary_count(topology) - len(taken), pins, replicas)]
+
+
+def primaries_key(topology: Topology, spots: Pins) -> str:
+    """Return "'primaries: 3' in the topology" for the primaries in `spots`, or the nearest valid value."""
+    primaries = sum(spot.role == "primary" for spot in spots.values())
+    return f"'primaries: {with_slots(topology, primaries)}' in the topology"
+
+
+def one_more_primary(topology: Topology, spots: Pins) -> str:
+    """Return the edit after which --rebalance makes the replicas primaries that the file calls primaries."""
+    called = dict.fromkeys(called_primaries(topology), Spot("primary"))
+    return f"set {primaries_key(topology, {**spots, **called})}"
+
+
+def with_slots(topology: Topology, primaries: int) -> int:
+    """Return the value of the key `primaries` for so many primaries, or the nearest one that is valid."""
+    most = sum(spelled_role(node) != "replica" for node in topology.nodes)
+    valid = min(max(primaries, len(called_primaries(topology))), most)
+    return max(1, valid - sum(node.slots == NONE for node in topology.nodes))
+
+
+def _named_replicas(topology: Topology, pins: Pins, successors: Mapping[str, str]) -> list[str]:
+    """Return the replicas that the file calls primaries, and that do not take over a shard."""
+    names = called_primaries(topology) - {*successors.values()} if topology.primaries else set()
+    return [name for name, pin in pins.items() if pin.primary and name in names]
+
+
+def _spread(
+    spare: list[Node], taken: Sequence[Node], count: int, pins: Pins, replicas: Counter[str | None]
+) -> Iterator[str]:
+    """Yield `count` of `spare`: from the zone and host with the fewest primaries, then the largest shard."""
+    zones = Counter(node.zone for node in taken)
+    hosts = Counter((node.zone, node.host) for node in taken)
+    for _ in range(min(count, len(spare))):
+        ranks = [(zones[n.zone], hosts[n.zone, n.host], -replicas[pins[n.name].primary]) for n in spare]
+        lowest = min(ranks)
+        best = [node for node, rank in zip(spare, ranks, strict=True) if rank == lowest]
+        # The place with the least choice goes first: later its shards may have no replica to spare.
+        choices = Counter((node.zone, node.host) for node in best)
+        node = min(best, key=lambda node: choices[node.zone, node.host])
+        spare.remove(node)
+        zones[node.zone] += 1
+        hosts[node.zone, node.host] += 1
+        replicas[pins[node.name].primary] -= 1
+        yield node.name

@@ -1,0 +1,43 @@
+"""Slots whose owner some nodes never accept, because it has a lower config epoch than the former owner. Pure.
+
+That happens if SETSLOT NODE reached only the two ends of a move, and the target was not importing the slot.
+Since Redis 7.0.13, nodes accept any owner for a slot that the former owner has stopped claiming.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from clusterboot.nodes.views import Views, grouped
+from clusterboot.slots import Slots
+
+_CORRECTED_SINCE = (7, 0, 13)
+
+
+class Dispute(NamedTuple):
+    """`owner` and `former` agree that `owner` serves `slots`, but the `dissenters` still list `former`."""
+
+    owner: str
+    former: str
+    slots: Slots
+    dissenters: tuple[str, ...]
+
+
+def disputes(views: Views) -> list[Dispute]:
+    """Return the disputes that gossip does not end."""
+    old = [view for view in views.values() if view.version < _CORRECTED_SINCE]
+    if not old:
+        return []
+    primaries = {view.id: view for view in views.primaries}
+    listed = (line for line in views.lines if line.id in primaries)
+    outdated = [(line, primaries[line.id]) for line in listed if line.slots != primaries[line.id].me.slots]
+    dissenters = grouped(
+        ((owner.name, former.name, slots), view.name)
+        for line, former in outdated
+        for owner in primaries.values()
+        if owner.me.epoch < line.epoch and (named := former.knows(owner.id))
+        if (slots := (line.slots - former.me.slots) & owner.me.slots & named.slots)
+        for view in old
+        if line in view.peers
+    )
+    return [Dispute(*key, tuple(dict.fromkeys(names))) for key, names in dissenters.items()]

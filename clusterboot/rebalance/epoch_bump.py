@@ -1,0 +1,53 @@
+"""Ending disputes about slots (`nodes/disputes`) with CLUSTER BUMPEPOCH on their owner.
+
+The new epoch applies to all slots that the owner claims, and a node that loses a slot deletes its keys. So
+the owner gets it only while nothing changes, and if no other node claims these slots or has keys in them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+
+from clusterboot.command_lines import STATUS
+from clusterboot.errors import NodeFailed
+from clusterboot.loop.act import Actor
+from clusterboot.loop.look import look_at
+from clusterboot.loop.node_keys import count_keys
+from clusterboot.nodes.disputes import disputes
+from clusterboot.nodes.views import View, Views, grouped
+from clusterboot.plan.open_slots import move_state
+from clusterboot.plan.steps import BumpEpoch
+from clusterboot.rebalance.role_changes import send_or_fail
+from clusterboot.slots import Slots, union
+from clusterboot.wire.ask import Asker
+
+_BETWEEN_LOOKS = 0.3
+
+
+async def end_disputes(fleet: Asker, actor: Actor, names: Collection[str]) -> None:
+    """Give each disputed owner the highest epoch; raises NodeFailed if that could cost another node keys."""
+    before = (await look_at(fleet, names)).all
+    if not disputes(before):
+        return
+    await asyncio.sleep(_BETWEEN_LOOKS)
+    views = (await look_at(fleet, names)).all
+    if move_state(views) != move_state(before):
+        return
+    lasting = (dispute for dispute in disputes(views) if dispute in disputes(before))
+    for owner, slots in grouped((dispute.owner, dispute.slots) for dispute in lasting).items():
+        await _check_claims(fleet, views[owner], union(slots), views)
+        await send_or_fail(actor, [BumpEpoch(owner, union(slots))], views)
+
+
+async def _check_claims(fleet: Asker, owner: View, disputed: Slots, views: Views) -> None:
+    """Raise NodeFailed if a node of another shard claims a slot of `owner`, or has keys in one."""
+    for other in (view for view in views.values() if owner.id not in (view.id, view.me.primary)):
+        # A replica cannot be made to show the keys that it hides.
+        countable = other.keys and not (other.me.replica and other.hides_keys)
+        with_keys = await count_keys(fleet, other, owner.me.slots) if countable else {}
+        if at_risk := Slots.from_numbers(with_keys) | (other.me.slots & owner.me.slots):
+            message = f"{owner.name} needs a higher config epoch for {disputed.named}, but that would apply "
+            message += f"to {at_risk.named} too, which {other.name} claims or has keys in."
+            hint = f"check {other.name} with '{STATUS}', then run the same command again"
+            raise NodeFailed.of("slots-disputed", message, node=owner.name, hint=hint)

@@ -1,0 +1,68 @@
+"""The commands that the ACL users of all members need for a rebalance, checked before the first change.
+
+Every member needs the same rights, because it may take the place of another one after a failover.
+docs/security.md has the rules. In any state, servers refuse these commands or do not change anything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain
+
+from clusterboot.goal.examine import Goal
+from clusterboot.goal.stages import by_contents
+from clusterboot.loop.run import Run
+from clusterboot.nodes.borrowed import counts_load
+from clusterboot.nodes.versions import why_copied
+from clusterboot.plan.open_slots import needs_settling
+from clusterboot.plan.steps import Detach, Failover, MoveSlots, Replicate
+from clusterboot.wire.node_commands import probes
+from clusterboot.wire.replies import Command
+
+_FAILOVER = probes("CLUSTER FAILOVER", "CLUSTER REPLICATE")
+_LEAVE = probes("CLUSTER FORGET", "CLUSTER RESET", "CLUSTER MYID")
+_JOIN = probes("CLUSTER MEET")
+_COUNT = probes("CLUSTER COUNTKEYSINSLOT")  # for the keys that no client finds
+_MOVE = probes("FUNCTION LIST", "FUNCTION LOAD")
+_READ = probes("CLUSTER GETKEYSINSLOT", "MEMORY USAGE", "SCAN")
+_COUNT_LOAD = probes("CLUSTER SLOT-STATS", "CONFIG SET")
+_JOBS = probes("CLUSTER MIGRATESLOTS", "CLUSTER GETSLOTMIGRATIONS")
+_COPY = probes(
+    *("CLUSTER SETSLOT", "CLUSTER GETKEYSINSLOT", "MIGRATE"),
+    *("SELECT", "RESTORE-ASKING"),  # MIGRATE sends these two to the target
+    # For keys with two values, and for ends of a move that die.
+    *("CLIENT PAUSE", "DEL", "WATCH", "MULTI", "EXEC", "ASKING"),
+    *("TYPE", "EXISTS", "PTTL", "DUMP", "STRLEN", "LLEN", "ZCARD", "HLEN", "GETRANGE", "LRANGE", "ZRANGE"),
+    *("HSCAN", "HGET", "SSCAN", "SISMEMBER", "SCARD", "MEMORY USAGE", "SCAN"),
+)
+
+
+def needed_rights(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tuple[str, Command]]:
+    """Yield nodes and harmless forms of their commands; `unserved`: there are keys that no client finds."""
+    stages, views = goal.stages, goal.views
+    kinds = {type(step) for stage in stages for step in stage}
+    detaches = [step for stage in stages for step in stage if isinstance(step, Detach)]
+    measured = by_contents(run.topology, views)
+    # Some keys are copied whatever the method of the moves.
+    copies = needs_settling(views) or unserved
+    # If in the last stage replicas change their primary, slots may have to move after it.
+    replicates_last = bool(stages) and isinstance(stages[-1][0], Replicate)
+    moves = measured or copies or replicates_last or MoveSlots in kinds
+    # On Redis, slots are copied if the user may not start tasks.
+    jobs = {name for name, view in views.items() if view.kind == "valkey" and not why_copied(view, view)}
+    common = (
+        ((("INFO",),), any(view.me.replica for view in views.values())),
+        (_COUNT, any(view.keys for view in views.values())),
+        (_FAILOVER, measured or kinds & {Failover, Replicate, Detach}),
+        (_LEAVE, run.members.leaving.leavers or any(step.changes_id for step in detaches)),
+        (_JOIN, not all(step.stays_member for step in detaches)),
+        (_MOVE, moves),
+        (_READ, measured),
+        (_COPY, copies or (moves and jobs != views.keys())),
+        ((("SELECT", "x"),), any(view.databases.keys() - {0} for view in views.values())),
+    )
+    by_load = measured and run.topology.balance == "load"
+    for name, view in views.items():
+        own = (_JOBS, moves and name in jobs), (_COUNT_LOAD, by_load and not counts_load(view.config))
+        commands = chain(*(commands for commands, needed in (*common, *own) if needed))
+        yield from ((name, command) for command in commands)

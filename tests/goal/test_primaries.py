@@ -1,0 +1,219 @@
+"""The key `primaries`: which nodes change roles, and in which stages, in a pure model of the servers."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+from hypothesis import assume, given
+from hypothesis import strategies as st
+
+from clusterboot.goal.adopt import adopt
+from clusterboot.nodes.views import Views
+from clusterboot.plan.placement import place, spelled_role
+from clusterboot.plan.steps import Detach, Failover, MoveSlots, detaching
+from clusterboot.slots import COUNT, NONE
+from tests.goal.test_stages import (
+    P,
+    R,
+    add,
+    assess,
+    file,
+    kinds,
+    listed,
+    live,
+    moved,
+    owners,
+    retire_entry,
+    running,
+)
+from tests.harness.problem_cases import codes_of
+from tests.harness.world import Server, World, examples, topology
+
+
+def resized(world, primaries, replicas=0, **keys):
+    return file(world, world.servers, **keys)._replace(primaries=primaries, replicas=replicas)
+
+
+def replica_counts(world):
+    return sorted(sum(server.primary == name for server in world.servers.values()) for name in owners(world))
+
+
+def test_fresh_nodes_get_the_number_of_primaries_and_an_empty_one_does_not_count():
+    world = running(4, 1)
+    top = resized(world, 3, p4={"slots": NONE})
+    spots = place(top).spots.values()
+    assert Counter((spot.role, bool(spot.slots)) for spot in spots) == {
+        ("primary", True): 3,
+        ("primary", False): 1,
+        ("replica", False): 4,
+    }
+
+
+def test_replicas_become_primaries_and_get_half_of_the_slots():
+    world = running(3, 1)
+    steps = live(world, resized(world, 6))
+    assert kinds(steps) == ["detach", "slots-move"]
+    assert (len(owners(world)), moved(steps)) == (6, COUNT // 2)
+
+
+def test_new_nodes_become_primaries_before_any_replica_does():
+    world = running(3, 1)
+    add(world, "n1", "n2")
+    steps = live(world, resized(world, 6))
+    assert len([step for step in steps if isinstance(step, Detach)]) == 1
+    assert {"n1", "n2"} < owners(world).keys()
+
+
+def test_no_shard_loses_both_replicas_and_every_zone_gets_as_many_primaries():
+    world = running(3, 2)
+    zones = dict(zip(world.servers, "xyzyxzzxy", strict=True))
+    top = topology(*(listed(world, name, zone=zones[name]) for name in world.servers), primaries=6)
+    [detaches, *_] = assess(world, top)[0].stages
+    assert sorted(step.peer for step in detaches) == ["p1", "p2", "p3"]
+    assert sorted(zones[step.node] for step in detaches) == ["x", "y", "z"]
+
+
+@pytest.mark.parametrize(("before", "after", "drained"), [(6, 3, [3]), (9, 3, [4, 2]), (8, 1, [4, 2, 1])])
+def test_at_most_half_of_the_primaries_are_drained_in_one_stage(before, after, drained):
+    world = running(before, 0)
+    top = resized(world, after)
+    stages = assess(world, top)[0].stages
+    assert [
+        len({step.node for step in stage}) for stage in stages if kinds(stage) == ["slots-move"]
+    ] == drained
+    assert kinds(stages[-1]) == ["replicate"]
+    live(world, top)
+    assert [*owners(world)] == [f"p{number}" for number in range(1, after + 1)]
+    assert set(replica_counts(world)) == {before // after - 1}
+
+
+def test_the_primaries_that_stay_are_in_different_zones():
+    world = running(6, 0)
+    zones = dict(zip(world.servers, "xxyyzz", strict=True))
+    live(world, topology(*(listed(world, name, zone=zones[name]) for name in zones), primaries=3))
+    assert sorted(map(zones.get, owners(world))) == ["x", "y", "z"]
+    assert all(zones[name] != zones.get(world[name].primary) for name in zones)
+
+
+def test_a_primary_that_is_half_drained_already_is_the_one_to_go():
+    world = running(4, 0)
+    world.do(MoveSlots("p1", "p4", world["p1"].slots.take(4000)[0]))
+    live(world, resized(world, 3))
+    assert [*owners(world)] == ["p2", "p3", "p4"]
+
+
+def test_a_primary_that_is_to_be_a_replica_is_drained_and_not_replaced_by_its_replica():
+    world = running(4, 1)
+    steps = live(world, resized(world, 3, p2=R))
+    assert not any(isinstance(step, Failover) for step in steps)
+    assert [*owners(world)] == ["p1", "p3", "p4"]
+
+
+@pytest.mark.parametrize(("shards", "before", "after"), [(3, 1, 0), (6, 0, 1)])
+def test_replicas_alone_changes_nothing_and_the_hint_names_both_numbers(shards, before, after):
+    world = running(shards, before)
+    top = resized(world, None, after)
+    adopted, steps = assess(world, top)
+    assert (adopted.stages, steps) == ((), ())
+    [hint] = [warning.hint for warning in adopted.target.warnings if warning.code == "primaries-differ"]
+    assert hint.startswith(
+        f"set 'primaries: {shards}' in the topology to keep them; or set 'primaries: {9 - shards}'"
+    )
+    assert assess(world, top._replace(primaries=shards))[0].stages == ()
+
+
+def test_a_former_primary_that_comes_back_empty_does_not_cost_a_shard():
+    world = running(3, 1)
+    world.do(Failover("p1-1", "p1"))
+    world["p1"].primary = None
+    assert moved(live(world, resized(world, 3, 1, p1=P))) == 0
+
+
+def test_the_hint_for_a_replica_that_the_file_calls_a_primary_works():
+    world = running(3, 1)
+    top = resized(world, None, p1=P, p2=P, p3=P, p1_1=P, p2_1=R, p3_1=R)
+    [refusal] = assess(world, top)[0].refusals
+    assert refusal.hint.startswith("set 'primaries: 4' in the topology")
+    live(world, top._replace(primaries=4))
+    assert [*owners(world)] == ["p1", "p1-1", "p2", "p3"]
+
+
+@pytest.mark.parametrize("primaries", [None, 3])
+@pytest.mark.parametrize("role", [{}, R, {"replica_of": "e-1"}], ids=str)
+@pytest.mark.parametrize("siblings", [0, 1])
+def test_the_nodes_of_a_shard_without_slots_swap_roles_without_an_election(primaries, role, siblings):
+    world = running(3, 1)
+    world.add(Server("e", port=7900))
+    for number in range(1, siblings + 2):
+        world.add(Server(f"e-{number}", port=7900 + number, primary="e"))
+    world.join(*world.servers)
+    steps = live(world, resized(world, primaries, 1, e=role, e_1={"slots": NONE}))
+    assert [step.node for step in steps if isinstance(step, Detach | Failover)] == ["e-1"]
+    assert (world["e-1"].primary, moved(steps)) == (None, 0)
+    assert world["e"].primary is not None
+
+
+def test_replicas_stay_if_their_primaries_would_refuse_writes_without_them():
+    world = running(3, 2)
+    config = {"min-replicas-to-write": "1"}
+    views = Views({name: replace(view, config=config) for name, view in world.views().items()})
+    assert adopt(resized(world, 4), views, rebalance=True).refusals == ()
+    assert codes_of(adopt(resized(world, 5), views, rebalance=True).refusals) == ["writes-would-stop"]
+
+
+@pytest.mark.parametrize(
+    ("replica", "other", "by"),
+    [
+        ({"redis_version": "6.2.14"}, {"redis_version": "7.0.15"}, "RESET SOFT"),
+        ({"redis_version": "7.0.15"}, {"redis_version": "7.2.0"}, "RESET HARD"),
+        ({"redis_version": ""}, {"redis_version": ""}, "RESET HARD"),
+        ({"valkey_version": "8.1.1"}, {"valkey_version": "8.1.1"}, "RESET HARD"),
+        ({"valkey_version": "9.1.0"}, {"valkey_version": "8.1.1"}, "REPLICATE NO ONE"),
+    ],
+)
+def test_a_replica_is_detached_by_a_command_that_gives_it_a_shard_of_its_own(replica, other, by):
+    world = running(1, 1)
+    world["p1-1"].info, world["p1"].info = replica, other
+    assert detaching("p1-1", "p1", world.views()).by == by
+
+
+@st.composite
+def resizes(draw):
+    """A cluster after some failovers, and a valid file with `primaries`, zones, some roles, and `retire`."""
+    shards, replicas = draw(st.integers(1, 6)), draw(st.integers(0, 2))
+    world: World = running(shards, replicas)
+    for number in draw(st.sets(st.integers(1, shards))) if replicas else ():
+        world.do(Failover(f"p{number}-1", f"p{number}"))
+    leaving = draw(st.sets(st.sampled_from([*world.servers]), max_size=2))
+    add(world, *[f"n{number}" for number in range(draw(st.integers(0, 2)))])
+    roles = st.sampled_from([{}] * 6 + [P, R]) if draw(st.booleans()) else st.just({})
+    zones = st.sampled_from("xyz") if draw(st.booleans()) else st.none()
+    staying = [name for name in draw(st.permutations([*world.servers])) if name not in leaving]
+    nodes = [listed(world, name, zone=draw(zones), **draw(roles)) for name in staying]
+    spelled = Counter(map(spelled_role, nodes))
+    least, most = max(1, spelled["primary"]), len(nodes) - spelled["replica"]
+    assume(least <= most)
+    retire = tuple(retire_entry(world, name) for name in sorted(leaving))
+    return world, topology(*nodes, primaries=draw(st.integers(least, most)), retire=retire)
+
+
+@examples(400)
+@given(resizes(), st.booleans())
+def test_a_rebalance_reaches_the_number_however_often_it_is_interrupted(case, cut_off):
+    world, top = case
+    before = len(owners(world))
+    steps = live(world, top, cut_off=cut_off, most=150)
+    assert len(owners(world)) == top.primaries
+    assert sum(world[node.name].primary is None for node in top.nodes) == top.primaries
+    for node in top.nodes:
+        assert spelled_role(node) in (None, "replica" if world[node.name].primary else "primary"), steps
+    counts = replica_counts(world)
+    assert counts[-1] - counts[0] <= 1
+    times = Counter(slot for step in steps if isinstance(step, MoveSlots) for slot in step.slots)
+    assert max(times.values(), default=0) <= 1
+    if not top.retire and not any(map(spelled_role, top.nodes)):
+        assert sum(isinstance(step, Detach) for step in steps) <= max(0, top.primaries - before)
+        assert not any(isinstance(step, Failover) for step in steps)
+    assert live(world, top) == []
