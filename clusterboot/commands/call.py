@@ -18,6 +18,7 @@ from clusterboot.loop.look import look_at
 from clusterboot.results import CallResult
 from clusterboot.safety.leaving import nodes_to_ask
 from clusterboot.topology import Topology
+from clusterboot.topology.address import client_address
 from clusterboot.wire.replies import hide
 from clusterboot.wording import join_words
 
@@ -39,6 +40,7 @@ def call(
 ) -> Exit:
     """Send a command to the nodes of a topology, and print what they answer."""
     _check(command)
+    nodes = [client_address(node) for node in nodes]
     if sum((primaries, replicas, bool(nodes))) > 1:
         raise usage_error("--primaries, --replicas and --node contradict each other.", "use one of them")
     role = "primary" if primaries else "replica" if replicas else None
@@ -89,7 +91,8 @@ def _check(command: Sequence[str]) -> None:
 def _chosen(nodes: Sequence[str], topology: Topology) -> list[str]:
     """Return the names of `nodes`, by name or address, or of all; raises UsageError for unknown ones."""
     names = {key: node.name for node in topology.nodes for key in (node.name, node.address)}
-    names |= {entry.name: entry.name for entry in topology.retire if nodes}
+    for entry in topology.retire if nodes else ():
+        names |= dict.fromkeys((entry.name, entry.node.address if entry.node else entry.name), entry.name)
     if unknown := [node for node in nodes if node not in names]:
         message = f"the topology has no node {join_words(unknown)}."
         raise usage_error(message, "use names or addresses as they are in the file")

@@ -25,11 +25,11 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 # What `init` writes, and commands read that get no file.
 DEFAULT_FILE = Path("topology.yaml")
-# A port at the end, an IP address that lacks one, or a URL, of which a Path keeps one slash. Anything else
-# with a / is a file.
+# A port at the end, an IP address that lacks one, a URL, of which a Path keeps one slash, or an address of
+# CLUSTER NODES with its host name. Anything else with a / is a file.
 # Each part ends where the next begins, which keeps the search linear.
 _PORT = r"(?:[^/]*[A-Za-z])?[^A-Za-z/:：]*[:：][^A-Za-z/\d]*\d[^A-Za-z/]*"
-_ADDRESS = rf"{_PORT}|(\d+\.){{3}}[^A-Za-z/]+|\w{{2,}}:/.*"
+_ADDRESS = rf"{_PORT}|(\d+\.){{3}}[^A-Za-z/]+|\w{{2,}}:/.*|[^/]*:\d+@\d+,.*"
 # Seconds that a helper process runs longer than its command: it also acts if that is stopped (SIGSTOP).
 OVERTIME = 10.0
 # Seconds for connecting if starting clusterboot took all the time.

@@ -19,6 +19,7 @@ from clusterboot.errors import Exit, Problem, UsageError, usage_error, warning
 from clusterboot.plan.placement import place
 from clusterboot.results import InitResult
 from clusterboot.topology import Auth, Tls, Topology
+from clusterboot.topology.address import split_list
 from clusterboot.topology.writer import described, starter
 from clusterboot.wording import join_words
 
@@ -173,7 +174,7 @@ def _one_member() -> UsageError:
 
 def _start(addresses: list[str], option: str, local: int, replicas: int | None, security: Security) -> str:
     """Return the text of a file to start with; without `addresses` it has `local` nodes."""
-    entries = [entry.strip() for text in addresses for entry in text.split(",") if entry.strip()]
+    entries = [entry for text in addresses for entry in split_list(text)]
     if not addresses:
         last = _LOCAL_PORT + local - 1
         entries = [f"127.0.0.1:{_LOCAL_PORT}{f'-{last}' if last > _LOCAL_PORT else ''}"]

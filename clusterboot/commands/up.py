@@ -26,6 +26,7 @@ from clusterboot.commands.shell import Shell
 from clusterboot.errors import ClusterbootError, Exit, from_problems, usage_error
 from clusterboot.loop.request import Request
 from clusterboot.render import words
+from clusterboot.topology.address import client_address
 
 if TYPE_CHECKING:
     from clusterboot.local.clusters import Spawned
@@ -82,7 +83,7 @@ def up(
         mesh_only=mesh_only,
         boost=boost,
         rebalance=rebalance,
-        take_over=take_over,
+        take_over=tuple(map(client_address, take_over)),
         warnings=warnings,
         keep=keep,
     )

@@ -1,6 +1,8 @@
 """Addresses in a topology file: hosts, and the short form host:port, with ranges, with a bus port.
 
 127.0.0.1:7001-7006   redis-{0..5}.redis.svc:6379   [::1]:7001@17001   h:7001-7006@17101-17106
+
+The address column of CLUSTER NODES and nodes.conf is a short form too: ::1:7001@17001,redis-1,tls-port=0
 """
 
 from __future__ import annotations
@@ -24,6 +26,9 @@ MAX_PORT = 65535
 EXAMPLES = "127.0.0.1:7001, 127.0.0.1:7001-7006 or redis-{0..5}.svc:6379"
 """Nodes in short form, for messages."""
 
+HOSTNAME = r"(?![0-9-]{1,11}(?![\w.-]))[\w.-]+"
+"""A pattern for the name that a node announces. Not a port or a range of ports, as in a:1@2,7002."""
+
 MAX_LENGTH = 1000
 _AUTH = "user name and password go under 'auth'"
 _PORTS = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?")
@@ -33,6 +38,10 @@ _BRACES = re.compile(r"\{([^{}]*)\}")
 _NUMBERS = re.compile(r"([0-9]{1,9})\.\.([0-9]{1,9})")
 _LABEL = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)")
 _DOTTED = re.compile(r"[0-9.]+")
+# The column of CLUSTER NODES, alone or in a list with commas: ip:port@bus[,[hostname][,aux=value…]]
+_COLUMN = re.compile(
+    rf"(?<![^,\s])([^,\s@/]*):([0-9]+@[0-9]+)(?:,(?:{HOSTNAME})?(?:,[\w-]+=[^,\s@]*)*)?(?=\s*(?:,|\Z))"
+)
 _HOST_RANGE = re.compile(r"((?:[0-9]+\.){3})([0-9]+)-(?:[0-9]+\.){0,3}([0-9]+)")
 # Patterns that no name and no address matches, and the message; {} is the host. The first match counts.
 _NOT_IN_A_HOST = {
@@ -79,8 +88,8 @@ def parse(text: str) -> Pattern:
     """Return the pattern of a short form; raises AddressError."""
     if len(text) > MAX_LENGTH:
         raise AddressError(f"an address is at most {MAX_LENGTH} characters long")
-    if re.search(r":[0-9]+\s*,", text):
-        raise AddressError("each node is an entry of its own, on a line or between the commas of [ ]")
+    text = _without_hostnames(text)
+    _refuse_list(text)
     if "://" in text:
         if may_hold_secret(text):
             raise AddressError(f"a node is host:port without a scheme or credentials; {_AUTH}")
@@ -103,6 +112,43 @@ def parse(text: str) -> Pattern:
     for end in (0, -1):  # an invalid host is usually at one end of a range
         check_host(template.format(*(str(values[end]).zfill(digits) for values, digits in numbers)))
     return Pattern(template, numbers, ports, bus_ports)
+
+
+def _refuse_list(text: str) -> None:
+    """Raise AddressError for a comma after a port or a bus port."""
+    if re.search(r":[0-9]+\s*,", text):
+        raise AddressError("each node is an entry of its own, on a line or between the commas of [ ]")
+    if re.search(r":[0-9]+@[0-9]+\s*,", text):
+        example = "as in 10.0.0.1:7001@17001,redis-1; each node is an entry of its own"
+        raise AddressError(f"only a host name may follow the bus port, {example}")
+
+
+def split_list(text: str) -> list[str]:
+    """Return the addresses in a list with commas. The comma in front of a host name does not separate two.
+
+    If any entries have credentials, returns only these, which `parse` refuses.
+    """
+    entries = [entry.strip() for entry in _without_hostnames(text).split(",") if entry.strip()]
+    # In user:pass,word@host:port the first piece is part of a password, which its error would repeat.
+    return [entry for entry in entries if may_hold_secret(entry.rpartition(":")[0])] or entries
+
+
+def client_address(text: str) -> str:
+    """Return host:port of an address that has a bus port; other text, such as a name or an id, as it is."""
+    return _without_hostnames(text).partition("@")[0] if _COLUMN.fullmatch(text) else text
+
+
+def _without_hostnames(text: str) -> str:
+    """Return `text` with host:port@bus in place of each column of CLUSTER NODES.
+
+    Servers write IPv6 without brackets. That is clear only here, where a port must come before the '@'.
+    """
+
+    def short_form(column: re.Match[str]) -> str:
+        host, ports = column.groups()
+        return f"[{host}]:{ports}" if ":" in host and _ipv6(host) else f"{host}:{ports}"
+
+    return _COLUMN.sub(short_form, text)
 
 
 def endpoint(host: str, port: int) -> Endpoint:

@@ -4,18 +4,26 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from itertools import islice
 
 import yaml
 
+from clusterboot.topology.address import HOSTNAME
 from clusterboot.topology.excerpts import Span, may_be_shown, span_at
 from clusterboot.topology.typos import ENTRY, KEY, Typo, typo_for_closing, typo_in_lines
 
 _Reason = tuple[str, Span | None, str | None]
 """The message, the place, and the hint if a next step is likely."""
 
-_NODE = r" *([\w.-]+:\d[\d@-]*)\s*"
+_NODE = r" *([\w.-]+:\d(?:\d*@\d+,[\w.,=-]*|[\d@-]*))\s*"
 # An entry that is only an address, with its indentation.
 _ADDRESS = r"( *)- +\S+:\d+['\"]?(?=\s*$|\s+#)"
+
+# The end of an address in CLUSTER NODES, up to the comma in front of its host name, which may be empty.
+_BEFORE_HOSTNAME = re.compile(rf":[0-9]+@[0-9]+(?=,,|,{HOSTNAME}(?![^\s,\]}}]))")
+# Enough for the most nodes of a file. Scanning takes quadratic time where brackets are nested deeply.
+_MAX_TOKENS = 10_000
 
 _KEYS_IN_LINE = rf" *((?:- +)?)((?:(?:{KEY}): [^\s,{{}}]+, *)+(?:{KEY}): [^\s,{{}}]+)\s*"
 _QUOTED = r"'[^']*'|<[^>]*>"
@@ -174,4 +182,24 @@ def find_foreign(text: str, lines: Iterable[int], *, parsed: bool) -> Typo | Non
             matches = ((number, re.match(pattern, row)) for number, row in enumerate(rows, 1))
             number, match = next((number, match) for number, match in matches if match)
             return Typo(message, Span(number, match.start(match.lastindex or 0) + 1), match.expand(hint))
+    return _split_address(text, near)
+
+
+def _split_address(text: str, lines: Iterable[int]) -> Typo | None:
+    """Return the problem of an address of CLUSTER NODES on one of `lines`, if YAML splits it at its comma."""
+    rows = text.splitlines()
+    commas = {
+        (line, address.end() + 1)
+        for line in lines
+        for row in rows[line - 1 : line]
+        for address in _BEFORE_HOSTNAME.finditer(row)
+    }
+    # Only the scanner knows whether a comma is within brackets, and outside of quotes.
+    tokens = yaml.scan(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader)) if commas else ()
+    with suppress(yaml.YAMLError, ValueError):
+        for token in islice(tokens, _MAX_TOKENS):
+            place = span_at(token.start_mark)
+            if isinstance(token, yaml.FlowEntryToken) and (place.line, place.column) in commas:
+                message = "within [ ] or { }, this comma splits the address from its host name"
+                return Typo(message, place, "put the whole address in quotes, or end it after the bus port")
     return None

@@ -96,6 +96,9 @@ def test_a_dash_is_stdout_and_json_has_the_text(tmp_path: Path) -> None:
         ("10.0.0.1 10.0.0.2:1", "'10.0.0.1' has no port; a node is host:port"),
         ("a:1–3", "U+2013 (en dash) stands here, not '-': the port must be a number"),
         ("redis://u:hunter2@a:1", "a node is host:port without a scheme or credentials;"),
+        ("--nodes u:hunter2,x@a:1@2,h", "--nodes: only a bus port may follow '@'"),
+        ("u:hunter2,x@a:1", "only a bus port may follow '@'"),
+        ("--nodes a:1@2,7002", "--nodes: '7002' has no port;"),
         ("--username ops", "--username needs a password."),
         ("--tls-cert a.pem", "'tls' has 'cert' without 'key';"),
         ("--from a:1 --tls-ca none.pem", "--tls-ca cannot be used: none.pem: there is no such file."),
@@ -120,6 +123,8 @@ def test_options_that_do_not_fit_write_nothing(tmp_path: Path, flags: str, messa
         ("a:1 b:1 prod.yaml --nodes c:1,d:1", "prod.yaml", "c:1 d:1 a:1 b:1"),
         ("a:1, [::1]:7001-7002", "topology.yaml", "a:1 [::1]:7001 [::1]:7002"),
         ("h{0..1}:{1..2}@{17001..17002}", "topology.yaml", "h0:1 h0:2 h1:1 h1:2"),
+        ("a:1@2,redis-1.svc ::1:3@4,,tls-port=0", "topology.yaml", "a:1 [::1]:3"),
+        ("--nodes a:1@2,redis-1,b:1@2,,c:1@2,,shard-id=2c,d:1@2,e:1", "topology.yaml", "a:1 b:1 c:1 d:1 e:1"),
         ("./a:1.yaml", "a:1.yaml", None),
         ("./a:1", "a:1", None),
         ("a:1.yaml b:1", "a:1.yaml", "b:1"),
@@ -157,7 +162,7 @@ def test_a_folder_is_not_replaced(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["folder"]
 
 
-@pytest.mark.parametrize("part", [":", "1:", "a:1", "://\n"])
+@pytest.mark.parametrize("part", [":", "1:", "a:1", "://\n", "a:1@2,"])
 def test_the_search_for_an_address_in_a_long_word_is_linear(tmp_path: Path, part: str) -> None:
     """Otherwise this takes minutes."""
     outcome = clusterboot("init", part * (100_000 // len(part)) + "x", cwd=tmp_path)
