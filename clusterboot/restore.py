@@ -161,9 +161,9 @@ class _Restore:
         inventory = Inventory(session, views, request.existing, max_value, dry_run=request.dry_run)
         # The files of a backup have different slots.
         may_overlap = len(sources) > max(1, sum(file.shard is not None for file in request.files))
-        for source in sources:
+        for added, source in enumerate(sources, 1):
             session.begin("check", source.name, f"reading {source.name}")
-            await inventory.add(source, may_overlap=may_overlap)
+            await inventory.add(source, sources[added:], may_overlap=may_overlap)
         return inventory
 
     def _plan(self, inventory: Inventory, views: Views, functions: Mapping[str, list[Command]]) -> None:

@@ -77,7 +77,8 @@ def _needed(view: View) -> Iterator[str]:
     """Yield the settings that every node of the cluster needs, with this version and these databases."""
     yield "cluster-enabled yes"
     if view.last_database and _has_databases(view):
-        yield f"cluster-databases {view.last_database + 1}"
+        # Clients may select any database that the server has now, also one that is empty at the moment.
+        yield f"cluster-databases {max(number(view.config.get('databases', '')), view.last_database + 1)}"
     # Other versions die of a setting that they do not know. Who may not ask gets it by the version.
     protected = view.config.get(BUS_MODE) == "yes" if view.config else needs_open_bus(view)
     if protected and view.config.get("tls-cluster") != "yes":

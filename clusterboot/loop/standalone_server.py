@@ -11,7 +11,7 @@ from clusterboot.wire.replies import items, settings
 
 _HELLO = "__sentinel__:hello"  # the channel on which Sentinels tell each other of the servers that they watch
 # Only servers since Redis 7.0 take several in one command.
-_SETTINGS = ("save", "appendonly", BUS_MODE, "tls-cluster")
+_SETTINGS = ("save", "appendonly", "databases", BUS_MODE, "tls-cluster")
 
 
 async def examine_server(topology: Topology, fleet: Asker, *, login: str, ask_pass: bool) -> StandaloneResult:

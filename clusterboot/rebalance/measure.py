@@ -11,8 +11,8 @@ import re
 from collections.abc import Sequence
 from itertools import chain
 
-from clusterboot.errors import NodeFailed, Problem, from_problems, node_problem, refusal
-from clusterboot.loop.node_keys import count_keys, used_databases
+from clusterboot.errors import Cause, NodeFailed, Problem, from_problems, node_problem, refusal
+from clusterboot.loop.node_keys import count_keys
 from clusterboot.loop.refuse import missing_permissions
 from clusterboot.nodes.versions import Method, cannot_move, why_copied
 from clusterboot.nodes.views import View, Views
@@ -23,6 +23,7 @@ from clusterboot.rebalance.functions import cannot_copy_functions
 from clusterboot.rebalance.modules import unreadable
 from clusterboot.rebalance.target_memory import too_little_memory
 from clusterboot.results import Transfer
+from clusterboot.safety.preflight import databases_needed
 from clusterboot.slots import Slots, union
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.node_commands import probes
@@ -73,41 +74,50 @@ async def measure(
     names = sorted({(step.node, step.peer) for step in steps})
     pairs = [(views[source], views[target]) for source, target in names]
     why = {pair: await _why_copied(fleet, *ends, views) for pair, ends in zip(names, pairs, strict=True)}
-    methods: dict[tuple[str, str], Method] = {pair: "copy" if why[pair] else "atomic" for pair in names}
-    moves = [(*ends, method) for ends, method in zip(pairs, methods.values(), strict=True)]
-    if problems := [problem for move in moves if (problem := cannot_move(*move))]:
-        raise from_problems(problems)
-    problems = await missing_permissions(fleet, [command for move in moves for command in _sent(*move)])
-    for source, target, method in moves:
-        if method == "atomic" and (lacking := await cannot_log_in(fleet, source, target)):
-            problems.append(lacking)
-    if problems:
-        raise from_problems(problems)
-    # A source may still be a replica, which takes over before the slots move.
-    by_id = {view.id: view for view in views.values()}
-    given = {name: union(step.slots for step in steps if step.node == name) for name, _ in names}
-    owners = {name: by_id.get(views[name].me.primary or "", views[name]) for name in given}
-    counts = await asyncio.gather(*(count_keys(fleet, owners[name], given[name]) for name in given))
-    keys = dict(zip(given, counts, strict=True))
-    memory = contents.memory if contents is not None else {}
-
-    def transfer(step: MoveSlots) -> Transfer:
-        pair = step.node, step.peer
-        size = sum(memory.get(slot, 0) for slot in step.slots) if memory else None
-        return Transfer(step, keys[step.node], methods[pair], why[pair], size)
-
-    transfers = tuple(map(transfer, steps))
-    problems += too_little_memory(transfers, views)
-    moving = ((owners[step.node], views[step.peer], step.slots) for step in steps)
-    problems += chain(*await asyncio.gather(*(unreadable(fleet, *move) for move in moving)))
-    problems += chain(*await asyncio.gather(*(_databases(fleet, *pair) for pair in pairs)))
-    problems += await cannot_copy_functions(fleet, pairs)
-    timeout = min(view.node_timeout for view in views.values())
-    for name in dict.fromkeys(transfer.step.node for transfer in transfers if transfer.method == "copy"):
-        problems += await too_big(fleet, owners[name], given[name], keys[name], timeout)
-    if problems:
-        raise from_problems(problems)
+    moves = [(source, target, _method(why[source.name, target.name])) for source, target in pairs]
+    problems = [problem for move in moves if (problem := cannot_move(*move))]
+    lacking: list[Problem] = []
+    try:
+        lacking += await missing_permissions(fleet, [command for move in moves for command in _sent(*move)])
+        for source, target, method in moves:
+            if method == "atomic" and (no_login := await cannot_log_in(fleet, source, target)):
+                lacking.append(no_login)
+        problems += await _too_few_databases(fleet, pairs, views)
+        # A source may still be a replica, which takes over before the slots move.
+        by_id = {view.id: view for view in views.values()}
+        given = {name: union(step.slots for step in steps if step.node == name) for name, _ in names}
+        owners = {name: by_id.get(views[name].me.primary or "", views[name]) for name in given}
+        counts = await asyncio.gather(*(count_keys(fleet, owners[name], given[name]) for name in given))
+        keys = dict(zip(given, counts, strict=True))
+        transfers = tuple(
+            _transfer(step, keys[step.node], why[step.node, step.peer], contents) for step in steps
+        )
+        problems += too_little_memory(transfers, views)
+        moving = ((owners[step.node], views[step.peer], step.slots) for step in steps)
+        problems += chain(*await asyncio.gather(*(unreadable(fleet, *move) for move in moving)))
+        problems += await cannot_copy_functions(fleet, pairs)
+        timeout = min(view.node_timeout for view in views.values())
+        for name in dict.fromkeys(transfer.step.node for transfer in transfers if transfer.method == "copy"):
+            problems += await too_big(fleet, owners[name], given[name], keys[name], timeout)
+    except NodeFailed as failed:
+        # A failed check must not hide the results of the others. A missing permission is named only once.
+        others = (
+            problem for problem in failed.problems if not (lacking and problem.cause in Cause.FORBIDDEN)
+        )
+        raise from_problems((*problems, *lacking, *others)) from failed
+    if problems or lacking:
+        raise from_problems((*problems, *lacking))
     return transfers
+
+
+def _transfer(step: MoveSlots, keys: int, why: str, contents: Contents | None) -> Transfer:
+    memory = contents.memory if contents is not None else {}
+    size = sum(memory.get(slot, 0) for slot in step.slots) if memory else None
+    return Transfer(step, keys, _method(why), why, size)
+
+
+def _method(why: str) -> Method:
+    return "copy" if why else "atomic"
 
 
 async def _why_copied(fleet: Asker, source: View, target: View, views: Views) -> str:
@@ -148,10 +158,9 @@ async def cannot_copy(fleet: Asker, source: View, target: View, slots: Slots) ->
         return [unread]
     if problems := await missing_permissions(fleet, _sent(source, target, "copy")):
         return problems
-    if problems := await unreadable(fleet, source, target, slots):
-        return problems
+    problems = await unreadable(fleet, source, target, slots)
     timeout = min(source.node_timeout, target.node_timeout)
-    return await too_big(fleet, source, slots, await count_keys(fleet, source, slots), timeout)
+    return problems + await too_big(fleet, source, slots, await count_keys(fleet, source, slots), timeout)
 
 
 async def cannot_log_in(fleet: Asker, source: View, target: View, failure: str = "") -> Problem | None:
@@ -175,22 +184,25 @@ async def cannot_log_in(fleet: Asker, source: View, target: View, failure: str =
     return node_problem("no-permission", message, target.name, source.name, **allow(user, _LOGIN_RULES))
 
 
-async def _databases(fleet: Asker, source: View, target: View) -> list[Problem]:
-    """Return a refusal if `target` lacks a database in which `source` has keys."""
-    databases = [database for database in used_databases(source) if database]
-    if not databases:
+async def _too_few_databases(fleet: Asker, pairs: Sequence[tuple[View, View]], views: Views) -> list[Problem]:
+    """Return a refusal for each target that lacks a database in which one of its sources has keys."""
+    by_last_database = sorted(pairs, key=lambda pair: pair[0].last_database)
+    # By target, the source with the highest database: a node that has this one has all lower ones too.
+    sources = {target.name: source for source, target in by_last_database if source.last_database}
+    needed = databases_needed(views.values())
+    checks = (_databases(fleet, source, views[name], needed) for name, source in sources.items())
+    return [*chain(*await asyncio.gather(*checks))]
+
+
+async def _databases(fleet: Asker, source: View, target: View, needed: int) -> list[Problem]:
+    """Return a refusal if `target` lacks the last database of `source`; the hint names `needed` databases."""
+    database = source.last_database
+    reply, _ = await fleet.ask(target.name, ("SELECT", str(database)), ("SELECT", "0"))
+    if not isinstance(reply, Rejected):
         return []
-    replies = await fleet.ask(target.name, *(("SELECT", str(database)) for database in (*databases, 0)))
-    for database, reply in zip(databases, replies, strict=False):
-        if isinstance(reply, Rejected) and reply.refuses_permission:
-            raise NodeFailed(explain(reply, target.name))
-        if isinstance(reply, Rejected):
-            return [_no_database(source, target, database, reply)]
-    return []
-
-
-def _no_database(source: View, target: View, database: int, reply: str) -> Problem:
+    if reply.refuses_permission:
+        raise NodeFailed(explain(reply, target.name))
     message = f"{source.name} has keys in database {database}, which {target.name} does not have: {reply}"
-    hint = f"set cluster-databases on {target.name} to {database + 1} or more, run 'SHUTDOWN SAVE' there, "
-    hint += "which keeps its keys, and start it again"
-    return refusal("too-few-databases", message, source.name, target.name, hint).as_server_step()
+    hint = f"set cluster-databases to {needed} in the configuration of {target.name}, "
+    hint += "run 'SHUTDOWN SAVE' there, which keeps its keys, and start it again"
+    return [refusal("too-few-databases", message, source.name, target.name, hint).as_server_step()]

@@ -16,7 +16,7 @@ from clusterboot.errors import Exit, Kind, Problem, Urgency, refusal, warning
 from clusterboot.nodes.addressing import contradictions, listed_at, meeting_point, unusable_announcements
 from clusterboot.nodes.masterauth import locked_out, locked_out_after_failover
 from clusterboot.nodes.versions import cannot_follow, cannot_meet
-from clusterboot.nodes.views import Peer, Views, grouped, number
+from clusterboot.nodes.views import Peer, View, Views, grouped, number
 from clusterboot.plan.steps import Meet
 from clusterboot.safety.held_copies import copies_held
 from clusterboot.safety.unlisted_nodes import Unlisted, start_empty, strangers
@@ -44,6 +44,18 @@ def _databases(views: Views) -> dict[str, int]:
     return {name: count for name, count in databases.items() if count}
 
 
+def databases_needed(views: Iterable[View]) -> int:
+    """Return the `cluster-databases` that hints name: the largest among these nodes.
+
+    Clients may write to a database that is still empty, so a lower value could need another restart. The keys
+    show the least that is needed where CONFIG is refused.
+    """
+    settings = (
+        max(number(view.config.get("cluster-databases", "")), view.last_database + 1) for view in views
+    )
+    return max(settings, default=1)
+
+
 def too_few_databases(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
     """Yield the replicas, now or by `primary_of`, that lack a database in which others have keys.
 
@@ -65,8 +77,8 @@ def too_few_databases(primary_of: Mapping[str, str], views: Views) -> Iterator[P
                 "mixes them up with others.",
                 names[0],
                 holder,
-                unless=f"set 'cluster-databases {last + 1}' in the configuration of {join_words(names)}, "
-                f"{first}and start each again",
+                unless=f"set 'cluster-databases {databases_needed(views.values())}' in the configuration of "
+                f"{join_words(names)}, {first}and start each again",
             )
 
 

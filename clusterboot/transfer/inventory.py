@@ -58,11 +58,14 @@ class Inventory:
         self._largest: Counter[str] = Counter()
         self._seen: dict[Source, set[int]] = {}
 
-    async def add(self, source: Source, *, may_overlap: bool) -> None:
-        """Add a source, and raise what forbids restoring it. `may_overlap`: others may have its keys."""
+    async def add(self, source: Source, later: Sequence[Source], *, may_overlap: bool) -> None:
+        """Add a source, and raise what forbids restoring it.
+
+        The `later` sources are added after it. `may_overlap`: other sources may have its keys.
+        """
         session, views, origins = self._session, self._views, await source.origins()
         self.shards += len(origins)
-        refuse(await lacks_databases(session.fleet, views, origins))
+        refuse(await lacks_databases(session.fleet, views, origins, later))
         for origin in origins:
             await self._add_libraries(origin)
         lacking = lacking_modules(views, origins)

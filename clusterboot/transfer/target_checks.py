@@ -12,8 +12,10 @@ from clusterboot.local.binary import Binary
 from clusterboot.loop.refuse import missing_permissions
 from clusterboot.nodes.versions import format_of, missing_modules, reads, server_title
 from clusterboot.nodes.views import View, Views, number
+from clusterboot.safety.preflight import databases_needed
 from clusterboot.transfer.batches import Origin
 from clusterboot.transfer.shards import owners, replicas_of
+from clusterboot.transfer.source import Source
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.replies import Rejected, settings
 from clusterboot.wording import count, join_words
@@ -102,8 +104,13 @@ def named_twice(origin: Origin, others: Mapping[str, Iterable[View]]) -> Problem
     return None
 
 
-async def lacks_databases(fleet: Asker, views: Views, origins: Sequence[Origin]) -> list[Problem]:
-    """Return a refusal if a source has keys in a database that a node does not have."""
+async def lacks_databases(
+    fleet: Asker, views: Views, origins: Sequence[Origin], later: Iterable[Source]
+) -> list[Problem]:
+    """Return a refusal if a source has keys in a database that a node does not have.
+
+    Its hint is enough for the `later` sources too, which are read only in this case.
+    """
     last = max(origin.view.last_database for origin in origins)
     if not last:
         return []
@@ -114,7 +121,9 @@ async def lacks_databases(fleet: Asker, views: Views, origins: Sequence[Origin])
         if isinstance(reply, Rejected):
             keys = count(sum(origin.view.databases.get(last, 0) for origin in origins), "key")
             message = f"{origins[0].source} has {keys} in database {last}, which {view.name} does not have."
-            hint = f"restore into Valkey 9 or later, with 'cluster-databases {last + 1}' on all nodes. "
+            others = [origin for source in later for origin in await source.origins()]
+            needed = databases_needed([*views.values(), *(origin.view for origin in (*origins, *others))])
+            hint = f"restore into Valkey 9 or later, with 'cluster-databases {needed}' on all nodes. "
             hint += "Valkey cannot read keys of Redis 7.4 or later: move those to database 0 instead"
             return [refusal("other-databases", message, view.name, hint=hint)]
     return []

@@ -41,6 +41,11 @@ TOPOLOGY = load("version: 1\nnodes: [10.0.0.1:6379]\n", "t.yaml")
             [],
             "set 'cluster-enabled yes' and 'cluster-databases 3' in /etc/redis.conf",
         ),
+        (
+            Standalone(f"{INFO}valkey_version:9.1.2\ndb2:keys=1,expires=0\n", config={"databases": "16"}),
+            [],
+            "'cluster-databases 16' in /etc/redis.conf",
+        ),
         (Standalone(INFO, sentinels=3), ["sentinel-watches"], "3 Sentinels watch 10.0.0.1:6379"),
         (Standalone(f"{INFO}connected_slaves:2\n"), ["replicas-stay"], "2 replicas go on following"),
         (Standalone(f"{INFO}module:name=search,ver=20,api=1\n"), ["modules-needed"], "modules: search."),

@@ -1,15 +1,18 @@
-"""Which commands both ends of an atomic move of Redis need: a target only logs that it lacks one."""
+"""What forbids moves is named at once, and which commands both ends of an atomic move of Redis need."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
+from dataclasses import replace
 
 import pytest
 
-from clusterboot.rebalance.measure import _why_copied
+from clusterboot.errors import ClusterbootError
+from clusterboot.plan.steps import MoveSlots
+from clusterboot.rebalance.measure import _why_copied, measure
 from clusterboot.wire.replies import Command, Rejected, Reply
-from tests.harness.world import Server, World
+from tests.harness.world import Server, World, slots
 
 WRITE = ("restore", "hset", "xgroup|create", "newest", "flushall", "flushdb", "migrate", "restore-asking")
 
@@ -64,3 +67,29 @@ def test_slots_are_copied_if_a_node_refuses_to_answer() -> None:
             f"{node} does not allow its user ops to run {container} X. "
             "All members need +cluster|migration, +command|info and +acl|cat for atomic moves"
         )
+
+
+def test_versions_permissions_and_databases_are_named_at_once() -> None:
+    class Target:
+        async def ask(self, name: str, *commands: Command, **options: object) -> list[Reply]:
+            return [self._reply(name, command) for command in commands]
+
+        def _reply(self, name: str, command: Command) -> Reply:
+            if command[1:2] == ("COUNTKEYSINSLOT",):
+                return Rejected("NOPERM no", "ops", "CLUSTER COUNTKEYSINSLOT")
+            return Rejected("ERR DB index is out of range") if (name, command[0]) == ("c", "SELECT") else "OK"
+
+    versions = {"a": "9.1.0", "b": "9.1.0", "c": "8.1.0"}
+    owned = {"a": slots("0-99"), "b": slots("100-16383"), "c": slots("")}
+    servers = (Server(name, slots=owned[name], info={"valkey_version": versions[name]}) for name in "abc")
+    views = World(*servers).views()
+    views["a"] = replace(views["a"], databases={1: 1, 2: 1}, config={"cluster-databases": "16"})
+    views["b"] = replace(views["b"], databases={3: 1})
+    steps = [MoveSlots("a", "c", slots("0")), MoveSlots("b", "c", slots("100"))]
+    with pytest.raises(ClusterbootError) as refused:
+        asyncio.run(measure(Target(), steps, views))
+    problems = refused.value.problems
+    codes = ["versions-cannot-move"] * 2 + ["too-few-databases"] + ["no-permission"] * 3
+    assert [problem.code for problem in problems] == codes
+    assert problems[2].message.startswith("b has keys in database 3, which c does not have")
+    assert str(problems[2].unless).startswith("set cluster-databases to 16 in the configuration of c,")

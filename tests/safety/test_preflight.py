@@ -431,3 +431,13 @@ def test_no_replica_lacks_a_database_in_which_there_are_keys() -> None:
     wrong = ("too-few-databases", "c", True)
     assert lacking(Placement(spots)) == [("too-few-databases", "d", False), wrong]
     assert lacking(Placement(spots | {"d": Spot("primary")})) == [wrong]
+
+
+@pytest.mark.parametrize(("config", "needed"), [({"cluster-databases": "16"}, 16), ({}, 4)])
+def test_the_hint_names_the_most_databases_that_any_node_has(config: dict[str, str], needed: int) -> None:
+    """Where CONFIG is refused, only the keys show how many are needed."""
+    views = World(Server("a", slots=slots("0-16383")), Server("b", primary="a")).views()
+    views["a"] = replace(views["a"], config=config, databases={1: 5, 3: 1})
+    views["b"] = replace(views["b"], config={"cluster-databases": "1"})
+    [problem] = too_few_databases({"b": "a"}, views)
+    assert str(problem.unless).startswith(f"set 'cluster-databases {needed}' in the configuration of b")

@@ -165,7 +165,7 @@ def test_a_target_with_fewer_databases_is_refused() -> None:
 
     view = fresh(topology("a")).view("a")
     source = replace(view, databases={0: 5, 7: 1})
-    [problem] = asyncio.run(_databases(cast(Asker, Target()), source, view))
+    [problem] = asyncio.run(_databases(cast(Asker, Target()), source, view, 8))
     assert (problem.code, problem.exit) == ("too-few-databases", Exit.REFUSED)
 
 

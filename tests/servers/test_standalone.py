@@ -53,7 +53,7 @@ def test_the_steps_from_one_server_to_a_cluster_keep_every_key(
 
     status = run("status", address, "-o", "json", exit=5)
     steps, *obstacles = status.json()["reasons"]
-    stay = "'cluster-databases 4'" in steps["hint"]
+    stay = "'cluster-databases 16'" in steps["hint"]
     assert stay == (server_kind == "valkey91")
     assert ["(4,000)" in obstacle["message"] for obstacle in obstacles] == ([] if stay else [True])
     limited = " ".join(warning["message"] for warning in status.json()["warnings"])
@@ -71,7 +71,7 @@ def test_the_steps_from_one_server_to_a_cluster_keep_every_key(
         moved = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
         assert moved.stdout.split() == ["4000", "1"]
     stop(node)
-    options[:] = ["--cluster-databases", "4"] if stay else []
+    options[:] = ["--cluster-databases", "16"] if stay else []
     node.servers.restart(0)
     run("init", address, cwd=tmp_path)
     node.ready_up(tmp_path / "topology.yaml")
