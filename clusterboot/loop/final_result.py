@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
+from dataclasses import replace
 
 from clusterboot.diagnosis.reasons import with_full_nodes, with_reasons
 from clusterboot.diagnosis.verdict import served_slots
@@ -22,21 +23,24 @@ from clusterboot.loop.survey import SMALL
 from clusterboot.nodes import borrowed
 from clusterboot.nodes.borrowed import Settings
 from clusterboot.nodes.leftover_settings import lowered_by_other_runs
-from clusterboot.nodes.memory import is_full
+from clusterboot.nodes.memory import is_full, memory
+from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import View
 from clusterboot.plan.contents import balanced
 from clusterboot.plan.open_slots import half_moved
-from clusterboot.results import BoostReport, UpResult
+from clusterboot.results import BoostReport, NodeRow, UpResult
 from clusterboot.safety.absent_nodes import look_before_start
 from clusterboot.settings.grace import GRACE
 from clusterboot.settings.restore import Configurator
-from clusterboot.wire.ask import Asker, now
+from clusterboot.wire.ask import Asker, ask_or_raise, now, text
 from clusterboot.wording import count, duration, shortened
 
 # Max seconds for the last look, before the nodes are asked for the reasons.
 _LOOK_SECONDS = 0.5
 # Max seconds for the answers of nodes that an earlier version left lowered.
 _RECORDED_SECONDS = 5.0
+# Max seconds for the numbers of keys and memory in a result.
+_NUMBERS_SECONDS = 5.0
 
 
 def preview(run: Run, goal: Goal) -> UpResult:
@@ -72,7 +76,30 @@ async def final_result(run: Run, goal: Goal) -> UpResult:
         # They may have been looked at long ago.
         views = goal.views.updated((await look_at(run.fleet, full)).views)
         result = result._replace(verdict=with_full_nodes(result.verdict, goal.judge, views))
+    # Replicas may have synced since their INFO was read. An empty cluster is spared the round trip.
+    if any(view.keys for view in goal.views.values()):
+        # Half of the time that is left: a node that stalls now must not make a Ready run fail.
+        until = now() + min(_NUMBERS_SECONDS, run.deadline.left() / 2)
+        rows = (
+            _with_current_numbers(run.fleet, row, goal.views.get(row.name), until) for row in result.nodes
+        )
+        result = result._replace(nodes=tuple(await asyncio.gather(*rows)))
     return result
+
+
+async def _with_current_numbers(fleet: Asker, row: NodeRow, view: View | None, until: float) -> NodeRow:
+    """Return the row with the current keys and memory of its node; unknown if the node does not answer."""
+    if view is None or view.hides_info:
+        return row
+    try:
+        async with asyncio.timeout_at(until):
+            [reply] = await ask_or_raise(fleet, row.name, ("INFO",))
+    except (NodeFailed, TimeoutError):
+        return row._replace(keys=None, memory=None, maxmemory=None)
+    info, databases = parse_info(text(reply))
+    view = replace(view, info=info, databases=databases)
+    used, limit = memory(view)
+    return row._replace(keys=view.keys, memory=used, maxmemory=limit)
 
 
 async def why_ended(run: Run, ended: BaseException) -> BaseException:
