@@ -18,6 +18,11 @@ def call(names: Iterable[str], command: str) -> str:
     return f"clusterboot call TOPOLOGY{''.join(f' --node {quote(name)}' for name in names)} -- {command}"
 
 
+def restore(source: str) -> str:
+    """Return the line that copies the keys of a live `source` into the cluster, and overwrites none."""
+    return f"clusterboot restore {quote(source)} TOPOLOGY --existing keep"
+
+
 def send(commands: Mapping[str, Iterable[str]], *, everyone: bool = False) -> tuple[str, ...]:
     """Return the lines that send each node its `commands`; nodes with the same command share a line.
 

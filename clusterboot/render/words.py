@@ -37,7 +37,7 @@ _MAX_RETIRED = 10
 _ID = re.compile("[0-9a-f]{40}")
 _TO_RUNNER = re.compile(r"^([ \t]*):(?=:)|##(?=\w*\[)", re.MULTILINE)
 # Where `command_lines` leaves room for the topology file, and the file that this process was called with.
-_COMMAND = re.compile(r"clusterboot (\w+) TOPOLOGY\b")
+_COMMAND = re.compile(r"clusterboot (\w+|restore \S+) TOPOLOGY\b")
 _called_with = {"file": "TOPOLOGY"}
 _shown_with: set[str] = set()
 # By kind, in the order in which they are sent.

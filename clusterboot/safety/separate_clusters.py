@@ -11,8 +11,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from clusterboot.command_lines import DOWN, REBALANCE, call
+from clusterboot.command_lines import DOWN, REBALANCE, call, restore
 from clusterboot.errors import Problem, Remedy, refusal
+from clusterboot.nodes.versions import format_of, reads
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.placement import Placement
 from clusterboot.plan.steps import DropSlots, connected_groups
@@ -67,7 +68,8 @@ def split_refusals(
     if pairs := [*_overlapping(with_keys)]:
         # `up --rebalance` joins copies only once no other groups overlap.
         distinct = [pair for pair in pairs if not any(views[group.names[0]].copy_of for group in pair)]
-        yield (None if distinct else _copies(views)) or _both_have_keys(distinct or pairs, views)
+        merge = _merge(topology, with_keys, views)
+        yield (None if distinct else _copies(views)) or _both_have_keys(distinct or pairs, views, merge)
     elif len(parts := [part for part in with_keys if part.names[0] not in heirs]) > 1:
         yield _served_outside(parts, views) or _parts(parts, views)
 
@@ -195,11 +197,11 @@ def _owners(first: _Group, second: _Group, views: Views) -> tuple[str, str, Slot
     return owner, peer, shared
 
 
-def _both_have_keys(pairs: Sequence[tuple[_Group, _Group]], views: Views) -> Problem:
+def _both_have_keys(pairs: Sequence[tuple[_Group, _Group]], views: Views, merge: Remedy | None) -> Problem:
     smaller = [first if len(first.names) < len(second.names) else second for first, second in pairs]
     owner, peer, shared = _owners(*pairs[0], views)
     if len(views[smaller[0].names[0]].peers) > 1:
-        return _one_loses(owner, peer, shared, _take_out(smaller[0].names))
+        return _one_loses(owner, peer, shared, merge or _take_out(smaller[0].names))
     lone = {
         group.names[0]: views[group.names[0]] for group in smaller if len(views[group.names[0]].peers) == 1
     }
@@ -232,6 +234,41 @@ def _one_loses(owner: str, peer: str, shared: Slots, remedy: Remedy) -> Problem:
 
 def _take_out(names: Sequence[str]) -> Remedy:
     return {"hint": f"take {join_words(names)} out of 'nodes': each cluster needs a topology of its own"}
+
+
+def _merge(topology: Topology, clusters: Sequence[_Group], views: Views) -> Remedy | None:
+    """Return how `restore` copies all other clusters into the largest one that can read their keys.
+
+    None where it would refuse: it needs clusters that serve all slots. The copy is not among the `commands`,
+    which scripts may run: only a person knows whether the clusters are meant to be merged.
+    """
+    if any(len(union(peer.slots for peer in views[group.owners[0]].peers)) < COUNT for group in clusters):
+        return None
+    by_size = sorted(clusters, key=lambda group: group.size, reverse=True)
+    target = next((group for group in by_size if _reads_all(group, clusters, views)), None)
+    if target is None:
+        return None
+    sources = [group for group in clusters if group is not target]
+    nodes = {node.name: node for node in topology.nodes}
+    members = [name for group in sources for name in group.names]
+    hint = f"{_take_out(members)['hint']}. To merge the clusters, do that first, then "
+    arguments = [nodes[group.owners[0]].address for group in sources]
+    # An address as a source has neither a login nor TLS.
+    if topology.tls or any(nodes[name].auth or views[name].config.get("requirepass") for name in members):
+        arguments = [f"source-{number}.yaml" for number, _ in enumerate(sources, 1)]
+        files = [
+            f"{join_words(group.names)} in a new file {file}"
+            for group, file in zip(sources, arguments, strict=True)
+        ]
+        hint += f"list {'; '.join(files)}, with the 'auth' and 'tls' that they need, and "
+    hint += f"copy the keys into the cluster of {target.owners[0]}, which keeps its value if both have a key:"
+    return {"hint": hint, "extra_lines": tuple(map(restore, arguments))}
+
+
+def _reads_all(target: _Group, clusters: Sequence[_Group], views: Views) -> bool:
+    """Return whether each node of `target` can read the keys of all other clusters."""
+    written = {format_of(views[name]) for group in clusters if group is not target for name in group.owners}
+    return all(reads(sent, format_of(views[name])) for sent in written for name in target.names)
 
 
 def _served_outside(parts: Sequence[_Group], views: Views) -> Problem | None:

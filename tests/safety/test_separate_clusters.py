@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from clusterboot.errors import Problem
 from clusterboot.goal.adopt import adopt
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import DropSlots, Meet, plan
 from clusterboot.safety.separate_clusters import without_copies
 from clusterboot.slots import ALL, NONE
+from clusterboot.topology import Tls, Topology
 from tests.harness.problem_cases import sections, shown
 from tests.harness.world import World, build, sketch, slots
 
@@ -50,3 +52,51 @@ def test_keys_that_are_not_a_copy_may_belong_to_another_cluster() -> None:
         [overlap] = adopt(FOUR, world.views(), rebalance=True).refusals
         assert str(overlap.unless).startswith("if the 8 keys of c belong to another cluster")
         assert overlap.commands[0] == f"clusterboot call TOPOLOGY --node c -- CLUSTER {command}"
+
+
+TWO_CLUSTERS = "a:0-8191 b:8192-16383 c:0-8191 d:8192-16383 a*9 c*8"
+
+
+def refusal_of(world: World, topology: Topology = FOUR) -> Problem:
+    [overlap] = adopt(topology, world.views()).refusals
+    assert (overlap.code, overlap.commands) == ("slots-overlap", ()), "no script merges clusters"
+    return overlap
+
+
+def restoring(topology: Topology, *names: str) -> tuple[str, ...]:
+    addresses = [node.address for node in topology.nodes if node.name in names]
+    return tuple(f"clusterboot restore {address} TOPOLOGY --existing keep" for address in addresses)
+
+
+def test_the_hint_names_restore_as_the_way_to_merge_clusters_with_keys() -> None:
+    overlap = refusal_of(build(FOUR, TWO_CLUSTERS, "ab cd"))
+    assert overlap.hint == (
+        "take c and d out of 'nodes': each cluster needs a topology of its own. To merge the clusters, do "
+        "that first, then copy the keys into the cluster of a, which keeps its value if both have a key:"
+    )
+    assert overlap.extra_lines == restoring(FOUR, "c")
+
+
+def test_all_other_clusters_are_named_at_once() -> None:
+    six = sketch("a b c d e f")
+    overlap = refusal_of(build(six, f"{TWO_CLUSTERS} e:0-9 f:10-16383 e*1", "ab cd ef"), six)
+    assert str(overlap.hint).startswith("take c, d, e and f out of 'nodes'")
+    assert overlap.extra_lines == restoring(six, "c", "e")
+
+
+def test_a_source_with_tls_needs_a_file() -> None:
+    overlap = refusal_of(build(FOUR, TWO_CLUSTERS, "ab cd"), FOUR._replace(tls=Tls()))
+    assert "list c and d in a new file source-1.yaml, with the 'auth' and 'tls'" in str(overlap.hint)
+    assert overlap.extra_lines == ("clusterboot restore source-1.yaml TOPOLOGY --existing keep",)
+
+
+def test_keys_are_copied_into_the_cluster_that_can_read_them() -> None:
+    world = build(FOUR, TWO_CLUSTERS, "ab cd")
+    for name, version in zip("abcd", ("7.0.15", "7.0.15", "7.4.1", "7.4.1"), strict=True):
+        world[name].info["redis_version"] = version
+    assert refusal_of(world).extra_lines == restoring(FOUR, "a")
+
+
+def test_restore_is_not_named_for_a_cluster_that_lacks_slots() -> None:
+    overlap = refusal_of(build(FOUR, "a:0-8191 b:8192-16383 c:0-9 d:10-19 a*9 c*8", "ab cd"))
+    assert overlap.advice == "take c and d out of 'nodes': each cluster needs a topology of its own"
