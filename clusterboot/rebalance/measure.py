@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import chain
 
 from clusterboot.errors import Cause, NodeFailed, Problem, from_problems, node_problem, refusal
@@ -110,7 +110,7 @@ async def measure(
     return transfers
 
 
-def _transfer(step: MoveSlots, keys: int, why: str, contents: Contents | None) -> Transfer:
+def _transfer(step: MoveSlots, keys: Mapping[int, int], why: str, contents: Contents | None) -> Transfer:
     memory = contents.memory if contents is not None else {}
     size = sum(memory.get(slot, 0) for slot in step.slots) if memory else None
     return Transfer(step, keys, _method(why), why, size)
