@@ -116,12 +116,14 @@ class _Restore:
         session, request = self._session, self._request
         views = await look_at_shards(session)
         await refuse_moving_slots(session.fleet, views)
-        refuse(target_checks.too_old(request.files, views))
-        refuse(() if request.existing else target_checks.has_keys(views))
-        refuse(target_checks.takes_no_writes(views))
-        refuse(
-            await missing_permissions(session.fleet, [(view.name, ("RESTORE",)) for view in owners(views)])
+        restores = [(view.name, ("RESTORE",)) for view in owners(views)]
+        problems = (
+            *target_checks.too_old(request.files, views),
+            *(() if request.existing else target_checks.has_keys(views)),
+            *target_checks.takes_no_writes(views),
+            *await missing_permissions(session.fleet, restores),
         )
+        refuse(problems)
         return views
 
     async def _live_sources(self, views: Views) -> list[Source]:

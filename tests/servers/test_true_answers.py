@@ -95,6 +95,13 @@ def test_restore_names_the_databases_of_all_sources_at_once(cluster: Clusters) -
     assert target.restore(*sources.addresses).json()["keys"] == 2
 
 
+def test_restore_names_all_obstacles_of_its_target_at_once(cluster: Clusters) -> None:
+    source, target = cluster(1, *STANDALONE), cluster(1).form()
+    write(target, 0, 0, "a")
+    target.ok(0, "ACL", "SETUSER", "default", "-restore")
+    assert sorted(target.restore(source.address, exit=5).codes()) == ["no-permission", "target-has-keys"]
+
+
 @pytest.mark.about("forming")
 def test_a_ready_result_has_the_keys_and_memory_of_a_replica_after_its_sync(
     server_kind: str, cluster: Clusters
