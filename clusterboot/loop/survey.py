@@ -9,7 +9,7 @@ from clusterboot.errors import Cause, NodeFailed, Problem
 from clusterboot.nodes import parsing
 from clusterboot.nodes.borrowed import SETTINGS
 from clusterboot.nodes.history import created_aof
-from clusterboot.nodes.views import View
+from clusterboot.nodes.views import View, number
 from clusterboot.wire.ask import CLUSTER_LINKS, CLUSTER_NODES, DBSIZE, GREETING, PING, ROLE, Asker, text
 from clusterboot.wire.replies import (
     ENABLE_CLUSTER,
@@ -53,7 +53,7 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
     """
     replies = await fleet.ask(name, *GREETING)
     if isinstance(replies[1], Rejected):
-        raise NodeFailed(_no_cluster(name, replies[0], replies[1]))
+        raise NodeFailed(await _no_cluster(fleet, name, replies[0], replies[1]))
     if isinstance(replies[0], Rejected):
         info, keys = _without_info(name, replies[0], *await fleet.ask(name, ROLE, DBSIZE))
     else:
@@ -75,7 +75,7 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
     return replace(view, last_heard=heard) if (heard := parsing.last_heard(text(nodes), view)) else view
 
 
-def _no_cluster(name: str, info: Reply, refused: Rejected) -> Problem:
+async def _no_cluster(fleet: Asker, name: str, info: Reply, refused: Rejected) -> Problem:
     """Return why a node refuses CLUSTER INFO; for a standalone server with its keys, which must be kept."""
     problem = explain(refused, name)
     fields, databases = parsing.parse_info(text(info))
@@ -88,7 +88,10 @@ def _no_cluster(name: str, info: Reply, refused: Rejected) -> Problem:
         message += f", {sum(databases.values()) - databases.get(0, 0)} of them outside of database 0"
         # With these keys a node starts only if it allows several databases, which Valkey 9 introduced.
         if "valkey_version" in fields and View(name, "", (), fields).version.major >= 9:
-            hint = f"set 'cluster-databases {max(databases) + 1}' too when you {ENABLE_CLUSTER}"
+            # Clients may select any database that the server has now, also one that is empty at the moment.
+            config = settings(*await fleet.ask(name, ("CONFIG", "GET", "databases")))
+            needed = max(number(config.get("databases", "")), max(databases) + 1)
+            hint = f"set 'cluster-databases {needed}' too when you {ENABLE_CLUSTER}"
         else:
             move = f"move these keys ('SELECT {max(databases)}', 'MOVE key 0') or delete them"
             hint = f"a cluster node has no other database: first {move}; then {ENABLE_CLUSTER}"

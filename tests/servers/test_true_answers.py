@@ -84,6 +84,13 @@ def test_one_restart_is_enough_for_a_new_primary_that_lacks_databases_and_memory
     assert [*pair.info(1, "keyspace")] == ["db1", "db2", "db3"]
 
 
+def test_a_standalone_server_keeps_all_its_databases_as_a_cluster_node(cluster: Clusters) -> None:
+    server = cluster(1, *STANDALONE, kind="valkey91")
+    write(server, 0, 1, "a")
+    [problem] = problems(server.up(server.file(), "-o", "json", exit=5))
+    assert problem["unless"].startswith("set 'cluster-databases 16' too")
+
+
 def test_restore_names_the_databases_of_all_sources_at_once(cluster: Clusters) -> None:
     sources = cluster(2, *STANDALONE, kind="valkey91")
     write(sources, 0, 1, "a")
