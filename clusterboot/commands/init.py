@@ -183,7 +183,8 @@ def _start(addresses: list[str], option: str, local: int, replicas: int | None, 
     replicas = int(len(nodes) >= 6) if replicas is None else replicas
     taken, host = {(node.host, node.port) for node in nodes}, nodes[-1].host
     ports = (port for port in range(nodes[-1].port + 1, 55536) if (host, port) not in taken)
-    return starter(entries, *security, replicas, Endpoint(host, next(ports, _LOCAL_PORT)))
+    spare = Endpoint(host, next(ports, _LOCAL_PORT))
+    return starter(entries, *security, replicas, spare, len(nodes) // (1 + replicas))
 
 
 def _describe(

@@ -143,8 +143,8 @@ def _add_unknown(refusal: Refusal, problems: Problems, rewritten: str | None) ->
             meant, hint = key, hint or f"write {key}: {scalar(modern)}"
     if not section and "nodes" in value.keys:
         hint = "delete this line, and begin those below it further left"
-    if word in ("masters", "primaries", "shards") and value.text:
-        hint = "write 'replicas' instead, the number for each primary"
+    if not section and word in ("masters", "shards") and value.text:
+        meant = "primaries"
     if "slots" in refusal.span.items and re.fullmatch("[0-9-]+", word):
         hint = "put slots with a ',' in quotes"
     if word in ("password", "requirepass") and section != "auth":

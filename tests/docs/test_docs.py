@@ -91,7 +91,7 @@ def test_each_page_begins_with_its_use_can_be_found_and_has_valid_files() -> Non
     files = {file.name for file in (ROOT / "topologies").glob("*.yaml")}
     assert files == set(re.findall(r"\(\.\./topologies/([^)]+)\)", PAGES["form"]))
     assert all(yaml.safe_load(block) for text in EVERY.values() for block in blocks(text, "yaml"))
-    assert [load(block, "life.md").warnings for block in blocks(PAGES["life"], "yaml")] == [()] * 7
+    assert [load(block, "life.md").warnings for block in blocks(PAGES["life"], "yaml")] == [()] * 8
 
 
 def test_every_command_has_the_options_that_the_pages_use_and_can_be_pasted_into_zsh() -> None:

@@ -1,0 +1,38 @@
+"""Which disagreements about the owner of a slot never end through gossip."""
+
+from __future__ import annotations
+
+import pytest
+
+from clusterboot.nodes.disputes import Dispute, disputes
+from clusterboot.plan.steps import MoveSlots
+from tests.goal.test_stages import running
+from tests.harness.world import slots
+
+
+def after_move(source, target, told, version="6.2.14"):
+    """Return the views after one slot has moved; only the nodes in `told` know that."""
+    world = running(3, 1)
+    for server in world.servers.values():
+        server.info = {"redis_version": version}
+    before = world.views()
+    world.do(MoveSlots(source, target, world[source].slots.take(1)[0]))
+    return before.updated({name: world.view(name) for name in told})
+
+
+def test_an_owner_with_a_lower_epoch_than_the_former_one_is_disputed():
+    views = after_move("p2", "p1", told=["p1", "p2", "p3"])
+    assert disputes(views) == [Dispute("p1", "p2", slots("5461"), ("p1-1", "p2-1", "p3-1"))]
+
+
+@pytest.mark.parametrize(
+    "views",
+    [
+        pytest.param(after_move("p1", "p2", told=["p1", "p2"]), id="the owner has the higher epoch"),
+        pytest.param(after_move("p2", "p1", told=["p1", "p2"], version="7.0.15"), id="newer servers"),
+        pytest.param(after_move("p2", "p1", told=["p1"]), id="both ends claim the slot"),
+        pytest.param(after_move("p2", "p1", told=["p2"]), id="neither end claims the slot"),
+    ],
+)
+def test_other_disagreements_are_not(views):
+    assert disputes(views) == []
