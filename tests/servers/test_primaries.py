@@ -104,6 +104,7 @@ def test_a_run_that_is_killed_is_finished_by_the_next(nodes, primaries, commands
 def test_a_replica_keeps_its_keys_unless_its_primary_answers_and_it_is_in_sync(nodes, monkeypatch):
     cluster = formed(nodes(4), 300, primaries=3)
     four = cluster.nodes
+    four.wait_replicated(0)
     keys = four.ok(3, "DBSIZE")
     monkeypatch.setattr(detach, "_SYNC_SECONDS", 0.2)
 
@@ -217,7 +218,7 @@ def test_an_owner_that_other_nodes_do_not_accept_gets_a_higher_epoch(nodes):
 @pytest.mark.parametrize("server_kind", ["redis62"], indirect=True)
 def test_the_epoch_stays_while_another_node_has_a_key_in_any_slot_of_the_owner(nodes):
     six = nodes(6)
-    file, key = dispute(six), f"{{{tag(7)}}}stray"
+    file, key = dispute(six), f"{{{tag(7).decode()}}}stray"
     six.ok(2, "CLUSTER", "SETSLOT", 7, "IMPORTING", six.id(0))
     with closing(Connection(six.addresses[2])) as connection:
         assert connection.call_all([("ASKING",), ("SET", key, "only here")]) == ["OK", "OK"]
