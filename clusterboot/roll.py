@@ -46,6 +46,7 @@ from clusterboot.plan.restart_order import Restart, after_upgrade
 from clusterboot.plan.steps import Failover
 from clusterboot.rebalance.role_changes import fail_over
 from clusterboot.results import RollResult, UpResult
+from clusterboot.safety.absent_nodes import READ_LOG
 from clusterboot.settings.boost import Helper
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import PERSISTENCE, Asker, now, text
@@ -54,7 +55,8 @@ from clusterboot.wording import agree, count, shortened
 
 _PAUSE = 0.1
 _SERVER_STEPS = {
-    Cause.NOT_LISTENING: "look at its log, and start it again with its data",
+    # It serves no slots, so no replica copies it.
+    Cause.NOT_LISTENING: f"look at its log, and start it again with its data; {READ_LOG}",
     # The other nodes log in there with the old password, and a roll needs all of them.
     Cause.WRONG_LOGIN: "a restart must not change the password: start it again with that of the other nodes",
 }

@@ -33,14 +33,15 @@ from clusterboot.wording import agree, duration, join_words
 # Valkey's log suggests --fix for the file of a newer version too, and that would cut it off.
 READ_LOG = (
     "if a server exits right after it starts, its log says why: an older version than before, a missing "
-    "module, a damaged nodes.conf (delete it), or a damaged AOF (copy the folder, then run redis-check-aof "
-    "or valkey-check-aof with --fix on the .aof file that the log names, but never after a downgrade); "
-    "correct that and start it again"
+    "module, a 'corrupted cluster config file' (delete nodes.conf, and nothing else), or a damaged AOF (copy "
+    "the folder, then run redis-check-aof or valkey-check-aof with --fix on the .aof file that the log "
+    "names, but never after a downgrade); correct that, and start it again with its data and the same options"
 )
 STOP_IF_STARTED = f"if any of them is running now, stop here and {LOOK_AGAIN}"
 HOLD_BEFORE_START = (
-    "do not start any server yet: one with older data would overwrite newer keys. First hold all copies, "
-    "so that no replica begins a full sync"
+    "do not start any server yet: one with older data would overwrite newer keys. If a server has exited "
+    "right after its start, its log says why; the next step covers that, also for a damaged nodes.conf. "
+    "First hold all copies, so that no replica begins a full sync"
 )
 # Seconds after the delay of its primary by which a replica has asked for its sync, and has got it.
 _SYNCED_SECONDS = 5
