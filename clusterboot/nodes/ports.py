@@ -77,4 +77,6 @@ def dials_old_address(replica: View, primary: View) -> bool:
     line = replica.knows(primary.id)
     if line is None or not line.seen or replica.me.primary != primary.id:
         return False
-    return line.ip != host or dialled not in (0, port_for(replica, primary, "replication"))
+    # A replica that wants TLS dials port 0 if it has started before its primary had a tls-port.
+    portless = replica.info.get("master_port") == "0" and number(primary.config.get("tls-port", "")) > 0
+    return portless or line.ip != host or dialled not in (0, port_for(replica, primary, "replication"))

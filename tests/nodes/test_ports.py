@@ -76,6 +76,8 @@ def test_nodes_reach_each_other_at_the_port_that_the_caller_uses(
     assert (port_for(view, primary, "cluster"), port_for(view, primary, "replication")) == ports
     assert not dials_old_address(view, primary)
     assert dials_old_address(dialling(wrong), primary)
+    assert dials_old_address(dialling(0), primary)
+    assert not dials_old_address(dialling(0), View("b", "", parse_nodes(line), PLAIN_PORT)), "no tls-port"
     assert dials(view, primary)
     line_of_primary = view.knows(OTHER)
     assert line_of_primary
