@@ -73,7 +73,10 @@ MODULES: dict[str, str] = {
     "safety": (
         "held_copies newer_replicas absent_nodes rescue unlisted_nodes leaving preflight separate_clusters"
     ),
-    "diagnosis": ("verdict bus blocked wrong_address lasting gaps priority reasons replicas diagnose"),
+    "diagnosis": (
+        "verdict replica_buffer bus blocked bus_tls wrong_address lasting gaps priority reasons replicas "
+        "old_owners diagnose"
+    ),
     "goal": "stages situation refusals standalone differences adopt examine describe",
     "wire": "node_commands replies traffic raw ask pauses tls connection resolve failures client",
     "disk": "records kept_values installation topology_file log new_backup rdb_files",

@@ -93,19 +93,6 @@ def many(gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     return bus_problem("bus-unreachable", message, gaps[0].peer, gaps[0].node, hint)
 
 
-def tls_differs(gaps: Sequence[Gap], evidence: Evidence) -> Problem:
-    """Nodes of which some speak TLS on the bus and some do not."""
-    names = list(dict.fromkeys(name for gap in gaps for name in (gap.node, gap.peer)))
-    with_tls = [name for name in names if evidence.tls[name]]
-    without = [name for name in names if not evidence.tls[name]]
-    message = (
-        f"{shortened(with_tls)} {agree('speaks', with_tls)} TLS on the cluster bus and {shortened(without)} "
-        f"{agree('does', without)} not, so their handshake never completes (CONFIG GET tls-cluster of both)."
-    )
-    hint = f"set tls-cluster alike on all nodes; {evidence.rerun}"
-    return bus_problem("bus-tls-differs", message, with_tls[0], without[0], hint, lasting=Lasting.SETTING)
-
-
 def announced(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """A node that others try at an announced address where it does not answer, as with NAT."""
     name, at = gaps[0].peer, gaps[0].at

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from clusterboot.diagnosis import blocked, wrong_address
+from clusterboot.diagnosis import blocked, bus_tls, wrong_address
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, by_peer
 from clusterboot.errors import Problem
 from clusterboot.nodes.views import grouped
@@ -47,7 +47,14 @@ def _tls_on_one_side(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> I
     tls = evidence.tls
     known = (gap for gap in gaps if gap.node in tls and gap.peer in tls)
     if mixed := [gap for gap in known if tls[gap.node] != tls[gap.peer]]:
-        yield blocked.tls_differs(mixed, evidence), mixed
+        yield bus_tls.tls_differs(bus, mixed, evidence), mixed
+
+
+def _old_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    # The problem names all such nodes: links to some of them may work for a moment after a MEET.
+    ports = bus_tls.old_ports(bus, evidence)
+    if about := [gap for gap in gaps if gap.peer in ports]:
+        yield bus_tls.still_on_old_port(bus, ports, evidence), about
 
 
 def _wrong_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
@@ -147,8 +154,10 @@ def _unreached(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterato
 
 
 _RULES: tuple[Rule, ...] = (
-    _just_back,
     _tls_on_one_side,
+    # Before `_just_back`: a link that a MEET has made ends with the next ping.
+    _old_bus_port,
+    _just_back,
     _wrong_bus_port,
     _published_ports,
     _other_source_address,

@@ -19,6 +19,7 @@ from clusterboot.diagnosis.blocked import cannot_reach, observed, stuck
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, bus_problem
 from clusterboot.errors import Lasting, Problem, Remedy, Urgency, steps
 from clusterboot.nodes.addressing import BUS_PORT, IP, PORT, PUBLISH
+from clusterboot.nodes.ports import bus_has_tls, default_bus_port
 from clusterboot.nodes.views import View, grouped, number
 from clusterboot.safety.held_copies import not_held
 from clusterboot.safety.newer_replicas import promote
@@ -168,12 +169,11 @@ def _real(bus: BusView, name: str) -> Endpoint | None:
     Then the client port is another one too, or the topology has the same announcement.
     """
     view = bus.views[name]
-    announced, port = number(view.config.get(BUS_PORT, "")), number(view.info.get("tcp_port", ""))
-    mistaken = announced and _tells_own_port(view) and not bus.nodes[name].announce
-    if not mistaken or view.config.get("tls-cluster") == "yes":
+    announced = number(view.config.get(BUS_PORT, ""))
+    if not (announced and _tells_own_port(view)) or bus.nodes[name].announce:
         return None
-    real = number(view.config.get("cluster-port", "")) or port + BUS_OFFSET
-    return Endpoint(view.ip, real) if real != announced else None
+    real = number(view.config.get("cluster-port", "")) or default_bus_port(view, tls=bus_has_tls(view))
+    return Endpoint(view.ip, real) if real not in (0, announced) else None
 
 
 def _taken(bus: BusView, name: str) -> Iterable[Endpoint]:

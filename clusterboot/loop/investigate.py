@@ -17,6 +17,7 @@ from typing import TypeVar
 from clusterboot.addresses import Endpoint, is_numeric
 from clusterboot.command_lines import UP
 from clusterboot.diagnosis.bus import BusView, Evidence, Handshakes
+from clusterboot.diagnosis.bus_tls import possible_bus_ends
 from clusterboot.diagnosis.diagnose import diagnose
 from clusterboot.diagnosis.reasons import Findings
 from clusterboot.diagnosis.replicas import ended, sync_state
@@ -134,7 +135,7 @@ class _Inquiry:
         """Yield what is to be asked, all at the same time; none of it raises NodeFailed."""
         gaps = tuple(self._bus.gaps.values())
         ends = [gap.at for gap in gaps] + [self._bus.endpoint(peer) for _, peer in self._bus.unlisted()]
-        ends += bus_ends(self._bus)
+        ends += [*bus_ends(self._bus), *possible_bus_ends(self._bus)]
         yield from map(self._probe, _first(end for end in ends if is_numeric(end.host)))
         yield from map(self._wait_for_links, _first(name for gap in gaps for name in (gap.node, gap.peer)))
         replicas = _first(name for name in unsynced if name in self._views)

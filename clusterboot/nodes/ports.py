@@ -9,6 +9,7 @@ from __future__ import annotations
 from shlex import quote
 from typing import Literal
 
+from clusterboot.addresses import BUS_OFFSET
 from clusterboot.nodes.views import Peer, View, number
 from clusterboot.topology import Auth
 
@@ -30,9 +31,25 @@ def port_for(caller: View, node: View, link: Literal["cluster", "replication"]) 
     tls-replication and tls-cluster of the caller decide (getNodeDefaultReplicationPort and
     getNodeDefaultClientPort in cluster_legacy.c); before Redis 7.2 tls-cluster decides for both.
     """
-    if caller.kind == "redis" and caller.version[:2] < (7, 2):
+    if replicates_by_bus_setting(caller):
         link = "cluster"
     return port(node, tls=caller.config.get(f"tls-{link}") == "yes")
+
+
+def replicates_by_bus_setting(node: View) -> bool:
+    """Whether tls-cluster, and not tls-replication, decides which port of its primary a node dials."""
+    return node.kind == "redis" and node.version[:2] < (7, 2)
+
+
+def bus_has_tls(node: View) -> bool:
+    """Whether a node uses TLS on the cluster bus; False where CONFIG is refused."""
+    return node.config.get("tls-cluster") == "yes"
+
+
+def default_bus_port(node: View, *, tls: bool) -> int:
+    """Return the bus port that a node opens if it starts with or without tls-cluster; 0 if unknown."""
+    own = number(node.config.get("tls-port", "") if tls else node.info.get("tcp_port", ""))
+    return own and own + BUS_OFFSET
 
 
 def redis_cli(host: str, port: int, auth: Auth | None) -> str:
