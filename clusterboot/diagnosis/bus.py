@@ -14,6 +14,7 @@ from functools import cached_property, partial
 from typing import Literal, NamedTuple
 
 from clusterboot.addresses import BUS_OFFSET, Endpoint
+from clusterboot.diagnosis.replica_buffer import Buffer
 from clusterboot.errors import Lasting, not_ready
 from clusterboot.nodes.addressing import meeting_point
 from clusterboot.nodes.clones import listed_addresses
@@ -59,6 +60,7 @@ class Evidence:
     repl-diskless-sync-delay in seconds; `syncs`: full syncs asked of them meanwhile; `unsaved`: those that
     could not save their data, and whether they try again now. `forgot`: nodes that have carried out a CLUSTER
     FORGET (since Redis 7); `met`: the same for CLUSTER MEET.
+    `buffers`: two readings of each of these primaries. `rejecting`: those that reject connections now.
     `dropped`: pairs of which the first listed the second by id and no longer does.
     `handshakes`: the client addresses with which a node had a handshake, also earlier in this run.
     `rerun` ends hints: how the user continues once the cause is corrected.
@@ -75,6 +77,8 @@ class Evidence:
     sync_delay: dict[str, int] = field(default_factory=dict)
     syncs: dict[str, int] = field(default_factory=dict)
     unsaved: dict[str, bool] = field(default_factory=dict)
+    buffers: dict[str, tuple[Buffer, Buffer]] = field(default_factory=dict)
+    rejecting: set[str] = field(default_factory=set)
     met: set[str] = field(default_factory=set)
     forgot: set[str] = field(default_factory=set)
     dropped: set[tuple[str, str]] = field(default_factory=set)

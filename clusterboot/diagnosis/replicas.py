@@ -10,14 +10,15 @@ from clusterboot.addresses import Endpoint
 from clusterboot.command_lines import UP
 from clusterboot.diagnosis.bus import Evidence
 from clusterboot.diagnosis.reasons import Findings
-from clusterboot.errors import Cause, Lasting, Problem, Urgency, not_ready
+from clusterboot.diagnosis.replica_buffer import earlier_overflows, overflow, raise_limit
+from clusterboot.errors import Cause, Lasting, Problem, Urgency, not_ready, steps
 from clusterboot.nodes.history import bytes_ahead
 from clusterboot.nodes.masterauth import give_masterauth
-from clusterboot.nodes.ports import dials_old_address, port_for
+from clusterboot.nodes.ports import dials_old_address, port, port_for
 from clusterboot.nodes.versions import missing_modules, version_problem
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.nodes.waiting_replicas import LONG_DELAY
-from clusterboot.safety.held_copies import copies_held
+from clusterboot.safety.held_copies import copies_held, stop_with_data
 from clusterboot.wording import duration
 
 _LOAD = "load it on {0} as on the other nodes (loadmodule in its configuration), and start {0} again"
@@ -75,6 +76,8 @@ class _Replica:
         # Whether full syncs begin again and again: several first ones at once, one a replica, are normal.
         replicas = number(of_primary.get("connected_slaves", ""))
         self.again = evidence.syncs.get(self.primary, 0) > max(1, replicas)
+        self.buffers = evidence.buffers.get(self.primary)
+        self.overflows = earlier_overflows(self.buffers[1], replicas) if self.buffers else ""  # a remark
 
     def problem(self, code: str, message: str, hint: str | None, **fields: Any) -> Problem:
         return not_ready(code, message, self.name, self.peer, hint, **fields)
@@ -121,6 +124,29 @@ def _has_old_address(replica: _Replica) -> Iterator[Problem]:
             yield replica.lags(why, f"run '{UP}': it shows {replica.name} the new one", commands=(UP,))
 
 
+def _dials_port_for_other_protocol(replica: _Replica) -> Iterator[Problem]:
+    """A change of tls-replication keeps the port, and Valkey 8.1 ignores a repeated CLUSTER REPLICATE."""
+    name, source = replica.name, replica.source
+    setting = replica.view.config.get("tls-replication")
+    if source is None or setting is None or replica.view.kind != "valkey":
+        return
+    tls, dialled = setting == "yes", number(replica.info.get("master_port", ""))
+    if port(source, tls=tls) != dialled == port(source, tls=not tls):
+        unless = steps(
+            f"write the TLS settings of {name} into its configuration file, with 'tls-replication {setting}'",
+            stop_with_data([name], replica.views.values()),
+            f"start {name} with its data",
+        )
+        yield replica.because(
+            "replica-out-of-sync",
+            f": its tls-replication was changed to {setting} without a restart, so it still connects to "
+            f"{replica.to}, the port {'without' if tls else 'with'} TLS",
+            replica.evidence.rerun.removeprefix("then "),
+            unless=unless,
+            lasting=Lasting.SETTING,
+        )
+
+
 def _lacks_module(replica: _Replica) -> Iterator[Problem]:
     evidence, primary = replica.evidence, replica.primary
     modules = missing_modules(replica.view, [replica.source] if replica.source else [])
@@ -142,12 +168,27 @@ def _primary_cannot_save(replica: _Replica) -> Iterator[Problem]:
         yield replica.lags(why, hint, passes=unsaved[primary] and not replica.again)
 
 
+def _buffer_overflows(replica: _Replica) -> Iterator[Problem]:
+    if replica.buffers and (problem := overflow(replica.name, *replica.buffers)):
+        yield problem
+
+
 def _syncs_fail(replica: _Replica) -> Iterator[Problem]:
-    if replica.again:
-        name, primary = replica.name, replica.primary
-        why = f": full syncs start again and again and do not end (INFO stats of {primary}: sync_full grows)"
-        cause = f"most likely its disk is full, or it cannot read what {primary} sends"
-        yield replica.lags(why, f"look at the log of {name}: {cause}")
+    if not replica.again:
+        return
+    name, primary = replica.name, replica.primary
+    why = f": full syncs start again and again and do not end (INFO stats of {primary}: sync_full grows)"
+    log = f"look at the log of {name}: most likely its disk is full, or it cannot read what {primary} sends"
+    problem = replica.lags(why, log)
+    buffer = replica.buffers[1] if replica.buffers else None
+    # Without the counter, only the log of the primary tells whether the limit is the cause.
+    if buffer and buffer.disconnections is None and buffer.limit != 0:
+        unless = (
+            f"the client-output-buffer-limit of {primary} may be too small; if its log does not mention "
+            f"'output buffer limits', {log}, and stop here"
+        )
+        problem = problem.with_hint(**raise_limit(buffer))._replace(unless=unless)
+    yield problem
 
 
 def _may_not_replicate(replica: _Replica) -> Iterator[Problem]:
@@ -182,7 +223,8 @@ def _syncs_now(replica: _Replica) -> Iterator[Problem]:
     if replica.info.get("master_sync_in_progress") == "1":
         log = f"if it still waits then, look at the log of {replica.name}"
         hint = f"wait until it is done: --wait 60 does that; {log}"
-        yield replica.lags(" yet: a sync is in progress (INFO replication)", hint, passes=True)
+        problem = replica.lags(" yet: a sync is in progress (INFO replication)", hint, passes=True)
+        yield problem.with_remarks(replica.overflows)
 
 
 def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
@@ -207,6 +249,7 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
             f"{primary} refuses CONFIG, so a held copy does not show: if you have held it, back up the data "
             f"folder of {name}, then restart {primary} with 'SHUTDOWN SAVE' and without the extra options"
         )
+    problem = problem.with_remarks(replica.overflows)
     # A delay of an hour is there on purpose.
     for held in copies_held(replica.views) if delay > LONG_DELAY else ():
         problem = replica.because(
@@ -215,13 +258,20 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
     yield problem
 
 
+def _connections_rejected(replica: _Replica) -> Iterator[Problem]:
+    if (primary := replica.primary) in replica.evidence.rejecting:
+        why = f"{replica.refused} connections (INFO stats: rejected_connections grows)"
+        hint = f"raise maxclients on {primary}; if it has fewer clients than that, check its protected-mode"
+        yield replica.lags(why, hint)
+
+
 def _has_no_link(replica: _Replica) -> Iterator[Problem]:
     never = ", never was up" if replica.info.get("master_link_down_since_seconds") == "-1" else ""
     yield replica.lags(
         f": its link to {replica.to} is {replica.link}{never}, and no sync is in progress (INFO replication)",
         f"look at the log of {replica.name}; check its masterauth and tls-replication, maxclients of "
         f"{replica.primary}, and the way to {replica.to}",
-    )
+    ).with_remarks(replica.overflows)
 
 
 # Why a replica is out of sync: the first rule that applies tells it.
@@ -230,16 +280,19 @@ _RULES: tuple[Callable[[_Replica], Iterator[Problem]], ...] = (
     _takes_over,
     _is_in_sync_now,
     _has_old_address,
+    _dials_port_for_other_protocol,
     _lacks_module,
     # Before `_syncs_fail`: without save points a primary lets replicas begin, and their syncs fail again and
     # again because of it.
     _primary_cannot_save,
+    _buffer_overflows,
     _syncs_fail,
     _may_not_replicate,
     _cannot_log_in,
     # After those that are refused: such a replica counts as one that syncs until it has read the error.
     _syncs_now,
     _waits_for_sync,
+    _connections_rejected,
     _has_no_link,
 )
 

@@ -3,6 +3,7 @@
 - CLUSTER LINKS: whether a node ever made a connection to a bus port. A TCP connection from here: whether the
   port takes connections from this machine. tls-cluster: whether the bus of a node speaks TLS.
 - errorstats and commandstats of a primary: whether it refuses replicas. INFO replication: what they wait for.
+- stats and client-output-buffer-limit of a primary: whether syncs start over, and whether that limit is why.
 - commandstats: whether a node has run CLUSTER FORGET or CLUSTER MEET.
 """
 
@@ -20,6 +21,7 @@ from clusterboot.diagnosis.bus import BusView, Evidence, Handshakes
 from clusterboot.diagnosis.bus_tls import possible_bus_ends
 from clusterboot.diagnosis.diagnose import diagnose
 from clusterboot.diagnosis.reasons import Findings
+from clusterboot.diagnosis.replica_buffer import LIMIT, Buffer, overflowed
 from clusterboot.diagnosis.replicas import ended, sync_state
 from clusterboot.diagnosis.wrong_address import bus_ends
 from clusterboot.errors import NodeFailed, Problem
@@ -37,7 +39,7 @@ from clusterboot.wire.ask import (
     text,
     until,
 )
-from clusterboot.wire.replies import Rejected, Reply, explain, loading, stopped
+from clusterboot.wire.replies import Rejected, Reply, explain, loading, settings, stopped
 from clusterboot.wire.resolve import probe
 
 T = TypeVar("T")
@@ -118,6 +120,12 @@ async def find_away(fleet: Asker, names: Iterable[str], seconds: float) -> list[
 
     answers = await asyncio.gather(*map(ask, [*names][:_MAX_SILENT]))
     return [problem for problem in answers if problem is not None]
+
+
+async def replica_buffer(fleet: Asker, primary: str) -> Buffer:
+    """Return what a primary says now about the buffers for its replicas; raises NodeFailed."""
+    limit, stats = await fleet.ask(primary, ("CONFIG", "GET", LIMIT), ("INFO", "stats"))
+    return Buffer.of(primary, _fields([stats]), settings(limit).get(LIMIT, ""))
 
 
 class _Inquiry:
@@ -215,20 +223,31 @@ class _Inquiry:
             if isinstance(delay, list) and len(delay) == 2:
                 self.evidence.sync_delay[name] = number(str(delay[1]))
             before = _fields(counters)
-            await asyncio.sleep(self.seconds * 0.7)
+            await self._watch_syncs(name, until)
             later = _fields(await self._fleet.ask(name, *_COUNTERS))
-            syncs, syncs_before = (number(fields.get("sync_full", "")) for fields in (later, before))
-            self.evidence.syncs[name] = syncs - syncs_before
             # What was refused before may be corrected by now.
-            while _refused(before) == _refused(later) != 0 and now() < until:
+            while now() < until and any(0 != of(before) == of(later) for of in (_refused, _rejected)):
                 await asyncio.sleep(0.1)
                 later = _fields(await self._fleet.ask(name, *_COUNTERS))
+            if _rejected(later) > _rejected(before):
+                self.evidence.rejecting.add(name)
             if _refused(later) > _refused(before):
                 # Where CONFIG is refused to clusterboot, NOPERM counts that.
                 kinds = ("WRONGPASS", *(["NOPERM"] if isinstance(delay, list) else []), "NOAUTH")
                 errors = {kind: f"errorstat_{kind}" for kind in kinds}
                 grown = (kind for kind, error in errors.items() if before.get(error) != later.get(error))
                 self.evidence.denied[name] = next(grown, "")
+
+    async def _watch_syncs(self, name: str, end: float) -> None:
+        """Count the syncs that begin at a primary; until `end` if a buffer there has ever overflowed."""
+        first, pause = await replica_buffer(self._fleet, name), self.seconds * 0.7
+        while True:
+            await asyncio.sleep(pause)
+            last, pause = await replica_buffer(self._fleet, name), 0.1
+            self.evidence.buffers[name] = first, last
+            self.evidence.syncs[name] = last.syncs - first.syncs
+            if not last.disconnections or overflowed(first, last) or now() >= end:
+                return
 
     async def _find_forgotten(self, names: Sequence[str]) -> None:
         """Find out which nodes have run a CLUSTER FORGET, and if any, which are listed and dropped again."""
@@ -271,6 +290,11 @@ def _first(values: Iterable[T]) -> list[T]:
 def _fields(replies: Iterable[Reply]) -> dict[str, str]:
     """Return the fields of several sections of INFO."""
     return parse_fields("\n".join(map(text, replies)))
+
+
+def _rejected(counters: Mapping[str, str]) -> int:
+    """Return how many connections a primary has rejected, because of maxclients or protected-mode."""
+    return number(counters.get("rejected_connections", ""))
 
 
 def _refused(counters: Mapping[str, str]) -> int:
