@@ -12,6 +12,7 @@ from clusterboot.command_lines import UP
 from clusterboot.diagnosis import wrong_address
 from clusterboot.diagnosis.bus import BusView, Evidence, bus_problem
 from clusterboot.diagnosis.gaps import MAX_ALIKE, explain_gaps
+from clusterboot.diagnosis.old_owners import old_owners
 from clusterboot.diagnosis.priority import in_order
 from clusterboot.diagnosis.reasons import Explained, Findings, symptoms
 from clusterboot.diagnosis.replicas import unsynced
@@ -38,7 +39,8 @@ def diagnose(bus: BusView, findings: Findings, evidence: Evidence) -> tuple[Prob
         causes = _apart(bus)
     # A node that is dropped again and again never ends its first sync.
     replicas = (problem for problem in unsynced(findings, evidence) if problem.node not in refused)
-    return in_order((*findings.causes, *symptoms(findings, explained), *causes, *replicas))
+    causes += [*replicas, *old_owners(findings)]
+    return in_order((*findings.causes, *symptoms(findings, explained), *causes))
 
 
 def _apart(bus: BusView) -> list[Problem]:

@@ -13,6 +13,7 @@ from clusterboot.diagnosis.bus import BusView, Evidence
 from clusterboot.diagnosis.diagnose import diagnose
 from clusterboot.diagnosis.lasting import one_stays_after
 from clusterboot.diagnosis.reasons import Findings
+from clusterboot.diagnosis.replica_buffer import Buffer
 from clusterboot.diagnosis.replicas import ended, unsynced
 from clusterboot.diagnosis.verdict import Judge, NodeHealth, Verdict
 from clusterboot.errors import Exit, Problem, Urgency, refusal
@@ -245,6 +246,80 @@ def test_a_replica_out_of_sync_has_a_cause(evidence: dict[str, Any], code: str, 
     assert (problem.code, problem.node, problem.peer) == (code, "b", "a")
     assert words in problem.message
     assert "--timeout" not in str(problem.hint), "only --wait lets 'status' wait"
+
+
+def readings(limit: str, syncs: tuple[int, int], closed: tuple[int, int] | None) -> Evidence:
+    """Two readings of a: its limit for replicas, its full syncs, and its disconnections at a limit."""
+    stats = [{"sync_full": str(number)} for number in syncs]
+    for fields, number in zip(stats, closed or (), strict=False):
+        fields["client_output_buffer_limit_disconnections"] = str(number)
+    setting = limit and f"normal 0 0 0 slave {limit} pubsub 33554432 8388608 60"
+    before, after = (Buffer.of("a", fields, setting) for fields in stats)
+    return Evidence(syncs={"a": after.syncs - before.syncs}, buffers={"a": (before, after)})
+
+
+SMALL, LARGE = "1048576 0 0", "0 1073741824 60"
+EXCEEDED, POSSIBLE = "exceed the client-output-buffer-limit of a", "client-output-buffer-limit of a may be"
+
+
+@pytest.mark.parametrize(
+    ("limit", "syncs", "closed", "words", "larger"),
+    [
+        pytest.param(SMALL, (5, 6), (4, 5), EXCEEDED, "1024mb", id="counted"),
+        pytest.param(LARGE, (5, 6), (4, 5), EXCEEDED, "4096mb", id="a large soft limit"),
+        pytest.param("", (5, 6), (4, 5), EXCEEDED, None, id="CONFIG is refused"),
+        pytest.param(SMALL, (5, 7), None, POSSIBLE, "1024mb", id="no counter"),
+        pytest.param(SMALL, (5, 5), (4, 4), POSSIBLE, "1024mb", id="slow syncs"),
+        pytest.param(SMALL, (5, 7), (4, 4), None, None, id="the counter does not grow"),
+        pytest.param(SMALL, (5, 5), (0, 0), None, None, id="never counted"),
+        pytest.param(SMALL, (0, 1), (4, 5), None, None, id="a subscriber during the first sync"),
+        pytest.param("0 0 0", (5, 7), None, None, None, id="no limit"),
+    ],
+)
+def test_the_buffer_for_replicas_is_blamed_only_if_a_counter_proves_it(
+    limit: str, syncs: tuple[int, int], closed: tuple[int, int] | None, words: str | None, larger: str | None
+) -> None:
+    problem = behind(views(2), {"master_sync_in_progress": "1"}, readings(limit, syncs, closed))
+    assert (EXCEEDED in problem.message, POSSIBLE in problem.advice) == (words == EXCEEDED, words == POSSIBLE)
+    lines = " ".join((problem.advice, *problem.commands))
+    command = f"--node a -- CONFIG SET client-output-buffer-limit 'replica {larger} 0 0'"
+    assert command in lines if larger else "CONFIG SET" not in lines
+
+
+def test_a_primary_that_rejects_connections_is_named() -> None:
+    problem = behind(views(2), {}, Evidence(rejecting={"a"}))
+    assert "a has refused connections (INFO stats: rejected_connections grows)" in problem.message
+    assert problem.advice.startswith("raise maxclients on a")
+
+
+@pytest.mark.parametrize(
+    ("tls", "dialled", "named"),
+    [("yes", "6379", True), ("no", "6380", True), ("yes", "6380", False), ("no", "6379", False)],
+)
+def test_a_replica_may_dial_the_port_for_the_other_protocol(tls: str, dialled: str, named: bool) -> None:
+    nodes = views(2)
+    nodes["a"] = replace(nodes["a"], info={"role": "master", "tcp_port": "6379"}, config={"tls-port": "6380"})
+    nodes["b"] = replace(nodes["b"], config={"tls-replication": tls})
+    problem = behind(nodes, {"valkey_version": "8.1.1", "master_port": dialled}, Evidence())
+    assert (f"tls-replication was changed to {tls}" in problem.message) == named
+
+
+@pytest.mark.parametrize(
+    ("gone", "follows_it", "named"), [(True, False, True), (False, False, False), (True, True, False)]
+)
+def test_a_lost_owner_of_served_slots_is_forgotten(gone: bool, follows_it: bool, named: bool) -> None:
+    """Only b still lists c, which had the slots of a."""
+    nodes = views(3, a={"c": ""}, b={"c": "fail"})
+    lost_id = nodes.pop("c").id
+    nodes["a"] = with_own_line(nodes["a"], slots=ALL)
+    peers = (peer._replace(slots=ALL) if peer.id == lost_id else peer for peer in nodes["b"].peers)
+    primary = lost_id if follows_it else nodes["a"].id
+    nodes["b"] = with_own_line(replace(nodes["b"], peers=tuple(peers)), primary=primary)
+    target = Placement({"a": Spot("primary", None, ALL), "b": Spot("replica", "a")})
+    judge = Judge(target, nodes.ids, gone=frozenset([lost_id] * gone))
+    problems = diagnose(BusView(topology(2), nodes), Findings(judge.verdict(nodes), judge, nodes), Evidence())
+    commands = [problem.commands for problem in problems if problem.code == "old-slot-owner"]
+    assert commands == [(f"clusterboot call TOPOLOGY --node b -- CLUSTER FORGET {lost_id}",)] * named
 
 
 @pytest.mark.parametrize("config", [{}, {"repl-diskless-sync-delay": "5"}])
