@@ -1,0 +1,212 @@
+"""Faults that look like others: the true cause is named, and its hint leads to a Ready cluster."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.harness.cli import launch
+from tests.harness.resp import Connection
+from tests.harness.servers import AOF
+from tests.servers.conftest import Start
+from tests.servers.pool import Nodes, finish, problems, run
+from tests.servers.trio import fill
+
+QUICK = ("--repl-diskless-sync", "yes", "--repl-diskless-sync-delay", "0")
+TLS = ("--tls-cluster", "yes", "--tls-replication", "yes")
+Reason = Mapping[str, Any]
+
+
+class Cluster:
+    """Primaries with a replica each; the first shard has keys. `options` has those of each server."""
+
+    def __init__(self, start: Start, kind: str, count: int, *options: str, node_timeout: int = 2000) -> None:
+        self.options = [[*QUICK, *options] for _ in range(count)]
+        self.nodes = start(count, kind=kind, node_timeout=node_timeout, extra=self.options.__getitem__)
+        self.replica = count // 2  # of the first primary
+        self.file = self.nodes.file(replicas=1)
+        self.nodes.ready_up(self.file)
+        self.keys = fill(self.nodes, 0, range(50), 50)
+        self.nodes.wait_replicated(0)
+
+    def reason(self, words: str) -> Reason:
+        """Wait until the code or the message of the first reason of `status` has these words."""
+        reasons: list[Reason] = []
+
+        def named() -> bool:
+            reasons[:] = problems(run("status", self.file, "-o", "json", exit=None), "reasons")[:1]
+            return any(words in f"{reason['code']} {reason['message']}" for reason in reasons)
+
+        self.nodes.until(named, f"status says {words!r}")
+        return reasons[0]
+
+    def restart(self, index: int, *options: str) -> None:
+        """Restart a server with its keys, after adding `options` to its configuration."""
+        self.options[index] += options
+        self.nodes.ok(index, "SAVE")
+        self.nodes.servers.restart(index)
+
+    def assert_ready(self, *flags: str) -> None:
+        """`up` ends Ready, and a primary serves every key."""
+        nodes = self.nodes
+        nodes.up(self.file, *flags)
+        nodes.until(lambda: nodes.why_not_ready() is None, "the cluster is Ready")
+        for key in self.keys:
+            assert f"value of {key}" in [nodes.call(index, "GET", key) for index in range(nodes.count)]
+
+
+def obey(reason: Reason) -> None:
+    """Run the commands of a reason; each has to succeed."""
+    assert reason["commands"], reason
+    for line in reason["commands"]:
+        run(*shlex.split(line)[1:])
+
+
+def switch_tls_on(cluster: Cluster) -> Reason:
+    cluster.nodes.configure({"tls-replication": "yes", "tls-cluster": "yes"})
+    return cluster.reason("old-bus-port")
+
+
+@pytest.mark.parametrize("kind", ["redis70-tls", "valkey81-tls"])
+def test_nodes_that_got_tls_while_running_announce_their_old_bus_port(start: Start, kind: str) -> None:
+    # With two nodes, a single link is broken, and each attempt to make it looks like a link for a moment.
+    cluster = Cluster(start, kind, 4)
+    switch_tls_on(cluster)
+    stopped, reason, *_ = problems(cluster.nodes.up(cluster.file, "-o", "json", exit=4))
+    assert stopped["message"].endswith("this does not pass by itself."), "it does not wait for its timeout"
+    assert reason["code"] == "old-bus-port"
+    assert all(str(port + 10000) in reason["message"] for port in cluster.nodes.ports)
+    obey(reason)
+    cluster.assert_ready()
+
+
+def test_a_restart_moves_the_bus_to_the_announced_port(start: Start) -> None:
+    cluster = Cluster(start, "redis80-tls", 2)
+    assert "stop each server with 'SHUTDOWN SAVE'" in switch_tls_on(cluster)["hint"]
+    for index in range(2):
+        cluster.restart(index, *TLS)
+    cluster.assert_ready()
+
+
+def test_an_old_bus_port_in_the_configuration_is_named_after_a_restart(start: Start) -> None:
+    """CONFIG REWRITE puts it there."""
+    cluster = Cluster(start, "redis70-tls", 2)
+    obey(switch_tls_on(cluster))
+    cluster.restart(1, *TLS, "--cluster-announce-bus-port", str(cluster.nodes.ports[1] + 10000))
+    obey(cluster.reason("announced-bus-port"))
+    cluster.assert_ready()
+
+
+@pytest.mark.parametrize("kind", ["redis70-tls", "redis74-tls", "valkey81-tls"])
+def test_tls_by_rolling_restart_names_the_order_that_works(start: Start, kind: str) -> None:
+    cluster = Cluster(start, kind, 2)
+    cluster.restart(1, *TLS)
+    reason = cluster.reason("bus-tls-differs")
+    assert "first switch all running nodes" in reason["hint"]
+    obey(reason)
+    cluster.assert_ready()
+    cluster.restart(0, *TLS)
+    cluster.assert_ready()
+
+
+def test_a_replica_that_got_tls_while_running_still_dials_the_plain_port(start: Start) -> None:
+    cluster = Cluster(start, "valkey81-tls", 2)
+    cluster.nodes.ok(1, "CONFIG", "SET", "tls-replication", "yes")
+    cluster.nodes.ok(0, "CLIENT", "KILL", "TYPE", "replica")
+    write, stop, _, begin = cluster.reason("was changed to yes without a restart")["unless"].splitlines()
+    assert write.endswith("with 'tls-replication yes'")
+    assert (stop[:13], begin[-13:]) == ("save and stop", "with its data")
+    cluster.restart(1, "--tls-replication", "yes")
+    cluster.assert_ready()
+
+
+@contextmanager
+def writing(nodes: Nodes) -> Iterator[None]:
+    """Write up to 10 MB a second to the first node."""
+    done = threading.Event()
+
+    def write() -> None:
+        with Connection(nodes.addresses[0]) as connection:
+            while not done.wait(0.01):
+                connection.call("SET", "large", "x" * 100_000)
+
+    writer = threading.Thread(target=write)
+    writer.start()
+    try:
+        yield
+    finally:
+        done.set()
+        writer.join()
+
+
+@pytest.mark.parametrize(("kind", "counted"), [("redis70", False), ("redis810", True), ("valkey91", True)])
+def test_a_replica_buffer_that_is_too_small_is_named(start: Start, kind: str, counted: bool) -> None:
+    small = ("--repl-backlog-size", "16kb", "--repl-diskless-sync", "no", "--slowlog-max-len", "0")
+    cluster = Cluster(start, kind, 2, *small, node_timeout=15000)
+    nodes = cluster.nodes
+    # A full sync takes half a second.
+    nodes.ok(0, "CONFIG", "SET", "rdb-key-save-delay", 10_000)
+    nodes.ok(0, "CONFIG", "SET", "client-output-buffer-limit", "replica 32kb 0 0")
+    with writing(nodes):
+        reason = cluster.reason("exceed the client-output-buffer-limit" if counted else "again and again")
+        assert (reason["node"], reason["peer"]) == (nodes.addresses[1], nodes.addresses[0])
+        assert ("may be too small" in reason["hint"]) != counted
+        assert "output buffer limits" in nodes.servers.log(0)
+        obey(reason)
+        cluster.assert_ready()
+
+
+def damage_nodes_conf(nodes: Nodes, index: int) -> Path:
+    """Kill a server, and make it exit at its next start."""
+    nodes.servers.kill(index)
+    file = nodes.servers.home(index) / "nodes.conf"
+    file.write_text(f"damaged\n{file.read_text()}")
+    return file
+
+
+@pytest.mark.parametrize("role", ["replica", "primary"])
+def test_a_server_that_refuses_its_nodes_conf_returns_without_it(start: Start, role: str) -> None:
+    """One of two primaries cannot elect a replica, which would copy whatever answers at that address."""
+    cluster = Cluster(start, "valkey81", 4, *AOF, node_timeout=1000)
+    nodes, index = cluster.nodes, cluster.replica if role == "replica" else 0
+    idle = "aof_rewrite_in_progress:0\r\naof_rewrite_scheduled:0"
+    nodes.until(lambda: idle in nodes.ok(cluster.replica, "INFO", "persistence"), "all is on disk")
+    file = damage_nodes_conf(nodes, index)
+    reason = cluster.reason("connection-refused")
+    assert "its log says why" in reason["hint"]
+    if reason["commands"]:  # they hold the copies
+        obey(reason)
+        reason = cluster.reason("connection-refused")
+    cluster.options[index] += "".join(re.findall(r"\n +(--.*)", reason["unless"])).split()
+    with pytest.raises(RuntimeError, match="died"):
+        nodes.servers.restart(index)
+    [words] = re.findall(r"'([^']+)' \(delete nodes.conf, and nothing else\)", reason["unless"])
+    assert words in nodes.servers.log(index)
+    file.unlink()
+    nodes.servers.restart(index)
+    nodes.follow(cluster.file)
+    cluster.assert_ready("--rebalance")  # which forgets the old id
+
+
+def test_a_replica_forgets_the_old_id_of_its_primary(start: Start) -> None:
+    """With a single shard, no other node tells it to."""
+    cluster = Cluster(start, "valkey81", 2, node_timeout=1000)
+    nodes = cluster.nodes
+    nodes.ok(0, "SAVE")
+    damage_nodes_conf(nodes, 0).unlink()
+    nodes.servers.restart(0)
+    file = nodes.file(replicas=1, retire=cluster.reason("data-lost")["retire"])
+    with launch("up", file, "--rebalance") as waiting:
+        try:
+            obey(cluster.reason("old-slot-owner"))
+        finally:
+            outcome = finish(waiting)
+    assert outcome.exit == 0, outcome
+    cluster.assert_ready()
