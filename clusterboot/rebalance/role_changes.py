@@ -11,6 +11,7 @@ import asyncio
 import re
 from collections.abc import Awaitable, Callable, Sequence
 
+from clusterboot.command_lines import STATUS
 from clusterboot.deadline import Deadline
 from clusterboot.errors import NodeFailed, Problem, not_ready
 from clusterboot.loop.act import Actor
@@ -219,7 +220,7 @@ async def _synced(fleet: Asker, step: Replicate, primary: View, progress: Callab
         if deadline.over:
             message = f"{step.node} does not get the data of {step.primary}: {why}, and nothing has moved "
             message += f"for {duration(deadline.seconds)}."
-            hint = f"look at the log of {step.node} and of {step.primary}, then run the same command again"
+            hint = f"'{STATUS}' looks for the cause; correct it, then run the same command again"
             raise NodeFailed.of("replica-out-of-sync", message, node=step.node, hint=hint)
         await asyncio.sleep(PAUSE)
 
