@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 from contextlib import closing
 
@@ -216,7 +217,7 @@ def test_an_owner_that_other_nodes_do_not_accept_gets_a_higher_epoch(nodes):
 
 
 @pytest.mark.parametrize("server_kind", ["redis62"], indirect=True)
-def test_the_epoch_stays_while_another_node_has_a_key_in_any_slot_of_the_owner(nodes):
+def test_the_epoch_stays_while_another_node_has_a_key_in_any_slot_of_the_owner(nodes, state_folder):
     six = nodes(6)
     file, key = dispute(six), f"{{{tag(7).decode()}}}stray"
     six.ok(2, "CLUSTER", "SETSLOT", 7, "IMPORTING", six.id(0))
@@ -227,6 +228,7 @@ def test_the_epoch_stays_while_another_node_has_a_key_in_any_slot_of_the_owner(n
     with pytest.raises(NodeFailed, match="slot 7 too"):
         with_views(six.addresses, lambda fleet, views: end_disputes(fleet, Actor(fleet, print), [*views]))
     assert six.changes() == {}
-    # A whole run brings the key to its owner first.
+    # A whole run first saves the key, which no client finds.
     six.ready_up(file, "--rebalance")
-    assert six.ok(0, "GET", key) == "only here"
+    [kept] = (state_folder / "kept").iterdir()
+    assert json.loads(kept.read_text())["key"] == key
