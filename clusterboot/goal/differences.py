@@ -64,9 +64,9 @@ def _other_number_of_primaries(situation: Situation) -> Iterator[Problem]:
     today, other = with_slots(topology, serving), with_slots(topology, wanted)
     hint = f"set 'primaries: {other}' in the topology and run '{REBALANCE}'"
     if topology.primaries:
-        hint = f"run '{REBALANCE}', which changes their number"
+        hint = f"run '{REBALANCE}', which changes the number of primaries"
         serving, wanted = serving - (wanted - topology.primaries), topology.primaries
-    elif today != other:
+    elif today - other == serving - wanted:  # else the roles in the file rule out today's number
         hint = f"set 'primaries: {today}' in the topology to keep them; or set 'primaries: {other}' and run "
         hint += f"'{REBALANCE}'"
     verb, primaries = "is" if serving == 1 else "are", count(serving, "primary", "primaries")

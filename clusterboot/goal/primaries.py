@@ -13,14 +13,29 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from clusterboot.plan.placement import Pins, Spot, called_primaries, primary_count, spelled_role
 from clusterboot.plan.spread import pick
-from clusterboot.slots import COUNT, NONE
+from clusterboot.slots import ALL, COUNT, NONE, union
 from clusterboot.topology import Node, Topology
+
+
+def additional_primaries(topology: Topology, pins: Pins, shards: int) -> list[str]:
+    """Return the replicas that the file calls primaries, as far as there is room beside today's `shards`.
+
+    They need no failover, unless the file gives them most of the slots of their primary.
+    """
+    called = called_primaries(topology) if topology.primaries else set()
+    room = primary_count(topology) - shards - len(called - pins.keys())
+    replicas = (node for node in topology.nodes if node.name in called & pins.keys())
+    served = {node: pins[primary].slots for node in replicas if (primary := pins[node.name].primary)}
+    names = [
+        node.name for node, slots in served.items() if 2 * len(slots & (node.slots or NONE)) <= len(slots)
+    ]
+    return names[: max(0, room)]
 
 
 def surplus_primaries(
     topology: Topology, pins: Pins, successors: Mapping[str, str], planned: Collection[str]
 ) -> list[str]:
-    """Return the primaries whose shards are one too many, or more.
+    """Return the primaries that have to become replicas because there are too many.
 
     `successors` has, for each primary whose shard is not dissolved anyway, the node that will lead it.
     `planned` are the primaries on fresh nodes.
@@ -37,8 +52,8 @@ def surplus_primaries(
     serving = [head for head in unnamed if head not in empty]
     # Those that have given most of their slots away are the first to go.
     few = COUNT // len(successors) // 2
-    serving.sort(key=lambda head: (len(pins[head].slots) < few, successors[head] not in planned))
     nodes = {node.name: node for node in topology.nodes}
+    serving.sort(key=lambda head: (len(pins[head].slots) < few, _rank(nodes[successors[head]], planned)))
     named = [node for node in topology.nodes if node.name in called]
     keep = pick([nodes[successors[head]] for head in serving], named, len(unnamed) - too_many)
     kept = {node.name for node in keep}
@@ -59,7 +74,7 @@ def spare_replicas(
     able = [node for node in topology.nodes if spelled_role(node) != "replica"]
     taken = [node for node in able if node.name in leading or node.name not in pins]
     spare = [node for node in able if node.name in pins and pins[node.name].primary]
-    spare = sorted((node for node in spare if node.name not in leading), key=lambda n: n.name not in planned)
+    spare = sorted((node for node in spare if node.name not in leading), key=lambda n: _rank(n, planned))
     replicas = Counter(pins[n.name].primary for n in topology.nodes if n.name in pins.keys() - leading)
     return [*named, *_spread(spare, taken, primary_count(topology) - len(taken), pins, replicas)]
 
@@ -77,10 +92,19 @@ def one_more_primary(topology: Topology, spots: Pins) -> str:
 
 
 def with_slots(topology: Topology, primaries: int) -> int:
-    """Return the value of the key `primaries` for so many primaries, or the nearest one that is valid."""
+    """Return the value of the key `primaries` for this many primaries, or the nearest valid value."""
     most = sum(spelled_role(node) != "replica" for node in topology.nodes)
-    valid = min(max(primaries, len(called_primaries(topology))), most)
+    called = called_primaries(topology)
+    given = [node.slots for node in topology.nodes if node.slots is not None]
+    # Some primary has to take the slots that the file gives to none.
+    least = len(called) + (len(given) == len(called) and union(given) != ALL)
+    valid = min(max(primaries, least), most)
     return max(1, valid - sum(node.slots == NONE for node in topology.nodes))
+
+
+def _rank(node: Node, planned: Collection[str]) -> tuple[float, bool]:
+    """Sort the best primaries first: by weight, then those that would be primaries on fresh nodes."""
+    return -node.weight, node.name not in planned
 
 
 def _named_replicas(topology: Topology, pins: Pins, successors: Mapping[str, str]) -> list[str]:

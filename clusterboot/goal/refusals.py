@@ -13,12 +13,11 @@ from clusterboot.command_lines import REBALANCE, TAKEOVER, call
 from clusterboot.errors import Problem, refusal
 from clusterboot.goal.primaries import one_more_primary, primaries_key
 from clusterboot.goal.situation import Situation
-from clusterboot.goal.stages import NEW
 from clusterboot.nodes.views import grouped, number
 from clusterboot.plan.contents import load_not_counted, load_word
 from clusterboot.plan.placement import called_primaries
 from clusterboot.safety.separate_clusters import outranked_owners, split_refusals
-from clusterboot.slots import union
+from clusterboot.slots import NONE, union
 from clusterboot.wording import agree, count, join_words, shortened
 
 
@@ -199,23 +198,27 @@ def _too_few_replicas_left(situation: Situation) -> Iterator[Problem]:
 
 
 def _writes_would_stop(situation: Situation) -> Iterator[Problem]:
-    """Refuse to make replicas primaries if a primary would have fewer than min-replicas-to-write then."""
-    future, pins = situation.future, situation.pins
-    if not (situation.stages and future.promoted):
-        return
+    """Refuse stages that leave a primary with slots with fewer replicas than its min-replicas-to-write."""
+    future, pins, views = situation.future, situation.pins, situation.views
     at_end = Counter(future.placement.primary_of.values())
-    remaining = Counter(pin.primary for name, pin in pins.items() if name not in future.promoted)
-    fewest = {name: at_end[name] for name, spot in future.placement.spots.items() if spot.role == "primary"}
-    fewest |= {name: min(fewest[name], remaining[name]) for name in fewest if pins.get(name, NEW).slots}
-    needed = {name: number(situation.views[name].config.get("min-replicas-to-write", "")) for name in fewest}
-    if blocked := [name for name in fewest if fewest[name] < needed[name]]:
+    # Replicas become primaries first, and only then do others come to their shards.
+    staying = Counter(pin.primary for name, pin in pins.items() if name not in future.promoted)
+    remaining = {pins[name].primary: staying[pins[name].primary] for name in future.promoted}
+    fewest = {
+        node.name: min(at_end[node.name], remaining.get(node.name, at_end[node.name]))
+        for node in situation.topology.staying.nodes
+        if situation.stages and node.slots != NONE and future.placement.spots[node.name].role == "primary"
+    }
+    needed = {name: number(views[name].config.get("min-replicas-to-write", "")) for name in fewest}
+    # A primary that refuses writes already is a reason why the cluster is not Ready.
+    if blocked := [name for name in fewest if fewest[name] < needed[name] and not views[name].lacks_replicas]:
         least = min(fewest[name] for name in blocked)
         yield refusal(
             "writes-would-stop",
             f"{shortened(blocked)} would refuse all writes, with fewer replicas than min-replicas-to-write.",
             blocked[0],
             hint=f"lower min-replicas-to-write to {least}, also in the configuration files",
-            commands=(call(situation.views, f"CONFIG SET min-replicas-to-write {least}"), REBALANCE),
+            commands=(call(views, f"CONFIG SET min-replicas-to-write {least}"), REBALANCE),
             unless="if every write has to reach a replica, add nodes to the topology instead, and stop here",
         )
 

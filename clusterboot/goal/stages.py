@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from clusterboot.goal.primaries import spare_replicas, surplus_primaries
+from clusterboot.goal.primaries import additional_primaries, spare_replicas, surplus_primaries
 from clusterboot.nodes.versions import Formats, reads
 from clusterboot.nodes.views import Views
 from clusterboot.plan.contents import Contents, moves_by_contents
@@ -119,14 +119,17 @@ def _heirs(
     staying, leaving = topology.staying, topology.leaving
     called = called_primaries(staying)
     heads = [name for name, pin in pins.items() if pin.role == "primary"]
+    additional = additional_primaries(staying, pins, len(heads)) if rebalance else ()
     able = {
         node.name: pins[node.name].primary
         for node in staying.nodes
-        if node.name in pins and pins[node.name].role == "replica" and spelled_role(node) != "replica"
+        if pins.get(node.name, NEW).primary
+        and spelled_role(node) != "replica"
+        and node.name not in additional
     }
     followers = Counter(pin.primary for pin in pins.values())
     new = sum(node.name not in pins and spelled_role(node) == "primary" for node in staying.nodes)
-    missing = primary_count(staying) - new - (len(heads) - len(ending))
+    missing = primary_count(staying) - new - len(additional) - (len(heads) - len(ending))
     by_need = sorted(ending, key=lambda head: (head in leaving, head not in able.values()))
     # The slots of these can go to the other primaries.
     spare = set(by_need[max(0, missing) :])
@@ -135,8 +138,8 @@ def _heirs(
     for heir, primary in able.items():
         for head in open_heads if heir in called else ending:
             own, slots = head == primary, pins[head].slots
-            if not slots and (not own or head in leaving):
-                continue  # nobody is elected in place of a primary without slots
+            if not slots and not (own and heir in called and head not in leaving):
+                continue  # the replicas of a shard without slots are free for any place
             if not own and not (rebalance and reads(formats.get(head), formats.get(heir))):
                 continue
             if not own and head in leaving and heir not in called:

@@ -74,9 +74,15 @@ def silent_seconds(view: View) -> int | None:
     return None if seconds == "-1" else number(seconds)
 
 
-def electable(view: View) -> bool:
+def forgotten_by(replica: View, views: Views) -> list[View]:
+    """Return the members that know the primary of a replica, but not the replica: they ignore it."""
+    members = (view for view in views.values() if view.knows(replica.me.primary or ""))
+    return [view for view in members if replica.knows(view.id) and not view.knows(replica.id)]
+
+
+def electable(view: View, views: Views) -> bool:
     """Return whether the others may elect a replica, once most primaries find its own failing."""
-    if view.config.get("cluster-replica-no-failover") == "yes":
+    if view.config.get("cluster-replica-no-failover") == "yes" or forgotten_by(view, views):
         return False
     factor = number(view.config.get("cluster-replica-validity-factor", "10"))
     seconds = silent_seconds(view)

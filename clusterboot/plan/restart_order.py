@@ -121,7 +121,8 @@ def with_emptied_primary(topology: Topology, views: Views, name: str | None) -> 
         primary = views.names.get(views[node.name].me.primary or "")
         slots = NONE if node.name == name else node.slots if as_written and role == "primary" else None
         nodes.append(node._replace(role=role, replica_of=primary, slots=slots))
-    return topology._replace(nodes=tuple(nodes))
+    # `primaries` would change roles.
+    return topology._replace(nodes=tuple(nodes), primaries=None)
 
 
 def with_current_slots(topology: Topology, views: Views) -> Topology:

@@ -88,14 +88,14 @@ async def _claims(
         if now() >= asked + _CLAIM_AGAIN:
             asked = now()
             for sender in senders:
-                await _greet(fleet, sender, hearer)
+                await greet(fleet, sender, hearer)
         return True
 
     if await until(unheard, HEARS, _CLAIM_LOOK):
         raise changed(senders[-1], f"{hearer.name} does not hear from it")
 
 
-async def _greet(fleet: Asker, sender: View, hearer: View) -> None:
+async def greet(fleet: Asker, sender: View, hearer: View) -> None:
     """Let a node send a MEET to another one, and with it its claims."""
     for peer in await listed(fleet, sender, sender, hearer):
         if peer.id == hearer.id:

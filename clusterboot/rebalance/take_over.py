@@ -24,10 +24,17 @@ from clusterboot.loop.members import Members
 from clusterboot.loop.refuse import missing_permissions
 from clusterboot.loop.run import Run, outcome
 from clusterboot.nodes.addressing import listed_at
-from clusterboot.nodes.lost_primaries import LostPrimary, find_lost_primaries, silent_seconds, takeovers
+from clusterboot.nodes.lost_primaries import (
+    LostPrimary,
+    find_lost_primaries,
+    forgotten_by,
+    silent_seconds,
+    takeovers,
+)
 from clusterboot.nodes.views import Views, number
 from clusterboot.plan.placement import Placement, Spot
 from clusterboot.plan.steps import Plan, Replicate, TakeOver
+from clusterboot.rebalance.claims import greet
 from clusterboot.rebalance.role_changes import attach, not_rebalanced
 from clusterboot.safety.absent_nodes import with_way_out
 from clusterboot.safety.newer_replicas import replicas_in_danger
@@ -214,6 +221,7 @@ class TakingOver:
             run.report(Note("waiting until all members agree"))
             refused = None
             try:
+                await self._introduce(step.node)
                 await run.actor.send([step], members)
                 # It tells all others at once: a member that does not know it then gets no messages.
                 await until(partial(self._why_not_agreed, step.node), _ELECTION_SECONDS, _PAUSE)
@@ -239,6 +247,12 @@ class TakingOver:
         run.follow(None)
         run.looked(self._latest.views, self._latest.away)
         self._leave_out()
+
+    async def _introduce(self, heir: str) -> None:
+        """Let a replica meet the members that have forgotten it, as they do before it is detached."""
+        members = self._members()
+        for member in forgotten_by(members[heir], members):
+            await greet(self._run.fleet, members[heir], member)
 
     def _spares(self) -> list[str]:
         """Return the replicas without keys in the slots of their gone primary, which must not be elected.

@@ -40,8 +40,8 @@ READ_LOG = (
 STOP_IF_STARTED = f"if any of them is running now, stop here and {LOOK_AGAIN}"
 HOLD_BEFORE_START = (
     "do not start any server yet: one with older data would overwrite newer keys. If a server has exited "
-    "right after its start, its log says why; the next step covers that, also for a damaged nodes.conf. "
-    "First hold all copies, so that no replica begins a full sync"
+    "right after its start, its log says why; if that is a corrupted nodes.conf, delete this file when you "
+    "are told to start the server. First hold all copies, so that no replica begins a full sync"
 )
 # Seconds after the delay of its primary by which a replica has asked for its sync, and has got it.
 _SYNCED_SECONDS = 5
@@ -186,7 +186,7 @@ def _next_steps(nodes: Sequence[_Away], stopped: Sequence[_Away], views: Views) 
 def _failover_first(nodes: Sequence[_Away], views: Views) -> Remedy | None:
     """Return the advice to wait if replicas are about to be elected: they are newer than an RDB file."""
     lost = [primary for primary in find_lost_primaries(views) if primary.id in {node.id for node in nodes}]
-    heirs = [primary.heir for primary in lost if primary.heir and electable(primary.heir)]
+    heirs = [primary.heir for primary in lost if primary.heir and electable(primary.heir, views)]
     undecided = [primary for primary in lost if not all_lost(views.outside[primary.id].values())]
     if not undecided or len(heirs) < len(lost) or not majority(views, len(lost)):
         return None

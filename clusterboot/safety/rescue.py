@@ -20,6 +20,7 @@ from clusterboot.nodes.lost_primaries import (
     all_lost,
     electable,
     find_lost_primaries,
+    forgotten_by,
     majority,
     silent_seconds,
 )
@@ -221,7 +222,7 @@ def _no_election(views: Views, names: Mapping[str, str], alive: Collection[str])
         for primary in gone
         if (heir := heirs.get(primary.id))
         # Without an address a node is never called failed.
-        if not can_elect or not electable(heir) or "noaddr" in primary.line.flags
+        if not can_elect or not electable(heir, views) or "noaddr" in primary.line.flags
     ]
     if not stuck:
         followed = [_name_of(primary, names) for primary in gone if primary.id in heirs]
@@ -230,7 +231,7 @@ def _no_election(views: Views, names: Mapping[str, str], alive: Collection[str])
     first = next(iter(heirs.values()))
     if can_elect:
         first = heirs[stuck[0].id]
-        why = f"{first.name} is not elected in its place, because {_why_not_elected(first)}"
+        why = f"{first.name} is not elected in its place, because {_why_not_elected(first, views)}"
     else:
         # All of them have to be off permanently: one that is alive still serves elsewhere.
         stuck = gone
@@ -241,10 +242,12 @@ def _no_election(views: Views, names: Mapping[str, str], alive: Collection[str])
     yield danger("no-election", message, dead[0], first.name, **_replace_or_start(stuck, views, names))
 
 
-def _why_not_elected(heir: View) -> str:
+def _why_not_elected(heir: View, views: Views) -> str:
     if heir.config.get("cluster-replica-no-failover") == "yes":
         return "it has 'cluster-replica-no-failover yes'"
-    if electable(heir):
+    if forgotten_by(heir, views):
+        return "other members have forgotten it"
+    if electable(heir, views):
         return "the others have no address for its primary"
     seconds = silent_seconds(heir)
     return f"it has heard nothing {'since its own start' if seconds is None else f'for {duration(seconds)}'}"

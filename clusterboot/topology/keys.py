@@ -195,7 +195,7 @@ _FILE_KEYS = {
         MEMBERS, "Members that are to leave the cluster: addresses, node ids, or mappings; at most 2000."
     ),
     "primaries": Key(
-        PRIMARIES, "Number of primaries with slots, also for --rebalance. Default: nodes // (1 + replicas)."
+        PRIMARIES, "Number of primaries with slots. Only with this key does --rebalance change it."
     ),
     "replicas": Key(REPLICAS, "Replicas per primary, unless every role is given. Default: 0."),
     "slots": Key(ALL_SLOTS, "auto: cover all 16384 slots. none: only join the nodes.", "auto"),

@@ -285,7 +285,8 @@ def _warn_of_slots(drafts: list[Draft], problems: Problems) -> None:
 
 def _check_weights(drafts: list[Draft], primaries: int, topology: Topology, problems: Problems) -> None:
     """Check that each weight gives at least one slot, where the file itself names the primaries."""
-    chosen = topology.replicas or primaries < sum(draft.role != "replica" for draft in drafts)
+    candidates = sum(draft.role != "replica" for draft in drafts)
+    chosen = primaries < candidates if topology.primaries else topology.replicas
     if chosen and any(draft.role is None for draft in drafts):
         return
     takers = [draft for draft in drafts if draft.role != "replica" and draft.slots is None]

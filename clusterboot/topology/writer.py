@@ -68,7 +68,11 @@ def described(topology: Topology, source: str, auth: Auth | None = None, tls: Tl
 
 
 def _primaries(number: int) -> list[str]:
-    return [f"# primaries: {number}  # with this key, --rebalance changes their number"] if number else []
+    return (
+        [f"# primaries: {number}  # with this key, --rebalance changes the number of primaries"]
+        if number
+        else []
+    )
 
 
 def _access(auth: Auth | None, tls: Tls | None) -> Iterator[str]:

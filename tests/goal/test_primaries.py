@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from clusterboot.goal.adopt import adopt
 from clusterboot.nodes.views import Views
 from clusterboot.plan.placement import place, spelled_role
+from clusterboot.plan.restart_order import with_emptied_primary
 from clusterboot.plan.steps import Detach, Failover, MoveSlots, detaching
 from clusterboot.slots import COUNT, NONE
 from tests.goal.test_stages import (
@@ -153,6 +154,55 @@ def test_the_nodes_of_a_shard_without_slots_swap_roles_without_an_election(prima
     assert [step.node for step in steps if isinstance(step, Detach | Failover)] == ["e-1"]
     assert (world["e-1"].primary, moved(steps)) == (None, 0)
     assert world["e"].primary is not None
+
+
+@pytest.mark.parametrize("primaries", [None, 4])
+def test_one_replica_replaces_a_primary_without_slots_that_the_file_calls_a_replica(primaries):
+    world = running(3, 2)
+    world.add(Server("e", port=7900))
+    for number in (1, 2):
+        world.add(Server(f"e-{number}", port=7900 + number, primary="e"))
+    world.join(*world.servers)
+    steps = live(world, resized(world, primaries, 2, e=R))
+    assert sum(isinstance(step, Detach) for step in steps) == 1
+    assert replica_counts(world) == [2] * 4
+
+
+def test_a_replica_that_the_file_calls_a_primary_needs_no_failover_if_there_is_room():
+    world = running(3, 1)
+    top = resized(world, 6, p1_1=P)
+    adopted, _ = assess(world, top)
+    assert adopted.target.warnings == ()
+    assert live(world, top) == [step for stage in adopted.stages for step in stage]
+    assert [kinds(stage) for stage in adopted.stages] == [["detach"], ["slots-move"]]
+
+
+def test_a_primary_with_a_higher_weight_stays():
+    world = running(6, 0)
+    live(world, resized(world, 3, p1={"weight": 0.1}, p6={"weight": 50.0}))
+    assert [*owners(world)] == ["p2", "p3", "p6"]
+
+
+def test_a_hint_does_not_offer_to_keep_a_primary_that_the_file_calls_a_replica():
+    world = running(4, 0)
+    warnings = assess(world, resized(world, None, 1, p4=R), rebalance=False)[0].target.warnings
+    [hint] = [warning.hint for warning in warnings if warning.code == "primaries-differ"]
+    assert hint.startswith("set 'primaries: 2' in the topology and run")
+
+
+def test_a_roll_drains_only_the_primary_that_restarts_whatever_number_the_file_has():
+    world = running(6, 0)
+    top = with_emptied_primary(resized(world, 3, 1), world.views(), "p1")
+    assert {(step.kind, step.node) for step in live(world, top)} == {("slots-move", "p1")}
+
+
+def test_new_primaries_get_no_slots_if_they_would_refuse_writes():
+    world = running(2, 1)
+    add(world, "n1", "n2")
+    config = {"min-replicas-to-write": "1"}
+    views = Views({name: replace(view, config=config) for name, view in world.views().items()})
+    assert adopt(resized(world, 3), views, rebalance=True).refusals == ()
+    assert codes_of(adopt(resized(world, 4), views, rebalance=True).refusals) == ["writes-would-stop"]
 
 
 def test_replicas_stay_if_their_primaries_would_refuse_writes_without_them():

@@ -156,4 +156,4 @@ def test_a_replica_is_electable_until_its_data_is_too_old(
     seconds: str, config: dict[str, str], elected: bool
 ) -> None:
     view = cluster(3, "a", master_link_down_since_seconds=seconds)["A"]
-    assert electable(replace(view, config={**view.config, **config})) == elected
+    assert electable(replace(view, config={**view.config, **config}), Views()) == elected

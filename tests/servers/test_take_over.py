@@ -11,6 +11,7 @@ from clusterboot.errors import Interrupted
 from clusterboot.events import Event, Phase
 from tests.harness import resp, shards
 from tests.harness.asking import failing_rebalance
+from tests.harness.cli import run
 from tests.harness.servers import AOF
 from tests.servers.conftest import Start
 from tests.servers.pool import Nodes, problems
@@ -183,3 +184,23 @@ def test_primaries_that_may_be_alive_are_not_replaced(start: Start) -> None:
     assert refused("--take-over", "10.0.0.1:1", *take_over(six, 0), exit=2) == "usage"
     assert refused(*take_over(six, 0)[:1], six.addresses[0] + "0", exit=2) == "usage"
     assert not any(map(six.servers.changing, range(2, 6)))
+
+
+# Newer servers tell each other to forget a node, for a minute.
+@pytest.mark.parametrize("kind", ["redis70", pytest.param("redis810", marks=pytest.mark.soak)])
+def test_a_replica_that_the_others_have_forgotten_takes_over(start, kind):
+    """A primary dies at the moment when its replica is about to become a primary of its own."""
+    six = start(6, kind=kind, node_timeout=1000, extra=NO_DELAY)
+    keys, replica_id = form_shards(six), six.id(3)
+    for index in (0, 1, 2, 4, 5):
+        six.call(index, "CLUSTER", "FORGET", replica_id)
+    six.servers.kill(0)
+    file = six.file(replicas=1)
+
+    def reasons():
+        return problems(run("status", file, "-o", "json", exit=None), "reasons", "no-election")
+
+    six.until(reasons, "status sees that no election will come")
+    assert "other members have forgotten it" in reasons()[0]["message"]
+    six.up(file, "--rebalance", *take_over(six, 0), "--timeout", "100", exit=5, timeout=120)
+    assert lost(six, 1, keys) == []
