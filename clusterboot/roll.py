@@ -197,12 +197,13 @@ async def _do(
         actor = Actor(request.fleet, lambda event: None)
         await fail_over(request.fleet, actor, step, views, lambda why: request.report(Note(why)))
         return None
+    topology = request.topology
     if step.emptied:
-        await _up(
-            request, restart_order.with_emptied_primary(request.topology, views, step.node), rebalance=True
-        )
+        # Also after the restart: if the file has fewer primaries, it would make the empty node a replica.
+        topology = restart_order.with_emptied_primary(topology, views, step.node)
+        await _up(request, topology, rebalance=True)
     await _restart(request, step.node, views, finished)
-    up = await _up(request, request.topology)
+    up = await _up(request, topology)
     if others := restarted_since(views, await _views_now(request)).keys() - {step.node}:
         message = f"{shortened(sorted(others))} {agree('was', others)} restarted with {step.node}."
         hint = "let the command restart one server only: name its {port} too"

@@ -234,10 +234,13 @@ def test_roll_stops_when_another_server_restarts_or_the_version_is_wrong(start: 
 
 
 def test_slots_leave_a_primary_without_replica_before_it_restarts(start: Start) -> None:
-    """No other run can give them back before that, although the servers close idle connections."""
+    """No other run can give them back before that, although the servers close idle connections.
+
+    And each stays a primary, although the file asks for fewer by now.
+    """
     three = start(3, kind="redis810", node_timeout=2000, extra=["--timeout", "1"])
-    file = three.file()
-    three.ready_up(file)
+    three.ready_up(three.file())
+    file = three.file(primaries=2)
     unit, witness = Unit(three), Witness(three.addresses, [100, 6000, 12000], replicas=0)
     restart = unit.restart
 
