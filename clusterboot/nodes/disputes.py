@@ -40,4 +40,5 @@ def disputes(views: Views) -> list[Dispute]:
         for view in old
         if line in view.peers
     )
-    return [Dispute(*key, tuple(dict.fromkeys(names))) for key, names in dissenters.items()]
+    # In the order of the file, so that equal looks give equal disputes.
+    return [Dispute(*key, tuple(views.only({*names}))) for key, names in dissenters.items()]

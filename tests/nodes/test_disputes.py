@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from clusterboot.nodes.disputes import Dispute, disputes
@@ -23,6 +25,14 @@ def after_move(source, target, told, version="6.2.14"):
 def test_an_owner_with_a_lower_epoch_than_the_former_one_is_disputed():
     views = after_move("p2", "p1", told=["p1", "p2", "p3"])
     assert disputes(views) == [Dispute("p1", "p2", slots("5461"), ("p1-1", "p2-1", "p3-1"))]
+
+
+def test_flags_that_come_and_go_do_not_change_a_dispute():
+    views = after_move("p2", "p1", told=["p1", "p2"])
+    expected = disputes(views)
+    for name in ("p1-1", "p3"):
+        flagged = tuple(peer._replace(flags=peer.flags | {"nofailover"}) for peer in views[name].peers)
+        assert disputes(views.updated({name: replace(views[name], peers=flagged)})) == expected
 
 
 @pytest.mark.parametrize(
