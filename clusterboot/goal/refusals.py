@@ -209,16 +209,18 @@ def _writes_would_stop(situation: Situation) -> Iterator[Problem]:
         for node in situation.topology.staying.nodes
         if situation.stages and node.slots != NONE and future.placement.spots[node.name].role == "primary"
     }
-    needed = {name: number(views[name].config.get("min-replicas-to-write", "")) for name in fewest}
+    needed = {name: number(view.config.get("min-replicas-to-write", "")) for name, view in views.items()}
     # A primary that refuses writes already is a reason why the cluster is not Ready.
     if blocked := [name for name in fewest if fewest[name] < needed[name] and not views[name].lacks_replicas]:
         least = min(fewest[name] for name in blocked)
+        # Replicas too: any of them may be promoted.
+        stricter = [name for name in views if needed[name] > least]
         yield refusal(
             "writes-would-stop",
             f"{shortened(blocked)} would refuse all writes, with fewer replicas than min-replicas-to-write.",
             blocked[0],
             hint=f"lower min-replicas-to-write to {least}, also in the configuration files",
-            commands=(call(views, f"CONFIG SET min-replicas-to-write {least}"), REBALANCE),
+            commands=(call(stricter, f"CONFIG SET min-replicas-to-write {least}"), REBALANCE),
             unless="if every write has to reach a replica, add nodes to the topology instead, and stop here",
         )
 

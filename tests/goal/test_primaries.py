@@ -16,6 +16,7 @@ from clusterboot.plan.restart_order import with_emptied_primary
 from clusterboot.plan.steps import Detach, Failover, MoveSlots, detaching
 from clusterboot.slots import COUNT, NONE
 from tests.goal.test_stages import (
+    REFUSALS,
     P,
     R,
     add,
@@ -29,7 +30,7 @@ from tests.goal.test_stages import (
     retire_entry,
     running,
 )
-from tests.harness.problem_cases import codes_of
+from tests.harness.problem_cases import codes_of, shown
 from tests.harness.world import Server, World, examples, topology
 
 
@@ -203,6 +204,16 @@ def test_new_primaries_get_no_slots_if_they_would_refuse_writes():
     views = Views({name: replace(view, config=config) for name, view in world.views().items()})
     assert adopt(resized(world, 3), views, rebalance=True).refusals == ()
     assert codes_of(adopt(resized(world, 4), views, rebalance=True).refusals) == ["writes-would-stop"]
+
+
+def test_a_shard_may_not_be_without_the_replicas_that_it_needs_even_for_a_while():
+    world = running(3, 2)
+    add(world, "n1")
+    config = {"min-replicas-to-write": "1"}
+    views = Views({name: replace(view, config=config) for name, view in world.views().items()})
+    views["n1"] = world.view("n1")
+    top = resized(world, 5, p1_1=P, p1_2=P)
+    assert shown(adopt(top, views, rebalance=True).refusals) == REFUSALS["a shard loses all its replicas"]
 
 
 def test_replicas_stay_if_their_primaries_would_refuse_writes_without_them():
