@@ -21,6 +21,10 @@ from tests.servers.trio import fill
 
 QUICK = ("--repl-diskless-sync", "yes", "--repl-diskless-sync-delay", "0")
 TLS = ("--tls-cluster", "yes", "--tls-replication", "yes")
+TLS_KINDS = [
+    *("redis70-tls", "valkey80-tls"),
+    *(pytest.param(kind, marks=pytest.mark.soak) for kind in ("redis74-tls", "valkey81-tls")),
+]
 Reason = Mapping[str, Any]
 
 
@@ -74,7 +78,7 @@ def switch_tls_on(cluster: Cluster) -> Reason:
     return cluster.reason("old-bus-port")
 
 
-@pytest.mark.parametrize("kind", ["redis70-tls", "valkey81-tls"])
+@pytest.mark.parametrize("kind", TLS_KINDS)
 def test_nodes_that_got_tls_while_running_announce_their_old_bus_port(start: Start, kind: str) -> None:
     # With two nodes, a single link is broken, and each attempt to make it looks like a link for a moment.
     cluster = Cluster(start, kind, 4)
@@ -88,7 +92,7 @@ def test_nodes_that_got_tls_while_running_announce_their_old_bus_port(start: Sta
 
 
 def test_a_restart_moves_the_bus_to_the_announced_port(start: Start) -> None:
-    cluster = Cluster(start, "redis80-tls", 2)
+    cluster = Cluster(start, "redis70-tls", 2)
     assert "stop each server with 'SHUTDOWN SAVE'" in switch_tls_on(cluster)["hint"]
     for index in range(2):
         cluster.restart(index, *TLS)
@@ -104,7 +108,7 @@ def test_an_old_bus_port_in_the_configuration_is_named_after_a_restart(start: St
     cluster.assert_ready()
 
 
-@pytest.mark.parametrize("kind", ["redis70-tls", "redis74-tls", "valkey81-tls"])
+@pytest.mark.parametrize("kind", TLS_KINDS)
 def test_tls_by_rolling_restart_names_the_order_that_works(start: Start, kind: str) -> None:
     cluster = Cluster(start, kind, 2)
     cluster.restart(1, *TLS)
@@ -117,7 +121,7 @@ def test_tls_by_rolling_restart_names_the_order_that_works(start: Start, kind: s
 
 
 def test_a_replica_that_got_tls_while_running_still_dials_the_plain_port(start: Start) -> None:
-    cluster = Cluster(start, "valkey81-tls", 2)
+    cluster = Cluster(start, "valkey80-tls", 2)
     cluster.nodes.ok(1, "CONFIG", "SET", "tls-replication", "yes")
     cluster.nodes.ok(0, "CLIENT", "KILL", "TYPE", "replica")
     write, stop, _, begin = cluster.reason("was changed to yes without a restart")["unless"].splitlines()
@@ -174,7 +178,7 @@ def damage_nodes_conf(nodes: Nodes, index: int) -> Path:
 @pytest.mark.parametrize("role", ["replica", "primary"])
 def test_a_server_that_refuses_its_nodes_conf_returns_without_it(start: Start, role: str) -> None:
     """One of two primaries cannot elect a replica, which would copy whatever answers at that address."""
-    cluster = Cluster(start, "valkey81", 4, *AOF, node_timeout=1000)
+    cluster = Cluster(start, "valkey80", 4, *AOF, node_timeout=1000)
     nodes, index = cluster.nodes, cluster.replica if role == "replica" else 0
     idle = "aof_rewrite_in_progress:0\r\naof_rewrite_scheduled:0"
     nodes.until(lambda: idle in nodes.ok(cluster.replica, "INFO", "persistence"), "all is on disk")
@@ -197,7 +201,7 @@ def test_a_server_that_refuses_its_nodes_conf_returns_without_it(start: Start, r
 
 def test_a_replica_forgets_the_old_id_of_its_primary(start: Start) -> None:
     """With a single shard, no other node tells it to."""
-    cluster = Cluster(start, "valkey81", 2, node_timeout=1000)
+    cluster = Cluster(start, "valkey80", 2, node_timeout=1000)
     nodes = cluster.nodes
     nodes.ok(0, "SAVE")
     damage_nodes_conf(nodes, 0).unlink()
