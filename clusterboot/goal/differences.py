@@ -227,8 +227,11 @@ def _wanted(topology: Topology, fresh: Placement) -> dict[str, int]:
     counts = Counter(fresh.primary_of.values())
     # A file with too few nodes for its `replicas` lacks none.
     primaries = [name for name, spot in fresh.spots.items() if spot.role == "primary"]
-    least = min(topology.replicas, min((counts[name] for name in primaries), default=0))
-    spelled = counts if any(spelled_role(node) for node in topology.nodes) else Counter[str]()
+    least = min((counts[name] for name in primaries), default=0)
+    if not any(map(spelled_role, topology.nodes)):
+        least = min(least, topology.replicas)
+    # Which primaries get one replica more is arbitrary, unless the file names them.
+    spelled = Counter(node.replica_of for node in topology.nodes)
     return {name: max(least, spelled[spot.primary or name]) for name, spot in fresh.spots.items()}
 
 

@@ -24,7 +24,7 @@ def additional_primaries(topology: Topology, pins: Pins, shards: int) -> list[st
     """
     called = called_primaries(topology) if topology.primaries else set()
     room = primary_count(topology) - shards - len(called - pins.keys())
-    replicas = (node for node in topology.nodes if node.name in called & pins.keys())
+    replicas = (node for node in topology.nodes if node.name in called and node.name in pins)
     served = {node: pins[primary].slots for node in replicas if (primary := pins[node.name].primary)}
     names = [
         node.name for node, slots in served.items() if 2 * len(slots & (node.slots or NONE)) <= len(slots)
@@ -75,7 +75,8 @@ def spare_replicas(
     taken = [node for node in able if node.name in leading or node.name not in pins]
     spare = [node for node in able if node.name in pins and pins[node.name].primary]
     spare = sorted((node for node in spare if node.name not in leading), key=lambda n: _rank(n, planned))
-    replicas = Counter(pins[n.name].primary for n in topology.nodes if n.name in pins.keys() - leading)
+    following = pins.keys() - leading
+    replicas = Counter(pins[node.name].primary for node in topology.nodes if node.name in following)
     return [*named, *_spread(spare, taken, primary_count(topology) - len(taken), pins, replicas)]
 
 

@@ -140,6 +140,9 @@ def test_the_hint_for_a_replica_that_the_file_calls_a_primary_works():
     assert refusal.hint.startswith("set 'primaries: 4' in the topology")
     live(world, top._replace(primaries=4))
     assert [*owners(world)] == ["p1", "p1-1", "p2", "p3"]
+    # Two replicas cannot cover four primaries, so no warning may ask for another rebalance.
+    warnings = assess(world, top._replace(primaries=4), rebalance=False)[0].target.warnings
+    assert "replicas-fewer" not in codes_of(warnings)
 
 
 @pytest.mark.parametrize("primaries", [None, 3])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shlex
-import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,6 +14,7 @@ import pytest
 from tests.harness.cli import launch
 from tests.harness.resp import Connection
 from tests.harness.servers import AOF
+from tests.harness.threads import repeating
 from tests.servers.conftest import Start
 from tests.servers.pool import Nodes, finish, problems, run
 from tests.servers.trio import fill
@@ -84,7 +84,7 @@ def test_nodes_that_got_tls_while_running_announce_their_old_bus_port(start: Sta
     cluster = Cluster(start, kind, 4)
     switch_tls_on(cluster)
     stopped, reason, *_ = problems(cluster.nodes.up(cluster.file, "-o", "json", exit=4))
-    assert stopped["message"].endswith("this does not pass by itself."), "it does not wait for its timeout"
+    assert stopped["message"].startswith("not Ready after"), "it stops before its timeout"
     assert reason["code"] == "old-bus-port"
     assert all(str(port + 10000) in reason["message"] for port in cluster.nodes.ports)
     obey(reason)
@@ -134,20 +134,9 @@ def test_a_replica_that_got_tls_while_running_still_dials_the_plain_port(start: 
 @contextmanager
 def writing(nodes: Nodes) -> Iterator[None]:
     """Write up to 10 MB a second to the first node."""
-    done = threading.Event()
-
-    def write() -> None:
-        with Connection(nodes.addresses[0]) as connection:
-            while not done.wait(0.01):
-                connection.call("SET", "large", "x" * 100_000)
-
-    writer = threading.Thread(target=write)
-    writer.start()
-    try:
+    write = ("SET", "large", "x" * 100_000)
+    with Connection(nodes.addresses[0]) as client, repeating(lambda: client.call(*write), lambda: 0.01):
         yield
-    finally:
-        done.set()
-        writer.join()
 
 
 @pytest.mark.parametrize(("kind", "counted"), [("redis70", False), ("redis810", True), ("valkey91", True)])
