@@ -66,8 +66,8 @@ MODULES: dict[str, str] = {
         "rules wrong_values loader"
     ),
     "nodes": (
-        "views history ports memory parsing borrowed versions addressing clones masterauth disputes "
-        "leftover_settings lost_primaries waiting_replicas"
+        "views history ports memory parsing timeouts borrowed versions addressing clones masterauth "
+        "disputes leftover_settings lost_primaries waiting_replicas"
     ),
     "plan": "spread placement copy_pace steps shares contents open_slots restart_order",
     "safety": (
@@ -87,7 +87,7 @@ MODULES: dict[str, str] = {
         "extra_meets key_copies node_keys compare_values compare_replicas "
         "standalone_server unserved_keys survey look discovery clone_search "
         "closer_look members watch act meets lock request run new_primaries refuse first_goal investigate "
-        "standstill follow form final_result status call reset"
+        "standstill nudges follow form final_result status call reset"
     ),
     "rebalance": (
         "big_keys schedule slot_owners conflicting_values role_changes slot_survey "

@@ -12,7 +12,7 @@ from typing import ClassVar, NamedTuple
 
 from clusterboot.errors import Cause, Kind, NodeFailed, Problem, node_problem, refusal
 from clusterboot.nodes.parsing import parse_nodes
-from clusterboot.nodes.views import View
+from clusterboot.nodes.views import View, number
 from clusterboot.plan.copy_pace import first_with
 from clusterboot.slots import NONE, Slots
 from clusterboot.wire.ask import CLUSTER_NODES, Asker, now, text, until
@@ -28,7 +28,7 @@ class Job(NamedTuple):
     """A job that runs or has ended, as `node` lists it, which is one of its two ends.
 
     `source` and `target` are ids. `stuck`: it waits for what may never come. `paused` is for how many seconds
-    the source took no writes, as far as that is known, `retries` how often a server has started it again.
+    the source kept writes waiting, as far as that is known, `retries` how often a server restarted it.
     """
 
     id: str
@@ -77,15 +77,30 @@ def slots_moving(node: str, what: str, hint: str = "let that end first") -> Prob
     return refusal("slots-moving", message, node, hint=f"{hint}, then run the same command again")
 
 
+def key_bytes(source: View) -> int:
+    """Return how many bytes a key of `source` has on average, at least 100."""
+    return max(100, number(source.info.get("used_memory_dataset", "")) // max(source.keys, 1))
+
+
+def job_seconds(blocked: float) -> float:
+    """Return how long a job should take, if even the smallest job blocks its source for `blocked` seconds.
+
+    That is as long as a run that is cancelled waits for it, or longer where the forks of a large source would
+    take more than a twentieth of the time.
+    """
+    return min(10.0, max(_GRACE, 20 * blocked))
+
+
 class JobPace(ABC):
     """How many `slots` and `keys` a job may have.
 
-    `alone`: whether a target takes slots from one source at a time.
+    `alone`: whether a target takes slots from one source at a time. `rest`: seconds before the next job.
     """
 
     slots: int
     keys: int
     alone: ClassVar[bool]
+    rest = 0.0
 
     def cut(self, left: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
         """Return the first of the slots `left`, as many as one job may have, at least one.

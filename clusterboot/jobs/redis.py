@@ -19,7 +19,17 @@ from math import inf
 
 from clusterboot.errors import NodeFailed, Refused
 from clusterboot.jobs.arrival import STATS_AND_MEMORY, Arrival
-from clusterboot.jobs.job import SILENT, Job, JobPace, Window, entries, slots_moving, unanswered
+from clusterboot.jobs.job import (
+    SILENT,
+    Job,
+    JobPace,
+    Window,
+    entries,
+    job_seconds,
+    key_bytes,
+    slots_moving,
+    unanswered,
+)
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, number
 from clusterboot.plan.copy_pace import first_with
@@ -191,12 +201,10 @@ class TaskWindow(Window):
 class Pace(JobPace):
     """How much a task may have. It pauses its source for a few milliseconds, however much that is.
 
-    But each task needs a fork, which blocks a large source for longer. So tasks take as long as a run that is
-    cancelled may wait for, or longer where forks would take more than a twentieth of the time.
+    But each task needs a fork, which blocks a large source for longer. So tasks are sized by `job_seconds`.
     """
 
     alone = True
-    _SECONDS, _MOST_SECONDS, _FORKS = 2.0, 10.0, 20
     _FIRST_BYTES, _LEAST_KEYS = 100_000_000, 1_000
     # A task with more keys takes so long that it can be cancelled once its target refuses some. A smaller one
     # may end before that: so the first few keys go alone, and show whether the target takes them.
@@ -206,12 +214,11 @@ class Pace(JobPace):
         """Begin with as many keys of `source` as should take about a second."""
         self.slots = COUNT
         self._targets: set[str] = set()  # that have received keys
-        size = number(source.info.get("used_memory_dataset", "")) / max(source.keys, 1)
-        self.keys = max(self._LEAST_KEYS, int(self._FIRST_BYTES / max(size, 100)))
+        self.keys = max(self._LEAST_KEYS, self._FIRST_BYTES // key_bytes(source))
 
     def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
         """Take into account that a task with `keys` took `seconds`, and blocked its source for `paused`."""
-        aim = min(self._MOST_SECONDS, max(self._SECONDS, self._FORKS * paused))
+        aim = job_seconds(paused)
         if keys > self.keys // 2 or seconds > aim:
             factor = min(8.0, max(0.25, aim / max(seconds, 0.001)))
             self.keys = max(self._LEAST_KEYS, int(self.keys * factor))

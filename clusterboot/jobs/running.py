@@ -28,7 +28,7 @@ def window(fleet: Asker, source: View, target: View, slots: Slots) -> Window:
 
 def pace(source: View) -> JobPace:
     """Return the pace of the jobs of a source."""
-    return valkey.Pace() if source.kind == "valkey" else redis.Pace(source)
+    return valkey.Pace(source) if source.kind == "valkey" else redis.Pace(source)
 
 
 async def running_jobs(fleet: Asker, views: Views) -> list[Job]:

@@ -9,13 +9,24 @@ CLUSTER NODES does not show it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from math import inf
+from math import ceil, inf
 
 from clusterboot.errors import NodeFailed, Refused
-from clusterboot.jobs.job import SILENT, Job, JobPace, Window, entries, slots_moving, unanswered
+from clusterboot.jobs.job import (
+    SILENT,
+    Job,
+    JobPace,
+    Window,
+    entries,
+    job_seconds,
+    key_bytes,
+    slots_moving,
+    unanswered,
+)
 from clusterboot.nodes.views import View
+from clusterboot.plan.copy_pace import first_with
 from clusterboot.slots import COUNT
 from clusterboot.wire.ask import SHORT_PAUSE, Asker, now, text, until
 from clusterboot.wire.replies import Command, Rejected, Reply, explain
@@ -110,28 +121,28 @@ class JobWindow(Window):
         """Wait until the job has ended on both ends, or until `end` (loop time).
 
         INFO shows the pause, and is cheaper than a list of all jobs in the log: 1,000 of them take 50 ms.
+        The job is `paused` for the longest time between two answers that showed no pause, so that includes
+        the fork and the deletion of the keys.
         """
-        pause, paused_since, unpaused_at = 0.0, inf, now()
-        start = waiting_since = look_at = now()
+        longest, was_paused = 0.0, False
+        start = waiting_since = look_at = unpaused_at = now()
         while True:
-            asked = now()
             paused = _PAUSED in text(await self.ask(self.source, _CLIENTS))
             if paused:
-                paused_since = min(paused_since, unpaused_at)
                 # An idle target says only at its next tick, up to 100 ms later, that the slots are its own.
                 # Writes stay paused until then, and any request wakes it.
                 with suppress(NodeFailed):
                     await self.fleet.ask(self.target.name, _CLIENTS, timeout=1.0)
             else:
-                pause = max(pause, now() - paused_since)
-                paused_since, unpaused_at = inf, asked
-            if (pause and not paused) or now() >= look_at:
+                longest, unpaused_at = max(longest, now() - unpaused_at), now()
+            was_paused |= paused
+            if (was_paused and not paused) or now() >= look_at:
                 looked = now()
                 job, jobs = await self._jobs()
                 if job is None:
                     job = await self.by_owner()
                 if job.ended or now() > end:
-                    return await self._both_ends(job._replace(paused=pause))
+                    return await self._both_ends(job._replace(paused=max(longest, now() - unpaused_at)))
                 look_at = now() + max(_LOOK, 4 * (now() - looked))
                 if not job.stuck:
                     waiting_since = now()
@@ -139,7 +150,8 @@ class JobWindow(Window):
                     self.starved = True
                     await self.ask(self.source, CANCEL)
             # A job that takes long waits for a child process, maybe for minutes.
-            await asyncio.sleep(SHORT_PAUSE if now() - start < 1 else 4 * SHORT_PAUSE)
+            between = SHORT_PAUSE if now() - start < 1 else 4 * SHORT_PAUSE
+            await asyncio.sleep(SHORT_PAUSE / 5 if paused else between)
 
     async def cancel(self) -> None:
         """End the job, unless another one of the source runs: cancelling ends all of a node."""
@@ -185,45 +197,62 @@ def _joined(source: str, target: str) -> str:
 
 
 class Pace(JobPace):
-    """How much a job may have, so that a writer does not wait longer than 100 ms for it.
+    """How much a job may have, by how long it blocks the clients of its source.
 
-    A job pauses all writes of its source until the target has saved that the slots are its own, and then the
-    source deletes the keys: measured 2 to 60 ms for 1 to 1,365 slots, and about 5 ms per 1,000 keys. The
-    first part does not depend on the job, and a busy disk makes it longer: so only what comes on top of it
-    makes jobs smaller, and not below a size that helps.
+    Each job waits about 100 ms for the servers' ticks. At its end the source pauses all writes for some 15
+    ms, and then deletes the keys in one go: 1 to 2 ms per 1,000 keys, and 9 ms if it lists 1,000 ended jobs.
+    Where slots have few keys, jobs are so small that clients hardly notice. Where they have many, such jobs
+    would take minutes and delay calls ten times a second, so there are fewer and larger ones instead.
+
+    The fork and the pause do not depend on the job. Where they take longer than a job should, smaller jobs
+    would only repeat them more often.
     """
 
     alone = False
-    _AIM, _TOO_LONG = 0.04, 0.08
-    _LEAST_SLOTS, _LEAST_KEYS = 50, 500
-    _MOST_SLOTS, _MOST_KEYS = 600, 50_000
+    # The slots of a small job. Jobs are large if these slots hold more keys or bytes, on average.
+    _SMALL_SLOTS, _MANY_KEYS, _MANY_BYTES = 600, 25_000, 50_000_000
+    # The keys of the first job, and the seconds for which a job should block its source.
+    _SMALL, _LARGE = (8_000, 0.05), (25_000, 0.18)
+    # Deleting this many keys adds little to the fork and the pause.
+    _FEW_KEYS = 2_500
+    # Jobs that have to succeed before the next may have twice as many slots again, after one has starved.
+    _RECOVERY = 8
+    # Clients that were blocked for longer, in seconds, get up to half that time to catch up.
+    _NOTICED, _MAX_REST = 0.08, 0.25
 
-    def __init__(self) -> None:
-        """Begin with jobs that are short on a slow machine too."""
-        self.slots = 200
-        self.keys = 6_000
-        self._most_slots = self._MOST_SLOTS
-        self._least_pause = inf
+    def __init__(self, source: View) -> None:
+        """Begin with a job that is short on a slow machine too, and with large values."""
+        by_bytes = max(1, self._MANY_BYTES // key_bytes(source))
+        large = source.keys * self._SMALL_SLOTS > min(self._MANY_KEYS, by_bytes) * len(source.me.slots)
+        self.slots = self._most_slots = COUNT if large else self._SMALL_SLOTS
+        keys, self._aim = self._LARGE if large else self._SMALL
+        self.keys = min(keys, by_bytes)
+        self._least_keys = max(1, self.keys // 16)
+        self._least_pause, self._had_small_job = inf, False
+        self._since_starved = 0
+
+    def cut(self, left: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
+        """Return the slots of the next job; all jobs that `left` needs get equal shares of its keys."""
+        allowed = super().cut(left, keys, served)
+        total = sum(keys.get(slot, 0) for slot in left)
+        share = total / max(1, ceil(total / self.keys))
+        return allowed[: len(first_with(left, keys, share)) + 1]
 
     def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
-        """Take into account that a job with `slots` and `keys` paused writes for at most `paused` seconds."""
-        if paused:  # else it was too short to be seen
-            self._least_pause = min(self._least_pause, paused)
-        more = max(0.0, paused - self._least_pause)
-        full, many = slots >= self.slots, keys >= self.keys // 2
-        if paused > self._TOO_LONG and more > self._AIM:
-            factor = max(0.5, self._AIM / more)
-            if full and self.slots > self._LEAST_SLOTS:
-                self.slots = max(self._LEAST_SLOTS, int(self.slots * factor))
-            if many:
-                self.keys = max(self._LEAST_KEYS, int(self.keys * factor))
-        elif more < self._AIM / 2:
-            if full:
-                self.slots = min(self._most_slots, self.slots * 3 // 2)
-            if many:
-                self.keys = min(self._MOST_KEYS, self.keys * 3 // 2)
+        """Take into account that a job with `keys` took `seconds`, and blocked its source for `paused`."""
+        self.rest = min(paused / 2, self._MAX_REST) if paused > self._NOTICED else 0.0
+        self._since_starved += 1
+        if self._since_starved % self._RECOVERY == 0:
+            self.slots = min(self._most_slots, 2 * self.slots)
+        self._least_pause = min(self._least_pause, paused)
+        self._had_small_job |= keys <= self._FEW_KEYS or slots == 1
+        unavoidable = self._least_pause if self._had_small_job else 0.0
+        room = job_seconds(unavoidable) / max(seconds, 0.001)
+        if keys > self.keys // 4 or room < 1:  # a smaller job shows little
+            room = min(room, max(self._aim, 1.5 * unavoidable) / max(paused, 0.001))
+            wanted = (keys + keys / slots / 2) * room  # `cut` rounds down to whole slots
+            self.keys = max(self._least_keys, self.keys // 4, min(4 * self.keys, int(wanted)))
 
     def starved(self, slots: int) -> None:
         """Take into account that a job with `slots` found no moment in which nothing was written to them."""
-        self._most_slots = max(1, slots // 2)
-        self.slots = min(self.slots, self._most_slots)
+        self.slots, self._since_starved = min(self.slots, max(1, slots // 2)), 0

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Mapping
-from math import inf
 from typing import Literal, Protocol
 
 from clusterboot.deadline import Deadline
@@ -13,21 +12,18 @@ from clusterboot.goal.examine import Goal
 from clusterboot.loop.extra_meets import moved_meets, newcomer_meets, newcomers
 from clusterboot.loop.meets import PAIR_SECONDS
 from clusterboot.loop.new_primaries import Newcomers
+from clusterboot.loop.nudges import Nudges
 from clusterboot.loop.run import Run
 from clusterboot.loop.standstill import Standstill
 from clusterboot.loop.watch import Watch
 from clusterboot.nodes.ports import dials_old_address
 from clusterboot.nodes.views import Views, handshake_addresses
 from clusterboot.plan.steps import Meet, Replicate, connected_groups
-from clusterboot.wire.ask import now
+from clusterboot.wire.ask import ANSWER_SECONDS, now
 
 # The pause between two rounds: as long as the round itself took, on large clusters twice as long, so that
 # the nodes have the time that looking would take; within these bounds in seconds.
 _MIN_PAUSE, _MAX_PAUSE = 0.02, 0.5
-# The share of all pairs that must know each other before a large cluster is nudged.
-_KNOWN_BEFORE_NUDGE = 0.9
-# Seconds between two nudges: if they come sooner, nodes vouch for each other instead of asking.
-_BETWEEN_NUDGES = 2.5
 # Seconds between two extra MEETs of a pair with old addresses in a large cluster: views are old there, and
 # the pair is most likely connected by now.
 _LARGE_PAIR_SECONDS = 60.0
@@ -53,11 +49,13 @@ async def follow(
     # Fresh nodes have no old addresses, and no cluster that newcomers could join.
     if run.topology.extra_meets and not goal.views.fresh:
         helpers.append(ExtraMeets(run, attaching, watch))
-    helpers.append(Nudges(run))
+    helpers.append(Nudges(run.boost))
     deadline = Deadline(patience, bounded=False)
     phases: set[PhaseName] = set()
     while True:
         away = set(watch.away)
+        # While hundreds of nodes on one machine make their links, an answer can take ten seconds.
+        watch.timeout = max(ANSWER_SECONDS, run.boost.high / 2000)
         await watch.look(may_end=not attaching.pending)
         _report(run, watch, phases, attaching=bool(attaching.pending))
         if watch.verdict.ready:
@@ -67,6 +65,7 @@ async def follow(
             return "changed"
         acted = [await helper.after_look(watch) for helper in helpers]
         reached = watch.verdict.links, watch.verdict.complete, -len(attaching.pending), watch.known
+        deadline.seconds = run.boost.handshake_seconds(patience)
         deadline.progress(*reached)
         await standstill.check(reached)
         if deadline.over:
@@ -222,17 +221,3 @@ class ExtraMeets:
                 # In a large cluster the view of a peer may be old, but the number of nodes it knows is new.
                 if watch.small or meet.node not in health.unseen or receiver.known < len(self._nodes):
                     yield meet
-
-
-class Nudges:
-    """Let the nodes of a large cluster ping each other sooner, once most know each other."""
-
-    def __init__(self, run: Run) -> None:
-        self._run = run
-        self._next = 0.0
-
-    async def after_look(self, watch: Watch) -> bool:
-        """Nudge them if it is time."""
-        if watch.known >= _KNOWN_BEFORE_NUDGE * len(watch.views) ** 2 and now() > self._next:
-            self._next = now() + _BETWEEN_NUDGES if await self._run.boost.nudge() else inf
-        return False

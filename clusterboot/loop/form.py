@@ -41,7 +41,9 @@ async def form(run: Run, goal: Goal) -> Goal:
         views = goal.views
         local_steps = [step for step in goal.plan.steps if not isinstance(step, Meet | Replicate | MoveSlots)]
         await run.actor.send(local_steps, views)
-        if meets := run.meets.not_recently_sent(goal.plan.meets, 0.0 if stuck else wait):
+        if meets := run.meets.not_recently_sent(
+            goal.plan.meets, 0.0 if stuck else boost.handshake_seconds(wait)
+        ):
             run.report(Phase("meet", _describe(meets)))
             await run.actor.send(meets, views, again=again)
         # Sends REPLICATE to each replica as soon as it knows its primary.

@@ -120,7 +120,7 @@ async def _reset(fleet: Asker, views: Views, boost: Boost, *, flush: bool) -> No
     """Reset nodes again and again, until none has a peer or slots; the caller sets the time limit."""
     await _empty(fleet, views.values(), flush=flush)
     # The nodes serve no slots any more, so short timers are safe, and handshakes expire in one second.
-    wait = handshake_seconds(await boost.lower(views))
+    wait = handshake_seconds(await boost.lower(views, linking=False))
     while True:
         await asyncio.sleep(wait)
         look = await look_at(fleet, views)

@@ -100,7 +100,8 @@ class Standstill:
         if self._run.request.wait or quiet < self._ask_after or now() < self._ask_from:
             return
         problems = await reasons(self._run)
-        certain = all_stay_after((*failed_steps(self._run), *problems), self._handshake)
+        handshake = self._run.boost.handshake_seconds(self._handshake)
+        certain = all_stay_after((*failed_steps(self._run), *problems), handshake)
         if quiet >= certain:
             raise out_of_time(self._run, problems)
         self._ask_after = min(certain, quiet * _LONGER)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from statistics import median
 
 from clusterboot.diagnosis.verdict import Judge
 from clusterboot.errors import Problem
@@ -16,7 +17,17 @@ from clusterboot.loop.look import MAX_FULL_REPLIES, Look, look_with
 from clusterboot.loop.survey import SMALL, misconf, role_fields, with_links, with_peers
 from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.views import View, Views
-from clusterboot.wire.ask import CLUSTER_INFO, CLUSTER_NODES, PING, REPLICATION, ROLE, Asker, now, text
+from clusterboot.wire.ask import (
+    ANSWER_SECONDS,
+    CLUSTER_INFO,
+    CLUSTER_NODES,
+    PING,
+    REPLICATION,
+    ROLE,
+    Asker,
+    now,
+    text,
+)
 from clusterboot.wire.replies import Command, Reply, raise_errors
 
 # A round on a large cluster reads about this many lines of CLUSTER NODES, and at least this many nodes.
@@ -30,7 +41,8 @@ class Watch:
 
     `views` has the newest view of every node, `away` the nodes that did not answer the last time, and
     `verdict` is that of the last look, which `began` at that time (loop time). Only CLUSTER INFO, CLUSTER
-    NODES and INFO replication are read again; other fields stay as in the first look.
+    NODES and INFO replication are read again; other fields stay as in the first look. `answer_seconds` is the
+    median time that nodes took to answer in the last look, `timeout` how long a node may take.
     """
 
     def __init__(self, fleet: Asker, views: Views, judge: Judge) -> None:
@@ -41,6 +53,9 @@ class Watch:
         self.away: Mapping[str, Problem] = {}
         self.verdict = judge.verdict(views)
         self.began = now()
+        self.answer_seconds = 0.0
+        self._answered: dict[str, float] = {}  # when each node first answered in the last look
+        self.timeout = ANSWER_SECONDS
         self.small = len(views) <= SMALL
         self._restarted = {name for name, view in views.items() if view.restarted}
         self._complete: set[str] = set()
@@ -64,7 +79,9 @@ class Watch:
         be complete.
         """
         self.began = now()
+        self._answered.clear()
         look = await (self._read(self.views) if self.small else self._read_some())
+        self.answer_seconds = median(self._answered.get(name, now()) for name in self.views) - self.began
         ends = may_end and not self.small and self._promising
         if ends:
             look = await self._read(self.views)
@@ -115,7 +132,8 @@ class Watch:
     async def _glance(self, name: str) -> View:
         view = self.views[name]
         more = () if view.in_sync and not view.me.replica else (_link_command(view),)
-        cluster, *link = await self._fleet.ask(name, CLUSTER_INFO, *more)
+        cluster, *link = await self._fleet.ask(name, CLUSTER_INFO, *more, timeout=self.timeout)
+        self._answered[name] = now()
         raise_errors(name, cluster)
         view = replace(view, cluster=parse_fields(text(cluster)))
         return _with_link(view, *link) if link else view
@@ -128,7 +146,8 @@ class Watch:
             async with gate:
                 pings = (PING,) if view.misconf else ()
                 looks = CLUSTER_INFO, CLUSTER_NODES, _link_command(view), *pings
-                cluster, nodes, link, *ping = await self._fleet.ask(name, *looks)
+                cluster, nodes, link, *ping = await self._fleet.ask(name, *looks, timeout=self.timeout)
+                self._answered.setdefault(name, now())
                 view = _with_link(with_peers(self._fleet, view, cluster, nodes), link)
                 view = replace(view, misconf=misconf(ping[0])) if ping else view
                 return await with_links(self._fleet, view, nodes) if name in self._restarted else view

@@ -5,7 +5,7 @@ the primary's repl-diskless-sync-delay, and on Valkey 9 for the replica's once-a
 from the socket (repl-diskless-load). While timeouts are low elections are off: a node that stalls briefly
 would count as failed.
 
-On a cluster that serves, only a new primary has low timers, while it joins (`loop/new_primaries`). Three more
+On a cluster that serves, only a new primary has low timers, while it joins (`loop/new_primaries`). Four more
 settings are held:
     elections off    on a replica that is sent to another shard, until its sync is done: what it holds until
                      then is the old shard's (cluster-replica-no-failover, since Redis 5.0)
@@ -13,6 +13,8 @@ settings are held:
                      the last taker, with a full sync each (cluster-allow-replica-migration, since Redis 6.2)
     load counted     on all primaries with slots, for a minute (cluster-slot-stats-enabled, since Redis 8.2
                      and Valkey 8.0)
+    short job log    on the source of a large move by jobs of Valkey 9: it goes through its list of ended jobs
+                     for each key that it deletes (cluster-slot-migration-log-max-len)
 
 A node's own values are packed into one number, the mark, which is set as its cluster-migration-barrier: any
 later run on any machine can restore them. The only effect of such a high barrier is that no replica migrates.
@@ -23,6 +25,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
+from clusterboot.nodes.timeouts import ENDING, high_timeout
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.topology import Topology
 
@@ -33,33 +36,24 @@ NO_FAILOVER = "cluster-replica-no-failover"
 BARRIER = "cluster-migration-barrier"
 MIGRATION = "cluster-allow-replica-migration"
 COUNTING = "cluster-slot-stats-enabled"
+JOB_LOG = "cluster-slot-migration-log-max-len"
 
 # Set in this order, restored in reverse, where a server cannot set all in one step: a node never has a low
 # timeout without the mark or with elections on.
-SETTINGS = (BARRIER, COUNTING, MIGRATION, NO_FAILOVER, DELAY, LOAD, TIMEOUT)
+SETTINGS = (BARRIER, JOB_LOG, COUNTING, MIGRATION, NO_FAILOVER, DELAY, LOAD, TIMEOUT)
 
 # The servers' defaults, in the order in which a user should set them.
 DEFAULTS = {TIMEOUT: "15000", DELAY: "5", LOAD: "disabled", NO_FAILOVER: "no"}
 
-# How long a nudge lasts: nodes decide every 100 ms which nodes to ping (clusterCron).
-NUDGE_SECONDS = 0.25
-
-# The last digits of every lowered timeout in ms: they distinguish it from one that a user has set since then.
-# Alone they prove nothing, since a user may have such a timeout.
-_ENDING = 37
-
 # The timeout in ms with which a new primary answers clients 0.5 s after it knows the slots of another
 # primary, the shortest possible; and the seconds after which it gets that timeout: it looks every 100 ms.
-REJOIN, REJOIN_SECONDS = 400 + _ENDING, 0.45
-
-# With up to this many nodes, links are made so fast that one low timeout is enough.
-_MAX_NODES_WITHOUT_NUDGE = 80
+REJOIN, REJOIN_SECONDS = 400 + ENDING, 0.45
 
 Settings = Mapping[str, str]
 
 # The values that a run sets, in the order of `SETTINGS`. Those of the other settings depend on the node.
 _LOW = {NO_FAILOVER: "yes", DELAY: "0", LOAD: "on-empty-db"}
-_BORROWED = {MIGRATION: "no", **_LOW}
+_BORROWED = {JOB_LOG: "10", MIGRATION: "no", **_LOW}
 
 # What a server may count for its slots except load, and the value with which it counts load too, both as the
 # server spells them. Memory can only be counted from the server's start: once switched off, it stays off.
@@ -71,9 +65,8 @@ _COUNTED = {"no": "", "net": "cpu net", "mem": "cpu mem", "net mem": "yes"}
 # field counts most. A lowered node with the servers' defaults has
 #     1_100_000_000 + (((15_000 * 32 + 5) * 8 + 1) * 2 + 1) * 2 + 1 = 1_115_360_167
 #
-# Earlier versions may have left marks on nodes, so a new setting becomes the first field, which is 0 in
-# these. There is room for it in `_HELD_MARK` only: marks stay below 2**31, the limit of
-# cluster-migration-barrier.
+# Earlier versions may have left marks on nodes, so a new setting gets a new kind of mark in a range of its
+# own, as `_JOB_LOG_MARK` has. Marks stay below 2**31, the limit of cluster-migration-barrier.
 _Values = range | tuple[str | None, ...]
 _LOWERED_MARK: dict[str, _Values] = {
     TIMEOUT: range(1_000_000),
@@ -88,8 +81,11 @@ _HELD_MARK: dict[str, _Values] = {
     MIGRATION: (None, "yes"),
     NO_FAILOVER: (None, "no"),
 }
-# The lowest mark of each kind: far above any barrier that has an effect.
-_LOWEST, _LOWEST_HELD = 1_100_000_000, 60_000_000
+_JOB_LOG_MARK: dict[str, _Values] = {JOB_LOG: ("1000",), **_HELD_MARK}
+# The lowest mark of each kind: far above any barrier that has an effect. No range has a number that users
+# choose to mean 'never', such as 99,999,999 or 1,000,000,000.
+_LOWEST = 1_100_000_000
+_MARKS = ((_LOWEST, _LOWERED_MARK), (60_000_000, _HELD_MARK), (620_000_000, _JOB_LOG_MARK))
 
 
 def _position(value: str | None, values: _Values) -> int | None:
@@ -101,7 +97,7 @@ def _position(value: str | None, values: _Values) -> int | None:
 
 def encode_mark(own: Settings) -> str | None:
     """Return the mark that `own` values are packed into, or None where one is missing or does not fit."""
-    lowest, fields = (_LOWEST, _LOWERED_MARK) if TIMEOUT in own else (_LOWEST_HELD, _HELD_MARK)
+    lowest, fields = _MARKS[0 if TIMEOUT in own else 2 if JOB_LOG in own else 1]
     own = {DELAY: "0", **own}  # a node that does not report its delay keeps it
     packed = 0
     for setting, values in fields.items():
@@ -114,7 +110,7 @@ def encode_mark(own: Settings) -> str | None:
 
 def _unpack(mark: str) -> dict[str, str]:
     """Return the own values that are packed into `mark`; empty if it is not a mark."""
-    for lowest, fields in ((_LOWEST, _LOWERED_MARK), (_LOWEST_HELD, _HELD_MARK)):
+    for lowest, fields in _MARKS:
         own, rest = {}, number(mark) - lowest
         for setting, values in reversed(fields.items()):
             rest, position = divmod(rest, len(values))
@@ -144,7 +140,7 @@ def decode_mark(config: Settings) -> dict[str, str] | None:
 
 def is_low(timeout: str) -> bool:
     """Whether a boost has set such a timeout."""
-    return number(timeout) % 100 == _ENDING
+    return number(timeout) % 100 == ENDING
 
 
 def _is_borrowed(setting: str, config: Settings) -> bool:
@@ -157,24 +153,16 @@ def _is_borrowed(setting: str, config: Settings) -> bool:
 def lowered(count: int) -> dict[str, str]:
     """Return the settings to lower on `count` nodes, without the mark.
 
-    A node pings each other one every half timeout: that is how fast roles spread. With a timeout too low for
-    their number, nodes are busy with pings and flag healthy nodes as failing, and a handshake that takes
-    longer than the timeout starts again: 150 Redis 7.0 nodes on 2 cores took 8 s with a high timeout while
-    links were made, 14 s with 4.5 s, and repeated handshakes for 80 s with 2.5 s. So large clusters are
-    nudged later (`Boost.nudge`).
+    A node pings each other one every half timeout: that is how fast roles spread. Large clusters would be
+    overloaded by that. They get a high timeout (`timeouts`), and are nudged later (`loop/nudges`).
     """
-    timeout = 300 if count <= 16 else 900 if count <= _MAX_NODES_WITHOUT_NUDGE else 14_000
-    return {**_LOW, TIMEOUT: str(timeout + _ENDING)}
-
-
-def nudged(count: int) -> int | None:
-    """Return the timeout in ms with which `count` nodes ping each other at once; None: not needed."""
-    return None if count <= _MAX_NODES_WITHOUT_NUDGE else 2000 + _ENDING
+    timeout = high_timeout(count) or (300 if count <= 16 else 900) + ENDING
+    return {**_LOW, TIMEOUT: str(timeout)}
 
 
 def eased(timeout: int) -> int:
     """Return four times the `timeout` in ms, for nodes that are too busy for `timeout`."""
-    return timeout // 100 * 400 + _ENDING
+    return timeout // 100 * 400 + ENDING
 
 
 def handshake_seconds(node_timeout: float) -> float:
@@ -198,31 +186,33 @@ def own_values(view: View, config: Settings) -> dict[str, str]:
     return {setting: config[setting] for setting in (BARRIER, DELAY, TIMEOUT, *switches) if setting in config}
 
 
-def own_to_hold(config: Settings, *, elections: bool, migration: bool, counting: bool) -> dict[str, str]:
+def own_to_hold(
+    config: Settings, *, elections: bool, migration: bool, counting: bool, job_log: bool = False
+) -> dict[str, str]:
     """Return a node's own values of the settings to hold, and of the barrier; empty: nothing to hold.
 
-    What another run holds stays held, and this run restores it then. Settings that the user has switched off,
-    or that the server does not have, are left out.
+    What another run holds stays held, and this run restores it then. Settings that the user has switched off
+    or changed, or that the server does not have, are left out.
     """
     original = {**config, **values_to_restore(config)}
     held = decode_mark(config) or {}
-    asked = {NO_FAILOVER: elections, MIGRATION: migration, COUNTING: counting}
+    asked = {NO_FAILOVER: elections, MIGRATION: migration, COUNTING: counting, JOB_LOG: job_log}
     settings = [setting for setting in asked if setting in original and (asked[setting] or setting in held)]
-    own = {setting: original[setting] for setting in settings if original[setting] in _HELD_MARK[setting]}
+    own = {setting: original[setting] for setting in settings if original[setting] in _JOB_LOG_MARK[setting]}
     return {**own, BARRIER: original[BARRIER]} if own and BARRIER in original else {}
 
 
-def to_lower(own: Settings, timeout: float) -> dict[str, str] | None:
+def to_lower(own: Settings, timeout: float, high: int = 0) -> dict[str, str] | None:
     """Return everything to set on a node for `timeout` ms at most, or None where its own values do not fit.
 
     Always all settings: even if another run restores at the same moment, the node never has a low timeout
-    without its mark and with elections on.
+    without its mark and with elections on. The timeout is higher than the node's own only up to `high`.
     """
     mark = encode_mark(own)
     if mark is None or TIMEOUT not in own:
         return None
     low = {setting: value for setting, value in _LOW.items() if setting in own}
-    return {BARRIER: mark, **low, TIMEOUT: str(min(timeout, number(own[TIMEOUT])))}
+    return {BARRIER: mark, **low, TIMEOUT: str(min(timeout, max(number(own[TIMEOUT]), high)))}
 
 
 def counts_load(config: Settings) -> bool:
@@ -251,6 +241,15 @@ def to_hold(own: Settings, config: Settings, counting: str) -> dict[str, str] | 
     held = {**_BORROWED, COUNTING: load, BARRIER: mark}
     values = {**values_to_restore(config), **{setting: held[setting] for setting in own}}
     return {setting: values[setting] for setting in SETTINGS if setting in values}
+
+
+def what_is_borrowed(own: Settings) -> str:
+    """Return what a node has in place of its `own` values, for a message; of several, the most important."""
+    if TIMEOUT in own:
+        return "lowered settings, with elections off"
+    if own.keys() & {NO_FAILOVER, MIGRATION}:
+        return "elections or replica migration off"
+    return "load counted by slot" if COUNTING in own else f"a lower {JOB_LOG}"
 
 
 def lowered_without_mark(config: Settings) -> bool:

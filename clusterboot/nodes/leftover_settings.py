@@ -8,7 +8,6 @@ from clusterboot.command_lines import UP
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.nodes.borrowed import (
     BARRIER,
-    COUNTING,
     DEFAULTS,
     NO_FAILOVER,
     TIMEOUT,
@@ -16,31 +15,24 @@ from clusterboot.nodes.borrowed import (
     is_mark,
     lowered_nodes,
     lowered_without_mark,
+    what_is_borrowed,
 )
-from clusterboot.nodes.views import Views
+from clusterboot.nodes.views import Views, grouped
 from clusterboot.wording import agree, clause, count, join_words, shortened
 
 
 def lowered_by_other_runs(views: Views) -> Iterator[Problem]:
     """Yield a warning if nodes have lowered settings of another run."""
-    marks = {name: decode_mark(views[name].config) or {} for name in lowered_nodes(views)}
-    lowered = [name for name, own in marks.items() if TIMEOUT in own]
-    counting = [name for name, own in marks.items() if own.keys() == {BARRIER, COUNTING}]
-    held = [name for name in marks if name not in lowered + counting]
-    for kind, names in (
-        ("lowered settings, with elections off", lowered),
-        ("elections or replica migration off", held),
-        ("load counted by slot", counting),
-    ):
-        if names:
-            yield warning(
-                "lowered-timers-found",
-                f"{count(len(names), 'node has', 'nodes have')} {kind}, set by a run that is still active or "
-                f"was interrupted: {shortened(names)}.",
-                names[0],
-                hint=f"if no other run is active, '{UP}' restores them",
-                kind=Kind.SETTINGS_LOWERED,
-            )
+    owns = ((name, decode_mark(views[name].config) or {}) for name in lowered_nodes(views))
+    for what, names in grouped((what_is_borrowed(own), name) for name, own in owns).items():
+        yield warning(
+            "lowered-timers-found",
+            f"{count(len(names), 'node has', 'nodes have')} {what}, set by a run that is still active or "
+            f"was interrupted: {shortened(names)}.",
+            names[0],
+            hint=f"if no other run is active, '{UP}' restores them",
+            kind=Kind.SETTINGS_LOWERED,
+        )
 
 
 def changed_by_users(views: Views) -> Iterator[Problem]:

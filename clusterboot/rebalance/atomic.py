@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, replace
 from typing import ClassVar
@@ -14,6 +15,7 @@ from clusterboot.jobs.running import running_jobs
 from clusterboot.jobs.running import window as window_of
 from clusterboot.jobs.valkey import max_ranges
 from clusterboot.loop.node_keys import count_keys, databases
+from clusterboot.nodes.borrowed import JOB_LOG
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.copy_pace import Pace
 from clusterboot.rebalance.conflicting_values import ConflictingValues
@@ -21,6 +23,7 @@ from clusterboot.rebalance.copying import CopyMover, ReportArriving, WindowState
 from clusterboot.rebalance.functions import conflicts, libraries
 from clusterboot.rebalance.measure import cannot_copy, cannot_log_in
 from clusterboot.rebalance.successors import Successors
+from clusterboot.results import Transfer
 from clusterboot.slots import Slots
 from clusterboot.wire.ask import Asker, now, until
 
@@ -30,6 +33,23 @@ _MAX_COPIED = 50
 _PAUSES = (0.25, 0.5, 0.0)
 # Max seconds in which a target ends its job with a source that has died.
 _LINGERS = 5.0
+# A job that has found no moment without writes is split if it has more keys: copying them would take longer
+# than waiting for another job.
+_MAX_COPIED_KEYS = 20_000
+# With more keys to move, a full log of ended jobs costs seconds.
+_MANY_KEYS = 200_000
+
+
+def slowed_by_job_logs(transfers: Sequence[Transfer], views: Views) -> list[str]:
+    """Return the sources that send so many keys by jobs that their logs of ended jobs should be short.
+
+    A target keeps its log: that shows whether it has taken the slots of a job that failed at the source.
+    """
+    keys: Counter[str] = Counter()
+    for transfer in transfers:
+        keys[transfer.step.node] += transfer.keys if transfer.method == "atomic" else 0
+    sources = keys.keys() - {transfer.step.peer for transfer in transfers}
+    return sorted(name for name in sources if keys[name] > _MANY_KEYS and JOB_LOG in views[name].config)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,10 +71,12 @@ class JobMover:
         """Move one window from `source`, which serves it; `sent` gets the number of keys that were in it.
 
         `pace` learns how long that took. Waits while the source saves its data. Slots are copied if their job
-        fails three times, or finds no moment without writes. Raises Refused when slots are open (an operator
-        moves some by hand) or are in another job; NodeFailed when a node refuses the job, does not answer, or
-        the job fails and the slots cannot be copied: the slots that have not moved yet then stay at the
-        source. When cancelled, it gives the job some seconds to finish, and then cancels it.
+        fails three times, or has few keys and finds no moment without writes; a larger such job is split.
+        Raises Refused when slots are open (an operator moves some by hand) or are in another job; NodeFailed
+        when a node refuses the job, does not answer, or the job fails and the slots cannot be copied: the
+        slots that have not moved yet then stay at the source.
+
+        When cancelled, it gives the job some seconds to finish, and then cancels it.
         """
         before = await databases(self.fleet, target)
 
@@ -93,10 +115,12 @@ class JobMover:
         if job.moved:
             return keys
         full = "OOM" in job.message
-        forbidden = [] if full else await cannot_copy(self.fleet, source, target, slots)
-        if not (full or forbidden):
+        divisible = window.starved and len(slots) > 1
+        copies = not (full or (divisible and keys > _MAX_COPIED_KEYS))
+        forbidden = await cannot_copy(self.fleet, source, target, slots) if copies else []
+        if copies and not forbidden:
             await self._copy(source, target, slots, sent)
-        elif window.starved and len(slots) > 1:
+        elif divisible:
             # Fewer slots are written to less often, so that there is a moment without unsent writes.
             self.pace.starved(len(slots))
             await one_by_one(*slots.take(len(slots) // 2))
@@ -106,6 +130,7 @@ class JobMover:
 
     async def _run_job(self, window: Window, keys: int) -> Job:
         """Try to move a window three times, and return the last job; NodeFailed if its user lacks a right."""
+        await asyncio.sleep(self.pace.rest)
         for pause in _PAUSES:
             start = now()
             job = await window.run()

@@ -35,6 +35,7 @@ from clusterboot.plan.steps import (
     TakeOver,
     connected_groups,
 )
+from clusterboot.rebalance.atomic import slowed_by_job_logs
 from clusterboot.rebalance.balance import read
 from clusterboot.rebalance.detach import detach, was_interrupted
 from clusterboot.rebalance.epoch_bump import end_disputes
@@ -306,6 +307,9 @@ class Rebalance(NoRebalance):
         ids = {views[name].id for name in emptied}
         held = [*emptied, *(name for name, view in views.items() if view.me.primary in ids)]
         await run.boost.hold(held, migration=True)
+        if run.request.boost and run.topology.boost:
+            # Restored once the cluster is Ready again: a source may die, and its replica finish the move.
+            await run.boost.hold(slowed_by_job_logs(transfers, views), job_log=True)
         await self._mover.run(transfers, views)
         # A replica that learns of the last slot only after its release would still follow that target.
         for step in steps:

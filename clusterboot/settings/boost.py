@@ -8,19 +8,20 @@ in a mark, so any later run can restore them (`restore`); a helper process does 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from math import inf
+from statistics import median
 from typing import Protocol
 
 from clusterboot.command_lines import STATUS, UP
 from clusterboot.errors import Kind, NodeFailed, Problem, node_problem, warning
-from clusterboot.nodes import borrowed
-from clusterboot.nodes.borrowed import BARRIER, COUNTING, DELAY, LOAD, TIMEOUT, Settings, decode_mark
+from clusterboot.nodes import borrowed, timeouts
+from clusterboot.nodes.borrowed import BARRIER, DELAY, JOB_LOG, LOAD, TIMEOUT, Settings, decode_mark
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.results import BoostReport
 from clusterboot.settings.restore import Configurator, Restoring
-from clusterboot.wire.ask import CLUSTER_INFO, SHORT_PAUSE, Asker, text, until
+from clusterboot.wire.ask import CLUSTER_INFO, SHORT_PAUSE, Asker, now, text, until
 from clusterboot.wording import count, shortened
 
 # Max seconds for restoring what an interrupted run left lowered in a cluster that serves.
@@ -61,6 +62,9 @@ class Boost:
         self._left_lowered: dict[str, bool] = {}
         self._restored: set[str] = set()
         self._low_values: dict[str, str] = {}  # the values of the lowered timers
+        self.high = 0  # the timeout in ms of nodes that are many or busy, even if their own is lower
+        self._too_low: set[str] = set()  # nodes that may have a lower timeout than that
+        self._in_force: dict[str, str] = {}  # the timeout that each node was given last
         self._reason: str | None = None  # why a node was not lowered
         self.warnings: list[Problem] = []
         self.not_restored: Problem | None = None
@@ -74,6 +78,10 @@ class Boost:
         """Whether there is something to restore."""
         return bool(self._lowered or self._held) or any(self._left_lowered.values())
 
+    def handshake_seconds(self, least: float) -> float:
+        """Return how long a handshake lives: `least` seconds, or longer once timeouts were raised."""
+        return max(least, borrowed.handshake_seconds(self.high / 1000))
+
     async def _start_helper(self) -> str | None:
         """Start the helper, if there is one; returns why it cannot be started, or None."""
         try:
@@ -83,21 +91,29 @@ class Boost:
             return f"no helper process can be started: {failed.strerror or failed}"
         return None
 
-    async def lower(self, views: Mapping[str, View]) -> float:
+    async def lower(self, views: Mapping[str, View], *, linking: bool = True) -> float:
         """Lower the timers of all nodes; returns the node timeout now in force, in seconds.
 
-        A node that refuses it keeps its own values, and the report names it.
+        A node that refuses it keeps its own values, and the report names it. Only nodes that are `linking`
+        to each other may need a high timeout.
         """
         if why := await self._start_helper():
             self._reason = why
             return max(view.node_timeout for view in views.values())
-        self._low_values = borrowed.lowered(len(views))
+        linked = len(views) if linking else 0
+        self._low_values, self.high = borrowed.lowered(linked), timeouts.high_timeout(linked)
         timeout = int(self._low_values[TIMEOUT])
-        lowering = (self._lower(view, self._lowered, timeout) for view in views.values())
-        in_force = await asyncio.gather(*lowering)
+        start = now()
+
+        async def lower_node(view: View) -> tuple[float, float]:
+            return await self._lower(view, self._lowered, timeout), now() - start
+
+        in_force, seconds = zip(*await asyncio.gather(*map(lower_node, views.values())), strict=True)
+        # Once nodes have flagged each other as failing, a higher timeout only makes the flags last longer.
+        await self.keep_up(timeouts.expected_answer_seconds(linked, median(seconds)), ())
         if not any(LOAD in own for own in self._lowered.values()):
             del self._low_values[LOAD]
-        return max(in_force)
+        return max(*in_force, self.high / 1000)
 
     async def lower_again(self, views: Iterable[View]) -> None:
         """Lower the timers of nodes that have restarted with their own; nothing if none was lowered."""
@@ -110,11 +126,12 @@ class Boost:
             # One command reads all values, and one sets them: another run may change them at this moment.
             current, _ = await self._configure.read(view.name)
             own = borrowed.own_values(view, current)
-            wanted = borrowed.to_lower(own, most)
+            wanted = borrowed.to_lower(own, most, self.high)
             if wanted is None:
                 key = borrowed.too_large(own) or TIMEOUT
                 self._reason = f"{view.name} has {key} {own.get(key, 'hidden')}, which a mark cannot keep"
                 return view.node_timeout
+            self._in_force[view.name] = wanted[TIMEOUT]
             refused = await self._borrow(owns, view.name, own, wanted)
         except NodeFailed as failed:
             self._reason = failed.problems[0].message
@@ -134,44 +151,56 @@ class Boost:
             del owns[name]
         return refused
 
-    async def nudge(self) -> bool:
-        """Let every node of a large cluster ping almost all others at once; False if it is not large.
+    async def keep_up(self, answer_seconds: float, away: Iterable[str]) -> None:
+        """Raise the timeouts if nodes that need `answer_seconds` for an answer are too busy for them.
+
+        Nodes that have missed a raise or the end of a nudge get it now, unless they are `away`.
+        """
+        if not self._lowered:
+            return
+        if high := timeouts.raised(int(self._low_values[TIMEOUT]), answer_seconds):
+            self._too_low |= self._lowered.keys() if high > self.high else set()
+            self.high, self._low_values[TIMEOUT] = high, str(high)
+        await self._set_timeouts(self._too_low.intersection(self._lowered).difference(away), self.high)
+
+    async def nudge(self, names: Collection[str]) -> float | None:
+        """Let nodes with the high timeout ping all others; returns how long that took, or None if none did.
 
         A ping carries roles. A node pings each node that no other has vouched for during half its timeout
         (clusterProcessGossipSection renews pong_received). With a constantly low timeout all vouch for all,
-        and a view can stay stale for minutes. A timeout that is lowered for a fraction of a second, after
-        some quiet seconds, makes the nodes ping.
+        and a view can stay stale for minutes. A timeout that is lowered for a fraction of a second makes the
+        node ping.
         """
-        low = borrowed.nudged(len(self._names))
-        if low is None or not self._lowered:
-            return False
-        usual = int(self._low_values[TIMEOUT])
-
-        async def nudge_node(name: str) -> None:
-            await self._set_again(name, low, expected=usual)
-            await asyncio.sleep(borrowed.NUDGE_SECONDS)
-            await self._set_again(name, usual, expected=low)
-
-        await asyncio.gather(*map(nudge_node, self._above(low)))
-        return True
+        names = [name for name in names if name in self._lowered]
+        if not (names and self.high):
+            return None
+        await self._set_timeouts(names, timeouts.NUDGE)
+        self._too_low.update(names)
+        start = now()
+        await asyncio.sleep(timeouts.NUDGE_SECONDS)
+        await self._set_timeouts(names, self.high)
+        return now() - start
 
     async def ease(self) -> float | None:
-        """Raise the lowered timeouts fourfold: nodes without enough CPU lose their links.
+        """Raise low timeouts fourfold: nodes without enough CPU lose their links.
 
-        Returns the node timeout then in force, in seconds, or None if none was lowered.
+        Returns the node timeout then in force, in seconds, or None if none was low.
         """
         usual = int(self._low_values.get(TIMEOUT, "0"))
         timeout = borrowed.eased(usual)
-        easing = (self._set_again(name, timeout, expected=usual) for name in self._above(usual))
-        in_force = await asyncio.gather(*easing)
+        low = [name for name, own in self._lowered.items() if number(own[TIMEOUT]) > usual and not self.high]
+        in_force = await self._set_timeouts(low, timeout)
         if not any(in_force):
             return None
         self._low_values[TIMEOUT] = str(timeout)
         return max(in_force) / 1000
 
-    def _above(self, timeout: int) -> list[str]:
-        """Return the lowered nodes whose own timeout is higher than `timeout`, in ms."""
-        return [name for name, own in self._lowered.items() if number(own[TIMEOUT]) > timeout]
+    async def _set_timeouts(self, names: Collection[str], timeout: int) -> list[int]:
+        """Do `_set_again` on several nodes; returns the results of those that have answered."""
+        in_force = await asyncio.gather(*(self._set_again(name, timeout) for name in names))
+        answered = {name: ms for name, ms in zip(names, in_force, strict=True) if ms is not None}
+        self._too_low -= answered.keys()
+        return [*answered.values()]
 
     async def lower_newcomers(self, views: Iterable[View]) -> list[str]:
         """Lower all but the timeout of new primaries of a cluster that serves; returns which have taken it.
@@ -190,7 +219,7 @@ class Boost:
         Returns whether that is its own one again.
         """
         own = number(self._held[name][TIMEOUT])
-        await self._set_again(name, borrowed.REJOIN, expected=own)
+        lowered = await self._set_again(name, borrowed.REJOIN)
 
         async def down() -> bool:
             [reply] = await self._fleet.ask(name, CLUSTER_INFO, timeout=_REJOINS)
@@ -198,26 +227,30 @@ class Boost:
 
         with suppress(NodeFailed):
             await until(down, _REJOINS, SHORT_PAUSE)
-        return await self._set_again(name, own, expected=borrowed.REJOIN) == own
+        return await self._set_again(name, own) == own and lowered != 0
 
-    async def _set_again(self, name: str, timeout: int, *, expected: int) -> int:
-        """Set another timeout and return it, or 0 if it is refused, or the `expected` one is not in force.
+    async def _set_again(self, name: str, timeout: int) -> int | None:
+        """Set another timeout and return it; 0 if it is refused or not changed, None without an answer.
 
-        In the second case another run may have restored the node, which must stay so.
+        It is changed only if a run has set it. Otherwise another run may have restored the node, which must
+        stay so.
         """
         own = self._lowered.get(name) or self._held[name]
-        wanted = borrowed.to_lower(own, timeout)
+        wanted = borrowed.to_lower(own, timeout, self.high)
         assert wanted is not None, "it was lowered before"
         # It is low already, or somebody holds copies by now (`safety/held_copies`).
         wanted.pop(DELAY, None)
         with suppress(NodeFailed, TimeoutError):
             async with asyncio.timeout(_SET_AGAIN_SECONDS):
                 current, _ = await self._configure.read(name)
-                in_force = str(min(expected, number(own[TIMEOUT])))
-                if decode_mark(current) is not None and current[TIMEOUT] == in_force:
-                    _, refused = await self._configure.put(name, wanted)
-                    return 0 if refused else int(wanted[TIMEOUT])
-        return 0
+                present = current.get(TIMEOUT, "")
+                expected = borrowed.is_low(present) or present == self._in_force[name]
+                if decode_mark(current) is None or not expected:
+                    return 0
+                self._in_force[name] = wanted[TIMEOUT]
+                _, refused = await self._configure.put(name, wanted)
+                return 0 if refused else int(wanted[TIMEOUT])
+        return None
 
     async def skip(self, reason: str, views: Mapping[str, View]) -> float:
         """Lower nothing, for `reason`; returns the node timeout now in force, in seconds.
@@ -238,11 +271,17 @@ class Boost:
         return max(in_force)
 
     async def hold(
-        self, names: Iterable[str], *, elections: bool = False, migration: bool = False, counting: str = ""
+        self,
+        names: Iterable[str],
+        *,
+        elections: bool = False,
+        migration: bool = False,
+        counting: str = "",
+        job_log: bool = False,
     ) -> None:
         """Switch elections or replica migration off on nodes that serve (`nodes.borrowed` says what for).
 
-        Or let them count load: `counting` is the value for that, "yes" or "cpu".
+        Or let them count load: `counting` is the value for that, "yes" or "cpu". Or shorten their `job_log`.
 
         `release` or `restore` restores the settings. A node without the setting, or with it off, is skipped.
         Where it cannot be held, `warnings` says why. Raises NodeFailed when a node does not answer.
@@ -254,12 +293,12 @@ class Boost:
             hint = f"should this run be killed, run '{UP}': it restores them"
             message = f"settings of nodes are changed for a while without a helper: {why}."
             self.warnings.append(warning("no-helper", message, hint=hint))
-        holds = (self._hold(name, counting, elections=elections, migration=migration) for name in names)
-        await asyncio.gather(*holds)
+        asked = {"elections": elections, "migration": migration, "job_log": job_log}
+        await asyncio.gather(*(self._hold(name, counting, asked) for name in names))
 
-    async def _hold(self, name: str, counting: str, *, elections: bool, migration: bool) -> None:
+    async def _hold(self, name: str, counting: str, asked: Mapping[str, bool]) -> None:
         current, _ = await self._configure.read(name)
-        own = borrowed.own_to_hold(current, elections=elections, migration=migration, counting=bool(counting))
+        own = borrowed.own_to_hold(current, counting=bool(counting), **asked)
         if current and not own:
             return
         wanted = borrowed.to_hold(own, current, counting)
@@ -273,8 +312,10 @@ class Boost:
             if refused is not None and before is not None and name in self._held:
                 self._held[name] = before
         if refused is not None:
-            what = "elections" if elections else "replica migration"
-            what = "count load" if counting else f"switch {what} off"
+            what = "elections" if asked["elections"] else "replica migration"
+            what = (
+                "count load" if counting else f"lower {JOB_LOG}" if asked["job_log"] else f"switch {what} off"
+            )
             message = f"{name} cannot {what} for a while: {refused}."
             self.warnings.append(warning("not-held", message, name))
 
@@ -314,6 +355,8 @@ class Boost:
             self.not_restored = self._problem(restoring.not_restored)
             return
         self._left_lowered |= dict.fromkeys(self._left_lowered.keys() & set(restoring.names), False)
+        if not self.must_restore:
+            self.not_restored = None  # the nodes that were away are back
         if self._helper is not None and not (self._lowered or self._held):
             self._helper.dismiss()
 
@@ -331,6 +374,8 @@ class Boost:
             self._held.pop(name, None)
             if name in self._lowered:
                 self._given_back[name] = self._lowered.pop(name)
+        if not self._lowered:
+            self.high = 0
 
     def _problem(self, reasons: Mapping[str, str]) -> Problem:
         """Return the problem that nodes are not restored, for `reasons`."""
@@ -339,12 +384,7 @@ class Boost:
         if self._helper is not None and (self._lowered or self._held):
             wait = f"wait for a helper process that still tries; if '{STATUS}' shows them then"
             hint = f"{wait}, {hint}"
-        held = self._held.get(name, {TIMEOUT: ""})
-        what = "elections or replica migration off"
-        if TIMEOUT in held:
-            what = "lowered settings, with elections off"
-        elif COUNTING in held:
-            what = "load counted by slot"
+        what = borrowed.what_is_borrowed(self._held.get(name, {TIMEOUT: ""}))
         message = f"{shortened(list(reasons))} may still have {what}: {self._reason}."
         return node_problem("not-given-back", message, name, hint=hint, kind=Kind.NOT_RESTORED)
 

@@ -27,6 +27,8 @@ PING: Command = ("PING",)
 
 # Seconds between two looks: usually, and while clients are held up.
 PAUSE, SHORT_PAUSE = 0.05, 0.005
+# Seconds that a node has for a reply.
+ANSWER_SECONDS = 5.0
 
 T = TypeVar("T")
 
@@ -87,7 +89,7 @@ def text(reply: Reply) -> str:
 
 
 async def ask_or_raise(
-    fleet: Asker, name: str, *commands: Command, timeout: float = 5.0, spread: bool = False
+    fleet: Asker, name: str, *commands: Command, timeout: float = ANSWER_SECONDS, spread: bool = False
 ) -> list[Reply]:
     """Send commands to a node and return their replies; NodeFailed when it refuses one or does not answer.
 

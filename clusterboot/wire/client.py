@@ -21,7 +21,7 @@ from clusterboot.addresses import is_numeric, is_socket
 from clusterboot.errors import Cause, NodeFailed, Problem
 from clusterboot.topology import Credential, Node, Topology
 from clusterboot.wire import failures
-from clusterboot.wire.ask import now
+from clusterboot.wire.ask import ANSWER_SECONDS, now
 from clusterboot.wire.connection import Connection, exchange
 from clusterboot.wire.pauses import timeout_without_pauses
 from clusterboot.wire.raw import RawConnection
@@ -31,7 +31,6 @@ from clusterboot.wire.tls import tls_context
 from clusterboot.wire.traffic import OnExchange, Record
 
 CONNECT_SECONDS = 3.0
-ANSWER_SECONDS = 5.0
 _MIN_IDLE_SECONDS = 1.0
 _PROBE_SECONDS = 0.3
 # Max seconds to wait for the answer to a greeting: nodes nearby have answered by then.

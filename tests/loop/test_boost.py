@@ -1,4 +1,4 @@
-"""The boost on the model: what is lowered, held, restored and reported; nudging and easing."""
+"""The boost on the model: what is lowered, held, restored and reported; easing."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ from clusterboot.nodes.borrowed import (
     LOAD,
     MIGRATION,
     NO_FAILOVER,
-    NUDGE_SECONDS,
     TIMEOUT,
     decode_mark,
     encode_mark,
@@ -198,20 +197,6 @@ async def test_a_silent_node_delays_a_run_without_boost_for_five_seconds_at_most
     assert fleet.lowered == ["c"]
 
 
-async def test_large_clusters_are_nudged_and_a_node_of_a_lower_timeout_is_not() -> None:
-    many = [f"n{number}" for number in range(81)]
-    fleet = Fleet(many)
-    fleet.nodes["n5"].config[TIMEOUT] = "2037"
-    boost, views = await new_boost(fleet)
-    assert (await boost.nudge()) is False, "before anything is lowered"
-    assert (await boost.lower(views)) == 14.037
-    began = now()
-    assert (await boost.nudge()) is True
-    assert NUDGE_SECONDS <= now() - began < NUDGE_SECONDS + 0.1
-    wanted = {name: ["14037", "2037", "14037"] for name in many} | {"n5": ["2037"]}
-    assert {name: timeouts(fleet, name) for name in many} == wanted
-
-
 async def test_easing_multiplies_timeouts_by_four_up_to_their_own() -> None:
     fleet = Fleet("abc")
     fleet.nodes["b"].config[TIMEOUT] = "5000"
@@ -219,7 +204,6 @@ async def test_easing_multiplies_timeouts_by_four_up_to_their_own() -> None:
     boost, views = await new_boost(fleet)
     assert (await boost.ease()) is None, "before anything is lowered"
     await boost.lower(views)
-    assert (await boost.nudge()) is False, "only large clusters are"
     assert (await boost.ease()) == 1.237
     assert boost.report().settings[TIMEOUT] == "1237"
     assert (await boost.ease()) == 4.837

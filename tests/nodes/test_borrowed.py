@@ -79,9 +79,8 @@ def test_settings_are_lowered_by_the_number_of_nodes() -> None:
     settings = {NO_FAILOVER: "yes", DELAY: "0", LOAD: "on-empty-db", TIMEOUT: "337"}
     assert list(borrowed.lowered(2).items()) == list(settings.items())
     counts = (16, 17, 80, 81, 2000)
-    timeouts = ["337", "937", "937", "14037", "14037"]
+    timeouts = ["337", "937", "937", "14037", "60037"]
     assert [borrowed.lowered(count)[TIMEOUT] for count in counts] == timeouts
-    assert [borrowed.nudged(count) for count in counts] == [None, None, None, 2037, 2037]
     assert [borrowed.eased(timeout) for timeout in (337, 2037, 14037)] == [1237, 8037, 56037]
 
 
@@ -103,6 +102,7 @@ ELECTIONS, LOADING, MIGRATING = {NO_FAILOVER: "no"}, {LOAD: "disabled"}, {MIGRAT
         ("68000004", {BARRIER: "1", COUNTING: "net"}),
         ("72000005", {BARRIER: "1", COUNTING: "mem", **ELECTIONS}),
         ("79999999", {BARRIER: "999999", COUNTING: "net mem", **ELECTIONS, **MIGRATING}),
+        ("620000006", {BARRIER: "1", borrowed.JOB_LOG: "1000", **MIGRATING}),
     ],
 )
 def test_marks_that_earlier_versions_left_keep_their_meaning(mark: str, own: dict[str, str]) -> None:
@@ -163,6 +163,21 @@ def test_held_settings_are_restored_and_no_others_change(
     assert held(held(config, elections=False, migration=False, counting=word)) == held(config, counting=word)
 
 
+@pytest.mark.parametrize(("own", "short"), [("1000", "10"), ("50", "50"), ("10", "10")])
+def test_only_a_job_log_of_the_default_length_is_shortened(own: str, short: str) -> None:
+    config = held({**SERVING, borrowed.JOB_LOG: own}, elections=False)
+    to_keep = borrowed.own_to_hold(config, elections=False, migration=False, counting=False, job_log=True)
+    changed = config | borrowed.to_hold(to_keep, config, "")
+    assert (changed[borrowed.JOB_LOG], changed[MIGRATION]) == (short, "no")
+    assert changed | borrowed.values_to_restore(changed) == {**SERVING, borrowed.JOB_LOG: own}
+
+
+def test_a_timeout_is_higher_than_the_nodes_own_only_up_to_the_high_one() -> None:
+    own = {**OWN, TIMEOUT: "5000"}
+    timeouts = [borrowed.to_lower(own, 30_037, high)[TIMEOUT] for high in (0, 14_037, 60_037)]
+    assert timeouts == ["5000", "14037", "30037"]
+
+
 @given(ANY_OWN)
 def test_holding_restores_lowered_timers_in_the_same_step(own: dict[str, str]) -> None:
     config = held({**lowered(own), MIGRATION: "yes"})
@@ -197,6 +212,7 @@ def test_the_mark_is_set_first_and_restored_last() -> None:
         {**held(SERVING, migration=False), NO_FAILOVER: "no", MIGRATION: "no"},
         {**held(SERVING, elections=False), MIGRATION: "yes", COUNTING: "yes"},
         {**SERVING, BARRIER: "64000000", COUNTING: "no"},
+        *({**held(SERVING), BARRIER: never} for never in ("99999999", "100000000", "999999999")),
     ],
 )
 def test_a_mark_alone_and_values_without_a_mark_are_not_restored(config: Mapping[str, str]) -> None:

@@ -369,14 +369,12 @@ def test_no_node_sends_and_takes_slots_by_jobs_at_once(orders: list[list[int]], 
         assert len(jobs.sizes) == len(moves)
 
 
-@pytest.mark.parametrize(
-    ("pace", "most"), [(valkey.Pace, 3), (lambda: redis.Pace(Model([0]).views()["n0"]), 1)]
-)
+@pytest.mark.parametrize(("pace", "most"), [(valkey.Pace, 3), (redis.Pace, 1)])
 def test_the_first_job_to_an_empty_target_is_alone_and_has_one_slot(
-    pace: Callable[[], JobPace], most: int, monkeypatch: pytest.MonkeyPatch
+    pace: Callable[[View], JobPace], most: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only then would a replica of the target be promoted if it died. A node of Redis has one at a time."""
-    monkeypatch.setattr(module, "pace_of", lambda source: pace())
+    monkeypatch.setattr(module, "pace_of", pace)
     jobs = Jobs(monkeypatch, random.Random(0))
     moves = [(f"n{place}", "n3", range(100 * place, 100 * place + 50)) for place in range(3)]
     run(Model(range(100), range(100, 200), range(200, 300), ()), *moves, method="atomic")

@@ -55,6 +55,7 @@ _FRESH = {
     "maxmemory": "0",
     "slowlog-log-slower-than": "0",
     "slowlog-max-len": "100000",
+    "cluster-slot-migration-log-max-len": "1000",  # since Valkey 9.0
     "cluster-slot-stats-enabled": "no",  # since Redis 8.2 and Valkey 8.0
 }
 _CLEANUP = (

@@ -22,6 +22,7 @@ from tests.harness import by_jobs, shards
 from tests.harness.asking import with_views
 from tests.harness.cli import run
 from tests.harness.resp import Connection
+from tests.jobs.test_pace import source_with
 from tests.servers.pool import Nodes, problems
 from tests.servers.trio import fill, keys_in
 
@@ -173,7 +174,7 @@ def test_a_job_that_runs_already_is_followed(cluster: Cluster) -> None:
 def test_a_job_that_cannot_pause_is_split(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(valkey, "MAX_WAITING_TO_PAUSE", 0.2)
     cluster.hold(on=True)
-    pace = valkey.Pace()
+    pace = valkey.Pace(source_with(0))
     move(cluster, "0-7", until=lambda: pace.slots <= 4, then=lambda moving: cluster.hold(on=False), pace=pace)
     assert pace.slots <= 4
     assert {cluster.owner(number) for number in range(8)} == {TARGET}
