@@ -1,6 +1,6 @@
 """Run the benchmarks, print tables, and write JSON and a chart.
 
-    python -m benchmarks                                   everything: about 85 minutes
+    python -m benchmarks                                   everything: about two hours
     python -m benchmarks --sizes 6,30 --runs 1 forming     a quick run
     python -m benchmarks cost                              without real servers
 
@@ -25,6 +25,7 @@ from benchmarks import (
     forming,
     importing,
     joining,
+    millions,
     moving,
     phases,
     restoring,
@@ -65,9 +66,10 @@ def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description="Run the benchmarks.")
     parser.add_argument("parts", nargs="*", choices=[*PARTS, []], help="what to measure (default: all)")
     parser.add_argument("--servers", help="server kinds (default: all; forming: redis70,valkey91)")
-    parser.add_argument("--sizes", default="6,30,60,150", help="cluster sizes for forming and phases")
+    parser.add_argument("--sizes", default="6,30,60,150,200,300", help="cluster sizes for forming and phases")
     parser.add_argument("--serving", default="30,60", help="cluster sizes for joining")
     parser.add_argument("--keys", type=int, default=moving.KEYS, help="number of keys for moving")
+    parser.add_argument("--most-keys", type=int, default=20_000_000, help="the largest case of millions")
     parser.add_argument("--balanced", type=int, default=balancing.KEYS, help="number of keys for balancing")
     parser.add_argument(
         "--restored", type=int, default=restoring.KEYS, help="keys for restoring and importing"
@@ -106,6 +108,10 @@ def _move(given: argparse.Namespace) -> Iterator[moving.Moved]:
     for kind in _kinds(given, (*SERVERS, "redis86")):
         for replicas in (0, 1):
             yield from moving.measure(kind, replicas, given.runs, given.keys)
+
+
+def _move_millions(given: argparse.Namespace) -> Iterable[millions.Moved]:
+    return millions.measure(_kinds(given, ("valkey91", "redis810", "redis70")), given.most_keys, given.runs)
 
 
 def _balance(given: argparse.Namespace) -> Iterable[balancing.Balanced]:
@@ -176,6 +182,7 @@ PARTS = {
     "phases": Part("Where the time of 'up' goes, in seconds", phases, _phase, chart.phased_svg),
     "joining": Part("Joining a serving cluster, from the first MEET on", joining, _join, chart.joined_svg),
     "moving": Part("Moving slots", moving, _move, chart.moved_svg),
+    "millions": Part("Moving millions of keys", millions, _move_millions),
     "balancing": Part("Sharing out {0.balanced:,} keys and their memory", balancing, _balance),
     "restoring": Part("Restoring {0.restored:,} keys from 3 shards into 5", restoring, _restore),
     "importing": Part("Copying {0.restored:,} keys from a live server into 3 shards", importing, _import),

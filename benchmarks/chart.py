@@ -9,8 +9,8 @@ from benchmarks.forming import Formed
 from benchmarks.joining import Joined
 from benchmarks.moving import STAGES, TOOLS, Moved
 from benchmarks.phases import Phased
+from benchmarks.targets import SERVER_NAMES
 
-_NAMES = {"redis62": "Redis 6.2", "redis70": "Redis 7.0", "redis86": "Redis 8.6", "valkey91": "Valkey 9.1"}
 _COLORS = {"redis-cli": "#8c959f", "clusterboot": "#1a7f37", "agreed": "#1a7f37", "ready": "#0969da"}
 # Green: clusterboot's own work; blue: waiting for the servers.
 _PHASE_COLORS = {
@@ -36,7 +36,7 @@ def formed_svg(formed: Sequence[Formed]) -> str:
     """Return the chart of all sizes that both tools formed."""
     groups: dict[str, dict[str, float | None]] = {}
     for run in formed:
-        group = groups.setdefault(f"{_NAMES.get(run.server, run.server)}, {run.nodes} nodes", {})
+        group = groups.setdefault(f"{SERVER_NAMES.get(run.server, run.server)}, {run.nodes} nodes", {})
         group[run.tool] = run.median("ready")
     return _svg(
         "Seconds until every node is Ready, one replica per primary",
@@ -49,7 +49,7 @@ def joined_svg(joined: Sequence[Joined]) -> str:
     """Return the chart of nodes that join a serving cluster."""
     groups: dict[str, dict[str, float | None]] = {}
     for run in joined:
-        group = f"{_NAMES.get(run.server, run.server)}, {run.nodes} + a {run.role}"
+        group = f"{SERVER_NAMES.get(run.server, run.server)}, {run.nodes} + a {run.role}"
         groups[group] = {what: run.median(what) for what in ("agreed", "ready")}
     legend = {"agreed": "all nodes agree on it", "ready": "the cluster is Ready"}
     return _svg("Seconds until a node has joined a serving cluster", legend, groups)
@@ -63,11 +63,14 @@ def moved_svg(moved: Sequence[Moved]) -> str:
             continue
         for stage, words in zip(STAGES, ("3 → 4", "4 → 3"), strict=True):
             replicas = ", replicas" if run.replicas else ""
-            group = groups.setdefault(f"{_NAMES.get(run.server, run.server)}, {words}{replicas}", {})
+            group = groups.setdefault(f"{SERVER_NAMES.get(run.server, run.server)}, {words}{replicas}", {})
             group[run.tool] = run.median(stage)
     return _svg(
         "Seconds until the slots are moved, 200,000 keys and a hash of 50 MB",
-        {"redis-cli": "redis-cli --cluster rebalance, del-node", "clusterboot": "clusterboot up --rebalance"},
+        {
+            "redis-cli": "redis-cli, or valkey-cli with atomic moves",
+            "clusterboot": "clusterboot up --rebalance",
+        },
         groups,
     )
 
@@ -80,7 +83,7 @@ def phased_svg(phased: Sequence[Phased]) -> str:
     out = _head(title, _PHASE_COLORS, len(phased) * (_BAR + _GAP))
     y = _TOP
     for run in phased:
-        name = f"{_NAMES.get(run.server, run.server)}, {run.nodes} nodes"
+        name = f"{SERVER_NAMES.get(run.server, run.server)}, {run.nodes} nodes"
         out.append(f'<text x="0" y="{y + _BAR - 2}">{escape(name)}</text>')
         x = float(_LEFT)
         for phase, seconds in run.seconds.items():
@@ -92,6 +95,12 @@ def phased_svg(phased: Sequence[Phased]) -> str:
         out.append(f'<text class="soft" x="{x + 6:.1f}" y="{y + _BAR - 2}">{total}</text>')
         y += _BAR + _GAP
     return "\n".join([*out, "</svg>"]) + "\n"
+
+
+def _compared(seconds: float, other: float) -> str:
+    if seconds > other:
+        return f", {seconds / other:.1f} times as long"
+    return f", {other / seconds:.{0 if other > 3 * seconds else 1}f} times faster"
 
 
 def _head(title: str, legend: Mapping[str, str], height: float) -> list[str]:
@@ -132,7 +141,7 @@ def _svg(title: str, legend: Mapping[str, str], groups: Mapping[str, Mapping[str
                 f'fill="{_COLORS[tool]}"/>'
             )
             other = times.get("redis-cli", 0.0) if tool != "redis-cli" else 0.0
-            faster = f", {other / seconds:.0f} times faster" if other else ""
+            faster = _compared(seconds, other) if other else ""
             x = _LEFT + width + 6
             out.append(f'<text class="soft" x="{x:.1f}" y="{y + _BAR - 3}">{seconds:.1f} s{faster}</text>')
             y += _BAR

@@ -29,9 +29,13 @@ RATIOS = {
     ("redis70", 30): 0.04,
     ("redis70", 60): 0.035,
     ("redis70", 150): 0.06,
+    ("redis70", 300): 1.0,
     ("valkey91", 6): 0.12,
     ("valkey91", 60): 0.08,
+    ("valkey91", 300): 1.0,
 }
+# The maximum seconds to Ready on two cores, by the number of nodes.
+SECONDS = {200: 25.0, 300: 120.0}
 _PROBED_MEANWHILE = 12  # nodes
 _DEADLINE = 300.0
 
@@ -74,7 +78,7 @@ def measure(kind: str, count: int, tools: tuple[str, ...], runs: int) -> Iterato
 
 def _once(kind: str, count: int, tool: str) -> Run:
     with Servers(kind, count, slowlog=False) as servers, tempfile.TemporaryDirectory() as folder:
-        time.sleep(max(2.5, count / 20))
+        time.sleep(max(2.5, min(count / 20, 7.5)))
         load = os.getloadavg()[0]
         topology = Path(folder) / "topology.yaml"
         topology.write_text(servers.topology(replicas=1))
@@ -140,6 +144,8 @@ def targets(results: Sequence[Formed]) -> Iterator[Target]:
     others = _times_of_redis_cli(results)
     for formed in results:
         size, tool, ready = (formed.server, formed.nodes), formed.tool, formed.median("ready")
+        if tool == "clusterboot" and formed.nodes in SECONDS:
+            yield Target(f"{formed.server}, {formed.nodes} nodes: seconds", SECONDS[formed.nodes], ready)
         other = others.get(size)
         limit = RATIOS.get(size) if tool == "clusterboot" else 1.0
         if tool == "redis-cli" or limit is None or other is None:

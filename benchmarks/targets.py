@@ -6,6 +6,14 @@ import statistics
 from dataclasses import asdict, dataclass
 from typing import Any
 
+SERVER_NAMES = {
+    "redis62": "Redis 6.2",
+    "redis70": "Redis 7.0",
+    "redis86": "Redis 8.6",
+    "redis810": "Redis 8.10",
+    "valkey91": "Valkey 9.1",
+}
+
 
 class Result:
     """The base of what benchmarks measure: dataclasses, some of them with several `runs`."""

@@ -18,7 +18,7 @@ import pytest
 import yaml
 from typer.main import get_command
 
-from benchmarks import importing
+from benchmarks import importing, millions
 from clusterboot.cli.flags import app
 from clusterboot.pytest_plugin import _OPTIONS
 from clusterboot.topology import load
@@ -155,6 +155,13 @@ def test_the_speed_of_a_live_copy_is_that_of_the_benchmark() -> None:
     runs = json.loads((ROOT / "benchmarks/results/importing.json").read_text())["importing"]
     for _, *figures in importing.rows(importing.Imported(**run) for run in runs):
         assert " | ".join(map(str, figures)) in PAGES["compare"]
+
+
+def test_the_figures_for_millions_of_keys_are_those_of_the_benchmark() -> None:
+    for row in json.loads((ROOT / "benchmarks/results/millions.json").read_text())["millions"]:
+        ours, peer = (tuple(millions.Run(**run) for run in row[tool]) for tool in ("runs", "peer"))
+        for figures in millions.rows([millions.Moved(millions.Case(**row["case"]), ours, peer)]):
+            assert " | ".join(map(str, figures)) in PAGES["compare"]
 
 
 def test_every_message_has_one_entry_with_its_text_and_a_next_step() -> None:
