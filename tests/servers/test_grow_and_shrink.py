@@ -132,7 +132,7 @@ def test_after_a_signal_no_slot_is_half_moved_and_the_next_run_continues(nodes: 
     file = cluster.file(four)
     cluster.nodes.up(file)
     # Atomic moves need few commands.
-    last = {"valkey91": 8, **dict.fromkeys(NEW_REDIS, 2)}.get(cluster.nodes.kind, 40)
+    last = {"valkey91": 4, **dict.fromkeys(NEW_REDIS, 2)}.get(cluster.nodes.kind, 40)
     outcome = up_with_signal(file, last, name, "--rebalance", "-o", "json")
     assert outcome.exit == 128 + signal.Signals[name], outcome
     document, moved = outcome.json(), shards.counts(cluster.addresses[0])[cluster.addresses[3]]

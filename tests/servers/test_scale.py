@@ -63,7 +63,7 @@ def test_a_job_log_that_a_killed_run_has_left_short_is_reported_and_restored(ful
         assert job_log(nodes, 1) == ("1000", "1")
         process.kill()
     nodes.until(lambda: job_log(nodes, 0) == ("1000", "1"), "the helper has restored it")
-    nodes.ok(0, "CLUSTER", "CANCELSLOTMIGRATIONS")
+    nodes.call(0, *valkey.CANCEL)  # an error if the run has not started its first job
     # What is left if the helper is killed too.
     nodes.ok(0, "CONFIG", "SET", JOB_LOG, 10, BARRIER, 620_000_004)
     warnings = nodes.up(file, "--dry-run", "-o", "json").json()["warnings"]
