@@ -41,7 +41,7 @@ _MANY_KEYS = 200_000
 
 
 def slowed_by_job_logs(transfers: Sequence[Transfer], views: Views) -> list[str]:
-    """Return the sources that send so many keys by jobs that their logs of ended jobs should be short.
+    """Return the sources whose job log should be shortened, because their jobs move many keys.
 
     A target keeps its log: that shows whether it has taken the slots of a job that failed at the source.
     """
