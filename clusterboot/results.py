@@ -229,7 +229,7 @@ class InitResult(NamedTuple):
 class RollResult(NamedTuple):
     """What `roll` did, or with `dry_run` would do, and the nodes as they are then.
 
-    `left` are the nodes that needed no restart: they had the new version, or had started later.
+    `left` are the nodes that were skipped: they had the new version, had started later, or were not named.
     """
 
     topology: Topology

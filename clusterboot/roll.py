@@ -69,8 +69,9 @@ class Request:
     `restart` runs the user's command for a node and returns its exit status; the file descriptors that it
     gets stay open as long as the command runs, even if this run is killed. Waiting ends after `seconds`
     without progress. Nodes that have started after `since` are done; `time` returns the present time, both in
-    seconds since the epoch. `helper` restores settings if this process is killed while slots move, and `keep`
-    saves values that are removed then. `lock` is set once this run holds the cluster.
+    seconds since the epoch. If `nodes` has names, only these nodes restart. `helper` restores settings if
+    this process is killed while slots move, and `keep` saves values that are removed then. `lock` is set once
+    this run holds the cluster.
     """
 
     topology: Topology
@@ -80,6 +81,7 @@ class Request:
     seconds: float
     time: Callable[[], float]
     since: float | None = None
+    nodes: tuple[str, ...] = ()
     dry_run: bool = False
     helper: Helper | None = None
     keep: Keep | None = None
@@ -98,10 +100,11 @@ async def roll(request: Request) -> RollResult:
         request.report(Phase("look", count(len(request.topology.nodes), "node")))
         result = _after(result, await _ready(request))
         views = await _views_now(request)
-        finished = restart_order.restarted_nodes(views, request.since, request.time())
-        names = (node.name for node in request.topology.nodes)
-        result = result._replace(left=tuple(name for name in names if name in finished))
-        steps = restart_order.plan(request.topology, views, finished)
+        finished = restart_order.restarted_nodes(views, request.since, request.time(), request.nodes)
+        names = [node.name for node in request.topology.nodes]
+        skipped = finished | {*names}.difference(request.nodes or names)
+        result = result._replace(left=tuple(name for name in names if name in skipped))
+        steps = restart_order.plan(request.topology, views, skipped)
         await _refuse(request, steps, views)
         result = await _save_unserved(request, result, views, dry_run=True)
         if request.dry_run:
@@ -115,7 +118,7 @@ async def roll(request: Request) -> RollResult:
             result = _after(result, await _ready(request))
             result = await _save_unserved(request, result, await _views_now(request))
             views = await _views_now(request)
-            while steps := restart_order.plan(request.topology, views, finished):
+            while steps := restart_order.plan(request.topology, views, skipped | finished):
                 step = steps[0]
                 request.report(Phase("roll", restart_order.described(step)))
                 if (up := await _do(request, step, views, finished)) is not None:

@@ -171,6 +171,7 @@ def status(
 def roll(
     context: typer.Context,
     topology: NamedFile,
+    nodes: list[str] | None = option("--node", "Restart only this node; can be repeated.", "NAME"),
     since: str | None = option(
         "--since", "Leave out nodes that have started after this time, as the first run prints it.", "TIME"
     ),
@@ -189,7 +190,7 @@ def roll(
     connect = ConnectOptions(timeout, ask_pass)
     from clusterboot.commands import roll
 
-    return roll.roll(shell, topology, context.obj, connect, since=since, dry_run=dry_run)
+    return roll.roll(shell, topology, context.obj, connect, nodes=nodes or (), since=since, dry_run=dry_run)
 
 
 @command(

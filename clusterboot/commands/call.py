@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from clusterboot import render
 from clusterboot.commands.connect import ConnectOptions, read_access
+from clusterboot.commands.node_arguments import chosen_nodes
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import Exit, Problem, usage_error, worst
@@ -17,10 +18,7 @@ from clusterboot.loop.call import call as send
 from clusterboot.loop.look import look_at
 from clusterboot.results import CallResult
 from clusterboot.safety.leaving import nodes_to_ask
-from clusterboot.topology import Topology
-from clusterboot.topology.address import client_address
 from clusterboot.wire.replies import hide
-from clusterboot.wording import join_words
 
 if TYPE_CHECKING:
     from clusterboot.wire.client import Fleet
@@ -40,22 +38,21 @@ def call(
 ) -> Exit:
     """Send a command to the nodes of a topology, and print what they answer."""
     _check(command)
-    nodes = [client_address(node) for node in nodes]
     if sum((primaries, replicas, bool(nodes))) > 1:
         raise usage_error("--primaries, --replicas and --node contradict each other.", "use one of them")
     role = "primary" if primaries else "replica" if replicas else None
-    access = read_access(file, options, check=partial(_chosen, nodes))
+    access = read_access(file, options, check=partial(chosen_nodes, nodes))
 
     async def work(fleet: Fleet) -> CallResult:
         topology = access.topology
-        names = _chosen(nodes, topology)
+        names = chosen_nodes(nodes, topology)
         if {*names} - {node.name for node in topology.nodes}:
             # Members that are to leave are still members, and hints name them.
             look = await look_at(fleet, [node.name for node in topology.nodes])
             leaving = {node.name: node for node in nodes_to_ask(topology, look.views)}
             for node in leaving.values():
                 fleet.add(node)
-            _chosen(nodes, topology._replace(nodes=(*topology.nodes, *leaving.values()), retire=()))
+            chosen_nodes(nodes, topology._replace(nodes=(*topology.nodes, *leaving.values()), retire=()))
         silent: list[Problem] = []
         if role is not None:
             names, silent = await with_role(fleet, names, role)
@@ -86,17 +83,6 @@ def _check(command: Sequence[str]) -> None:
         raise usage_error("the command is in quotes.", "write: clusterboot call FILE -- CLUSTER INFO")
     if name := begins(command, UNANSWERED):
         raise usage_error(f"{name} has no single answer.", "use redis-cli for it")
-
-
-def _chosen(nodes: Sequence[str], topology: Topology) -> list[str]:
-    """Return the names of `nodes`, by name or address, or of all; raises UsageError for unknown ones."""
-    names = {key: node.name for node in topology.nodes for key in (node.name, node.address)}
-    for entry in topology.retire if nodes else ():
-        names |= dict.fromkeys((entry.name, entry.node.address if entry.node else entry.name), entry.name)
-    if unknown := [node for node in nodes if node not in names]:
-        message = f"the topology has no node {join_words(unknown)}."
-        raise usage_error(message, "use names or addresses as they are in the file")
-    return list(dict.fromkeys(names[node] for node in nodes or names))
 
 
 def _without(secrets: Iterable[str], reply: object) -> object:

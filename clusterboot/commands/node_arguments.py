@@ -1,4 +1,4 @@
-"""Nodes that arguments name, for `init` and `status HOST:PORT`: there is no topology file yet."""
+"""Nodes that arguments name: the addresses of `init` and `status HOST:PORT`, and the values of --node."""
 
 from __future__ import annotations
 
@@ -7,10 +7,18 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 from clusterboot.addresses import BUS_OFFSET, Endpoint
-from clusterboot.errors import ClusterbootError, Problem, TopologyError, UsageError, from_problems
+from clusterboot.errors import (
+    ClusterbootError,
+    Problem,
+    TopologyError,
+    UsageError,
+    from_problems,
+    usage_error,
+)
 from clusterboot.topology import MAX_NODES, Node, Topology, load
-from clusterboot.topology.address import MAX_PORT, AddressError, parse
+from clusterboot.topology.address import MAX_PORT, AddressError, client_address, parse
 from clusterboot.topology.writer import starter
+from clusterboot.wording import join_words
 
 # What messages say of the file, and what is true of options.
 _IN_OPTIONS = {
@@ -74,3 +82,15 @@ def _of_options(problem: Problem, hints: Mapping[str, str]) -> Problem:
         message = message.replace(in_file, in_options)
     problem, hint = problem._replace(message=message), {**_HINTS, **hints}.get(problem.code)
     return problem.with_hint(hint) if hint else problem
+
+
+def chosen_nodes(arguments: Sequence[str], topology: Topology) -> list[str]:
+    """Return the names of the nodes after --node, or of all nodes; raises UsageError for unknown ones."""
+    nodes = [client_address(argument) for argument in arguments]
+    names = {key: node.name for node in topology.nodes for key in (node.name, node.address)}
+    for entry in topology.retire if nodes else ():
+        names |= dict.fromkeys((entry.name, entry.node.address if entry.node else entry.name), entry.name)
+    if unknown := [node for node in nodes if node not in names]:
+        message = f"the topology has no node {join_words(unknown)}."
+        raise usage_error(message, "use names or addresses as they are in the file")
+    return list(dict.fromkeys(names[node] for node in nodes or names))

@@ -1,4 +1,4 @@
-"""`roll`: restart or upgrade all nodes, one after the other, with a command of the user."""
+"""`roll`: restart or upgrade nodes, one after the other, with a command of the user."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from pathlib import Path
 from clusterboot import render
 from clusterboot import roll as rolling
 from clusterboot.commands.connect import OVERTIME, ConnectOptions, connected, read_access
+from clusterboot.commands.node_arguments import chosen_nodes
 from clusterboot.commands.process import limit_output, run_async, without_option
 from clusterboot.commands.shell import Shell
 from clusterboot.disk.kept_values import KeptValues
@@ -40,23 +41,22 @@ sys.exit(status if status >= 0 else 128 - status)
 
 
 def roll(
-    shell: Shell, file: Path, command: list[str], options: ConnectOptions, *, since: str | None, dry_run: bool
+    shell: Shell,
+    file: Path,
+    command: list[str],
+    options: ConnectOptions,
+    *,
+    nodes: Sequence[str] = (),
+    since: str | None,
+    dry_run: bool,
 ) -> Exit:
-    """Restart every node by a command, and print what was done."""
+    """Restart `nodes`, or every node, by a command, and print what was done."""
     if not command:
         example = "clusterboot roll FILE -- ssh {host} sudo systemctl restart redis"
         raise usage_error("there is no command.", f"write it after two dashes: {example}")
     since_seconds = None if since is None else _time(since)
     commands: dict[str, str] = {}
-
-    def check(topology: Topology) -> None:
-        commands.update({node.name: shlex.join(_filled(command, node)) for node in topology.nodes})
-        if len({*commands.values()}) < len(commands):
-            hint = "name the node in it: {name}, or {host} and {port}"
-            raise usage_error("the command is the same for several nodes.", hint)
-        guardian_client.find(_filled(command, topology.nodes[0])[0])
-
-    access = read_access(file, options, check=check)
+    access = read_access(file, options, check=lambda read: commands.update(_commands(command, nodes, read)))
     topology, deadline = access.topology, access.deadline
     # The limit applies to each wait without progress; the command may take any time.
     limit_output(lambda: deadline.seconds, results=False)
@@ -77,6 +77,7 @@ def roll(
                     deadline.seconds,
                     time.time,
                     since=since_seconds,
+                    nodes=tuple(commands) if nodes else (),
                     dry_run=dry_run,
                     helper=helper,
                     keep=KeptValues().keep,
@@ -91,6 +92,18 @@ def roll(
     shell.warn([problem for problem in result.warnings if problem.kind is not Kind.KEYS_AT_RISK])
     shell.result(lambda: render.json.roll(result), lambda page: render.text.roll(page, result, commands))
     return Exit.DONE
+
+
+def _commands(command: Sequence[str], nodes: Sequence[str], topology: Topology) -> dict[str, str]:
+    """Return the command line of each node to restart, by name; raises UsageError if it cannot work."""
+    names = chosen_nodes(nodes, topology._replace(retire=()))
+    words = {node.name: _filled(command, node) for node in topology.nodes}
+    lines = {name: shlex.join(words[name]) for name in names}
+    if len({*lines.values()}) < len(lines):
+        hint = "name the node in it: {name}, or {host} and {port}"
+        raise usage_error("the command is the same for several nodes.", hint)
+    guardian_client.find(words[names[0]][0])
+    return lines
 
 
 def _fail(shell: Shell, failed: ClusterbootError, restarts: _Restarts) -> Exit:

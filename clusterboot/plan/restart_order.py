@@ -10,7 +10,7 @@ default if it has the newest version and others do not.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
 from clusterboot.addresses import BUS_MODE
@@ -35,19 +35,22 @@ class Restart(NamedTuple):
 Step = Restart | Failover
 
 
-def restarted_nodes(views: Views, since: float | None, now: float) -> frozenset[str]:
+def restarted_nodes(
+    views: Views, since: float | None, now: float, named: Collection[str] = ()
+) -> frozenset[str]:
     """Return the nodes that need no restart: they have the newest version, and have started after `since`.
 
-    Without that, none is done if all have the same version. Both times are seconds since the epoch.
+    If the user has `named` nodes, only these count. Without `since`, no node is done if all have the same
+    version, or if they were named. Both times are seconds since the epoch.
     """
-    versions = {name: _version(view) for name, view in views.items()}
+    versions = {name: _version(views[name]) for name in named or views}
     newest = max(versions.values())
-    if since is None and len({*versions.values()}) == 1:
+    if since is None and (named or len({*versions.values()}) == 1):
         return frozenset()
     return frozenset(
         name
-        for name, view in views.items()
-        if versions[name] == newest and (since is None or (view.uptime >= 0 and now - view.uptime >= since))
+        for name, version in versions.items()
+        if version == newest and (since is None or 0 <= views[name].uptime <= now - since)
     )
 
 
@@ -96,7 +99,10 @@ def _shard(primary: str, replicas: list[str], views: Views, over: Collection[str
         return
     slots = bool(views[primary].me.slots)
     if slots and replicas:
-        yield Failover(replicas[0], primary)
+        # An older replica cannot sync with a newer primary. Replicas that restart first may be upgraded.
+        newest = max(_version(views[name]) for name in replicas)
+        oldest = min(replicas, key=lambda name: _version(views[name]) if name in over else newest)
+        yield Failover(oldest, primary)
     yield Restart(primary, emptied=slots and not replicas)
 
 
@@ -134,14 +140,16 @@ def with_current_slots(topology: Topology, views: Views) -> Topology:
     return topology._replace(nodes=tuple(nodes), balance="slots")
 
 
-def restart_refusals(steps: Iterable[Step], views: Views, needed: Mapping[str, int]) -> Iterator[Problem]:
+def restart_refusals(steps: Collection[Step], views: Views, needed: Mapping[str, int]) -> Iterator[Problem]:
     """Yield what forbids `steps`: keys that clients could not read or write in the meantime.
 
     `needed` has how many replicas each node needs for a write (min-replicas-to-write).
     """
     primary_ids = {name: view.me.primary or view.id for name, view in views.items()}
     replicas = Counter(view.me.primary for view in views.values() if view.me.replica)
-    blocked = [name for name, least in needed.items() if 0 < replicas[primary_ids[name]] <= least]
+    shards = {primary_ids[step.node] for step in steps}
+    affected = {name: least for name, least in needed.items() if primary_ids[name] in shards}
+    blocked = [name for name, least in affected.items() if 0 < replicas[primary_ids[name]] <= least]
     if blocked:
         yield refusal(
             "writes-would-stop",

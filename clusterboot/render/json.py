@@ -155,6 +155,8 @@ def roll(result: results.RollResult, errors: Sequence[Problem] = ()) -> Document
     fields = _fields(result, *_EMPTY["roll"])
     fields |= {"steps": list(map(step, result.steps)), "nodes": nodes(result.nodes, result.topology)}
     fields["seconds"] = round(result.seconds, 3)
+    if result.dry_run:
+        fields["plan"] = {"steps": fields["steps"]}  # where a dry run of `up` has them
     return _document("roll", errors, result.warnings, changed=bool(result.steps), **fields)
 
 

@@ -71,6 +71,24 @@ def test_a_restart_continues_with_nodes_that_started_earlier() -> None:
     )
 
 
+def test_named_nodes_restart_whatever_their_version() -> None:
+    assert restarted_nodes(shards("777788"), None, 1000.0, ["a", "f"]) == set()
+    # The command that continues a run has --since. Other nodes may be newer.
+    assert restarted_nodes(shards("777788", a="5", b="500", f="0"), 990.0, 1000.0, ["a", "b"]) == {"a"}
+
+
+def test_the_oldest_replica_takes_over_so_that_the_others_can_follow_it() -> None:
+    assert steps(shards("777877"), "bcdef") == ["e takes the place of a", "restart a"]
+    assert steps(shards("777877"), "bcdf") == ["restart e", "d takes the place of a", "restart a"]
+
+
+def test_min_replicas_to_write_matters_only_in_shards_that_restart() -> None:
+    views = shards()
+    for over, codes in (("bcf", []), ("abcde", ["writes-would-stop"])):
+        planned = plan(topology(*views), views, set(over))
+        assert [problem.code for problem in restart_refusals(planned, views, {"b": 1})] == codes
+
+
 def test_restarts_that_would_stop_reads_or_writes_are_refused() -> None:
     views = shards()
     todo = plan(topology(*views), views, set())

@@ -116,6 +116,31 @@ def test_the_next_roll_continues_a_killed_upgrade_and_skips_restarted_nodes(star
         assert again.out.startswith("● Nothing to restart: all nodes are done")
 
 
+def test_only_the_named_nodes_restart(start: Start) -> None:
+    """One is upgraded; after that, another one restarts with its old version."""
+    four = start(4, kind="redis70", node_timeout=2000, extra=QUICK)
+    file = four.file(replicas=1)
+    four.ready_up(file)
+    first, second, replica, other = four.addresses
+    # With one node, the command need not name it.
+    dry = run("roll", file, "--node", second, "--dry-run", "-o", "json", "--", "true").json()
+    assert dry["plan"]["steps"] == dry["steps"]
+    assert [(step["kind"], step["node"]) for step in dry["steps"]] == [
+        ("failover", other),
+        ("restart", second),
+    ]
+    assert (dry["changed"], dry["left"]) == (True, [first, replica, other])
+    unit = Unit(four)
+    with unit.working():
+        for name, kind in ((replica, "redis810"), (replica, "redis810"), (second, "redis70")):
+            four.servers.binary = binary(kind)
+            run("roll", file, "--node", name, *unit.command)
+        unknown = run("roll", file, "--node", "cache-9", *unit.command, exit=2)
+    assert "the topology has no node cache-9" in unknown.err
+    assert unit.restarted == [replica, replica, second]
+    assert four.why_not_ready() is None
+
+
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_stops_roll_but_not_its_command(start: Start, number: signal.Signals) -> None:
     """A terminal sends it to all foreground processes. Another roll is refused until the command is done."""
