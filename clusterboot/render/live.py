@@ -28,6 +28,8 @@ FRAMES = 10  # per second
 MAX_ROWS = 16  # nodes with a line each; of more nodes only those that are not ready are named
 _MAX_NAMES = 5
 _STYLES = {"ready": GOOD, "away": BAD}
+# The default pink of rich looks like an error, and on a light terminal its dark track looks like a full bar.
+_BAR, _TRACK = "cyan", "grey50"
 
 
 def reporter(
@@ -94,10 +96,11 @@ class Screen(RunReporter):
         title = Progress(spinner, name, elapsed, console=console, get_time=self.clock)
         phase = title.add_task("", total=None)
         label, share = TextColumn("  {task.description}"), MofNCompleteColumn(" of ")
-        bars = Progress(label, BarColumn(), share, console=console, get_time=self.clock)
+        filled = BarColumn(style=_TRACK, complete_style=_BAR, finished_style=GOOD, pulse_style=_BAR)
+        bars = Progress(label, filled, share, console=console, get_time=self.clock)
         links, nodes = bars.add_task("links"), bars.add_task("nodes")
         moved = TextColumn("{task.completed:,} of {task.total:,}")
-        moves = Progress(label, BarColumn(), moved, console=console, get_time=self.clock)
+        moves = Progress(label, filled, moved, console=console, get_time=self.clock)
         bar = moves.add_task("")
 
         def draw() -> Page:

@@ -166,6 +166,24 @@ def test_the_screen_in_the_middle_of_a_run_is_the_golden_one(name: str) -> None:
     golden(f"screen-{name}", re.sub(r"^\S( wait| rebalance)", r"*\1", shown, flags=re.MULTILINE) + "\n")
 
 
+@pytest.mark.parametrize(
+    ("events", "colours"),
+    [(story()[:NOTED], {"36", "37"}), (moving()[:12], {"36", "37"}), (story(), {"32"})],
+    ids=["forming", "moving", "finished"],
+)
+def test_bars_are_cyan_on_grey_and_green_when_full(
+    events: list[tuple[float, Event]], colours: set[str]
+) -> None:
+    to = console(80, color=True)
+    with live.Screen(to, Clock()) as reporter:
+        for _, event in events:
+            reporter(event)
+        assert reporter.live is not None
+        before = len(written(to))
+        reporter.live.refresh()
+    assert set(re.findall(r"\x1b\[([\d;]+)m━", written(to)[before:])) == colours
+
+
 def test_an_interrupted_move_tells_how_far_it_got() -> None:
     for error, told in ((KeyboardInterrupt(), True), (NodeFailed.of("x", "no."), False)):
         to, clock = console(80), Clock()
