@@ -312,21 +312,26 @@ class DownResult(NamedTuple):
 
 
 class ServerRow(NamedTuple):
-    """One spawned server."""
+    """One spawned server, and the path of its `log`."""
 
     address: str
     pid: int | None
     running: bool
+    log: str | None = None
 
 
 class ClusterRow(NamedTuple):
-    """One spawned cluster: its name, its topology file and its servers; `kept` if their keys are on disk."""
+    """One spawned cluster: its name, its topology file and its servers; `kept` if their keys are on disk.
+
+    `logs` is a pattern that a shell expands to the logs of all its servers.
+    """
 
     name: str
     file: str | None
     version: str | None
     servers: tuple[ServerRow, ...]
     kept: bool = False
+    logs: str = ""
 
 
 class LsResult(NamedTuple):

@@ -61,8 +61,9 @@ def down(
     stopped = stop(key, wait=min(_LOCK_SECONDS, seconds), save=seconds if keep_data else None)
     if stopped is None and topology is None:
         connect.name_file(file)
-        message = f"{file} is neither a topology file nor the name of a spawned cluster."
-        raise usage_error(message, "run 'clusterboot ls' to list the spawned clusters")
+        # A stopped cluster leaves no record, so its name cannot be told from a typo: that stays an error.
+        message = f"nothing to stop: {file} is neither a topology file nor the name of a spawned cluster."
+        raise usage_error(message, "it may be stopped already; 'clusterboot ls' lists the spawned clusters")
     untouched = () if topology is None or reset or stopped else tuple(node.name for node in topology.nodes)
     ended, gone = stopped or ((), ())
     result = DownResult(ended, gone, reset_nodes, untouched, kept=keep_data and stopped is not None)
@@ -147,16 +148,18 @@ def files_and_clusters(incomplete: str) -> list[str]:
 
 
 def ls(shell: Shell) -> Exit:
-    """List the spawned clusters, and which of their servers run."""
+    """List the spawned clusters, which of their servers run, and where they log."""
     from clusterboot.local.spawned import spawned_clusters
     from clusterboot.results import ClusterRow, LsResult, ServerRow
 
     clusters, problems = spawned_clusters()
     rows = []
     for cluster in clusters:
-        servers = tuple(ServerRow(str(node.endpoint), node.pid, node.running) for node in cluster.nodes)
+        servers = tuple(
+            ServerRow(str(node.endpoint), node.pid, node.running, str(node.log)) for node in cluster.nodes
+        )
         version = next((node.version for node in cluster.nodes if node.version), None)
-        rows.append(ClusterRow(cluster.name, str(cluster.file), version, servers, cluster.kept))
+        rows.append(ClusterRow(cluster.name, str(cluster.file), version, servers, cluster.kept, cluster.logs))
     result = LsResult(tuple(rows), warnings=problems)
     shell.warn(result.warnings)
     shell.result(lambda: render.json.ls(result), lambda page: render.text.ls(page, result))

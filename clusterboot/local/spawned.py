@@ -6,6 +6,7 @@ A record has the process of each server; whether it still runs is looked up each
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 from collections.abc import Iterable
 from contextlib import suppress
@@ -17,7 +18,7 @@ from clusterboot.disk import records
 from clusterboot.disk.topology_file import STDIN, read
 from clusterboot.errors import ClusterbootError, Problem, Refused, UsageError
 from clusterboot.local import process
-from clusterboot.local.server import PIDFILE, folder_name
+from clusterboot.local.server import LOG, PIDFILE, folder_name
 from clusterboot.topology.model import Node
 
 _READ_SECONDS = 1.0  # for another topology file
@@ -52,6 +53,11 @@ class SpawnedNode(NamedTuple):
         return self.process and self.process.pid
 
     @property
+    def log(self) -> Path:
+        """The file that the server logs to."""
+        return self.folder / LOG
+
+    @property
     def running(self) -> bool:
         """Whether this very server still runs; another process with its pid does not count."""
         return self.process is not None and process.runs(self.process)
@@ -75,6 +81,19 @@ class SpawnedCluster(NamedTuple):
     def in_use(self) -> bool:
         """Whether it runs or is kept; of others only folders are left, from a crash or a reboot."""
         return self.kept or any(node.running for node in self.nodes)
+
+    @property
+    def logs(self) -> str:
+        """A shell pattern for the logs of all its servers; their full paths are too long for a line."""
+        if not self.nodes:
+            return ""
+        folder, home = self.nodes[0].folder.parent, Path(os.path.expanduser("~"))  # noqa: PTH111 - never raises
+        root = shlex.quote(str(folder.parent))
+        if folder.parent.is_relative_to(home):
+            root = f"~/{shlex.quote(str(folder.parent.relative_to(home)))}"
+        # The digest at the end of the name is unique. A star does not match a leading dot.
+        dot, digest = "." if folder.name.startswith(".") else "", folder.name.rpartition("-")[2]
+        return f"{root}/{dot}*-{digest}/*/{LOG}"
 
 
 def spawned_clusters() -> tuple[tuple[SpawnedCluster, ...], tuple[Problem, ...]]:

@@ -199,7 +199,7 @@ def ls(result: results.LsResult) -> Document:
             "version": words.server(cluster.version),
             "running": sum(server.running for server in cluster.servers),
             "kept": cluster.kept,
-            "nodes": [_fields(server, "address", "pid", "running") for server in cluster.servers],
+            "nodes": [_fields(server, "address", "pid", "running", "log") for server in cluster.servers],
         }
         for cluster in result.clusters
     ]

@@ -256,33 +256,31 @@ def _reply(reply: object, margin: str = "") -> Iterator[str]:
 
 
 def down(page: Page, result: results.DownResult) -> None:
-    """Add what was stopped, reset and left alone, and what became of the keys."""
-    as_before = "left as it was" if len(result.left) == 1 else "left as they were"
+    """Add what was stopped or reset, and what became of the keys."""
     stopped = f", {agree('its', result.stopped)} keys {'kept' if result.kept else 'deleted'}"
     gone = "" if result.kept else f", {agree('its', result.gone)} keys deleted"
     for names, noun, what in (
         (result.stopped, "spawned server", f"stopped{stopped}"),
         (result.gone, "spawned server", f"had already ended{gone}"),
         (result.reset, "node", "reset to standalone, without slots"),
-        (result.left, "node", as_before),
     ):
         if names:
             page.line(f"{words.count(len(names), noun)} {what}: ", (words.names(names, _MAX_NAMES), DIM))
     if not page.parts:
-        page.line("Nothing to stop.")
+        page.line("Nothing to stop: 'up --spawn' has no servers running for this file")
     if result.kept:
         # Servers that were killed may not have saved any.
         keys = "these keys" if result.stopped else "the keys that they had saved"
         later = f"'{UP} --spawn' goes on with {keys}, '{DOWN}' deletes them"
         page.line(("  → ", DIM), words.with_file(later), hang=4)
     if result.left and not (result.stopped or result.gone or result.reset):
-        started = "'clusterboot ls' lists what 'up --spawn' has started"
+        started = "'clusterboot ls' lists the spawned clusters"
         reset = "'down --reset' makes live nodes standalone, without slots"
         page.line(("  → ", DIM), f"{started}; {reset}", hang=4)
 
 
 def ls(page: Page, result: results.LsResult) -> None:
-    """Add the spawned clusters and which of their servers run."""
+    """Add the spawned clusters, which of their servers run, and where they log."""
     if not result.clusters:
         page.line("No spawned clusters.")
     for index, cluster in enumerate(result.clusters):
@@ -305,3 +303,6 @@ def ls(page: Page, result: results.LsResult) -> None:
         ):
             if value:
                 page.line((f"  {label.ljust(7)} ", DIM), (value, style), hang=10)
+        if cluster.logs:
+            # It is to be pasted, so it is one line at any width.
+            page.line(("  logs    ", DIM), clean(cluster.logs, MAX_MESSAGE), hang=None)

@@ -111,6 +111,7 @@ CLUSTERS = LsResult(
             "/srv/topologies/local.yaml",
             "valkey 9.1.2",
             tuple(ServerRow(f"127.0.0.1:{port}", port, True) for port in range(7001, 7007)),
+            logs="~/.local/state/clusterboot/servers/*-5d1c0b7e92af/*/log",
         ),
         ClusterRow("orders", "orders.yaml", None, (ServerRow("a:1", 1, True), ServerRow("b:2", None, False))),
         ClusterRow("old", None, None, (ServerRow("127.0.0.1:7001", None, False),)),
@@ -247,10 +248,9 @@ SCREENS: dict[str, Callable[[Page], None]] = {
     "roll-nothing": lambda to: text.roll(to, ROLLED._replace(steps=()), {}),
     "call": lambda to: text.call(to, CallResult(ANSWERS)),
     "call-one": lambda to: text.call(to, CallResult((Answer(("a",), ["x", ["y", None]]),))),
-    "down": lambda to: text.down(to, DownResult(("a", "b"), ("c",), ("d",), ("e", "f"))),
+    "down": lambda to: text.down(to, DownResult(("a", "b"), ("c",), ("d",))),
     "down-kept": lambda to: text.down(to, DownResult(("a", "b"), ("c",), kept=True)),
     "down-left": lambda to: text.down(to, DownResult(left=("a", "b"))),
-    "down-nothing": lambda to: text.down(to, DownResult()),
     "ls": lambda to: text.ls(to, CLUSTERS),
     "ls-empty": lambda to: text.ls(to, LsResult(())),
     "errors-alike": lambda to: problems.errors(to.console, [*ALIKE, Problem("other", "and this.")]),
@@ -284,7 +284,7 @@ def test_each_screen_is_the_golden_one(name: str) -> None:
     for width in (160, 60, 40):
         for line in shown(name, console(width)).splitlines():
             # A name that is longer than the terminal is not cut, nor is a command to paste.
-            assert cell_len(line) <= width or re.search(r"svc\.cluster\.local|redis-cli -h", line), line
+            assert cell_len(line) <= width or re.search(r"svc\.cluster\.local|redis-cli -h|/log$", line), line
 
 
 @pytest.mark.parametrize(

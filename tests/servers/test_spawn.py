@@ -6,11 +6,13 @@ import json
 import os
 import signal
 import socket
+import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 
+from clusterboot.local.spawned import SpawnedCluster, SpawnedNode
 from tests.harness.cli import clusterboot
 from tests.harness.ready import why_not_ready
 from tests.harness.servers import binary, free, free_ports
@@ -62,6 +64,10 @@ def test_spawned_servers_are_listed_and_stopped(server_kind: str, start: Start, 
     assert (cluster["name"], cluster["file"], cluster["running"]) == ("topology", str(file), 3)
     assert [node["address"] for node in cluster["nodes"]] == addresses[1:]
     pids = [node["pid"] for node in cluster["nodes"]]
+    logs = [node["log"] for node in cluster["nodes"]]
+    assert all("eady to accept connections" in Path(log).read_text() for log in logs)
+    pattern = run("ls").out.partition("  logs    ")[2]
+    assert subprocess.check_output(["sh", "-c", f"ls {pattern}"], text=True).splitlines() == sorted(logs)
 
     # A server dies, and `up --spawn` starts it again as the same node.
     os.kill(pids[2], signal.SIGKILL)
@@ -88,6 +94,23 @@ def test_spawned_servers_are_listed_and_stopped(server_kind: str, start: Start, 
     assert (down["ok"], down["stopped"], down["gone"]) == (True, addresses[2:], addresses[1:2])
     assert [_closed(address) for address in addresses] == [False, True, True, True]
     assert run("ls", "-o", "json").json()["clusters"] == []
+    assert run("down", file).out.startswith("Nothing to stop: 'up --spawn' has no servers running")
+    assert "nothing to stop: topology is neither" in run("down", "topology", cwd=tmp_path, exit=2).err
+
+
+@pytest.mark.parametrize(
+    ("folder", "pattern"),
+    [
+        ("/home/ada/.local/state/servers/srv-a.yaml-5d1c", "~/.local/state/servers/*-5d1c/*/log"),
+        ("/my state/servers/.config-a.yaml-5d1c", "'/my state/servers'/.*-5d1c/*/log"),
+    ],
+)
+def test_the_pattern_of_the_logs_is_short_and_can_be_pasted(
+    folder: str, pattern: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", "/home/ada")
+    node = SpawnedNode("a", "127.0.0.1", 7001, Path(folder, "127.0.0.1-7001"), None, "", "")
+    assert SpawnedCluster("a", Path("a.yaml"), "", "", (node,)).logs == pattern
 
 
 def test_servers_on_different_loopback_addresses_form_one_cluster(server_kind: str, tmp_path: Path) -> None:
