@@ -30,7 +30,8 @@ class NodeRow(NamedTuple):
     `ip` is the numeric address that answered, to which a host name was resolved. `keys` are those of all
     databases. `memory` are the bytes that count towards `maxmemory`, which is None without a limit; all three
     are None where INFO does not tell them. `state` is "ok", "fail" or "away". `unseen` are the names of the
-    nodes that it does not see, `unseen_by` of those that do not see it.
+    nodes that it does not see, `unseen_by` of those that do not see it. Only `status` fills in
+    `ops_per_second` and the `response` time, in seconds.
     """
 
     name: str
@@ -47,6 +48,8 @@ class NodeRow(NamedTuple):
     keys: int | None = None
     memory: int | None = None
     maxmemory: int | None = None
+    ops_per_second: int | None = None
+    response: float | None = None
 
 
 class BoostReport(NamedTuple):

@@ -20,6 +20,11 @@ def duration(number: float) -> str:
     return f"{round(number, 1 if number >= 1 else 2):g} s"
 
 
+def milliseconds(seconds: float) -> str:
+    """Return a short time as text: "0.3 ms", "1,200 ms"."""
+    return f"{max(0.1, 1000 * seconds):,.{1 if seconds < 0.00995 else 0}f} ms"
+
+
 def megabytes(size: float) -> str:
     """Return a number of bytes as text: "1,200 MB"."""
     return f"{size / 1e6:,.0f} MB"

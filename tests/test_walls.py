@@ -75,7 +75,7 @@ MODULES: dict[str, str] = {
     ),
     "diagnosis": (
         "verdict replica_buffer bus blocked bus_tls wrong_address lasting gaps priority reasons replicas "
-        "old_owners diagnose"
+        "old_owners diagnose slow_nodes"
     ),
     "goal": "primaries stages situation refusals standalone differences adopt examine describe",
     "wire": "node_commands replies traffic raw ask pauses tls connection resolve failures client",
@@ -87,7 +87,7 @@ MODULES: dict[str, str] = {
         "extra_meets key_copies node_keys compare_values compare_replicas "
         "standalone_server unserved_keys survey look discovery clone_search "
         "closer_look members watch act meets lock request run new_primaries refuse first_goal investigate "
-        "standstill nudges follow form final_result status call reset"
+        "standstill nudges follow form final_result response_times status call reset"
     ),
     "rebalance": (
         "big_keys schedule slot_owners conflicting_values role_changes slot_survey "

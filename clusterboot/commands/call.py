@@ -66,7 +66,9 @@ def call(
     answers = [answer._replace(reply=_without(secrets, answer.reply)) for answer in result.answers]
     result = result._replace(answers=tuple(answers))
     closed = begins(command, ENDING) is not None
-    shell.result(lambda: render.json.call(result), lambda page: render.text.call(page, result, closed=closed))
+    slow_log = [word.upper() for word in command[:2]] == ["SLOWLOG", "GET"]
+    text = partial(render.text.call, result=result, closed=closed, slow_log=slow_log)
+    shell.result(lambda: render.json.call(result), text)
     if result.errors:
         if not shell.json:
             shell.fail("call", result.errors)

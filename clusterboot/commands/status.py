@@ -123,7 +123,8 @@ class _Looks:
                 yield await self._look(fleet, self._options.seconds(self._access.topology))
 
     async def _look(self, fleet: Fleet, seconds: float, **waiting: Any) -> StatusResult:
-        result = await examine(self._access.topology, fleet, seconds, recorded=self._recorded, **waiting)
+        topology = self._access.topology
+        result = await examine(topology, fleet, seconds, recorded=self._recorded, timed=True, **waiting)
         return result._replace(warnings=(*result.warnings, *self._access.warnings))
 
 

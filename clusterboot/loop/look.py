@@ -51,10 +51,14 @@ _LOOK_SHARE, _MAX_LOOK_SECONDS = 0.2, 5.0
 
 
 class Look(NamedTuple):
-    """One look at all nodes: a view of each that answered, the problem of each that did not."""
+    """One look at all nodes: a view of each that answered, the problem of each that did not.
+
+    `seconds` is how long each node took for all its answers, including connecting.
+    """
 
     views: Views
     away: Mapping[str, Problem]
+    seconds: Mapping[str, float] = {}
 
     @property
     def all(self) -> Views:
@@ -108,7 +112,7 @@ async def look_at(
     order = [name for name in names if name in away]
     if wait:
         order.sort(key=lambda name: away[name].cause in Cause.MAY_PASS)  # what ended the waiting comes first
-    return Look(look.views, {name: away[name] for name in order})
+    return look._replace(away={name: away[name] for name in order})
 
 
 async def _wait(
@@ -157,11 +161,14 @@ def waiting_for(away: Mapping[str, Problem]) -> Note:
 async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) -> Look:
     first_gate = asyncio.Semaphore(_MAX_FIRST_REPLIES)
     full_gate = asyncio.Semaphore(MAX_FULL_REPLIES)
+    start, seconds = now(), {}
 
     async def view(name: str) -> View:
         try:
             async with asyncio.timeout_at(until), first_gate:
-                return await survey(fleet, name, full_gate)
+                surveyed = await survey(fleet, name, full_gate)
+            seconds[name] = now() - start
+            return surveyed
         except TimeoutError as over:
             raise NodeFailed(slow(name)) from over
         except NodeFailed as failed:
@@ -179,7 +186,7 @@ async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) ->
         views = await _without_unanswered(fleet, views)
     if any(view.keys for view in views.values()):
         views = await with_copies(fleet, await with_shard_keys(fleet, views))
-    return look._replace(views=views)
+    return look._replace(views=views, seconds=seconds)
 
 
 async def _without_unanswered(fleet: Asker, views: Views) -> Views:

@@ -12,6 +12,7 @@ from clusterboot.deadline import Deadline
 from clusterboot.diagnosis.lasting import one_stays_after
 from clusterboot.diagnosis.priority import in_order
 from clusterboot.diagnosis.reasons import Findings, memory_full, slots_missing
+from clusterboot.diagnosis.slow_nodes import slow_nodes
 from clusterboot.diagnosis.verdict import DEAF, Judge, lost_slots, served_slots
 from clusterboot.errors import Cause, ClusterbootError, Exit, Kind, NodeFailed, Problem, Urgency
 from clusterboot.events import Note, Phase, Reporter
@@ -22,17 +23,18 @@ from clusterboot.loop.investigate import why
 from clusterboot.loop.look import Look, end_of_waiting, look_at
 from clusterboot.loop.members import find_members
 from clusterboot.loop.refuse import keys_elsewhere
+from clusterboot.loop.response_times import time_nodes
 from clusterboot.loop.run import RETRY_SECONDS
 from clusterboot.loop.unserved_keys import unchecked_warnings, unserved, unserved_warnings
 from clusterboot.loop.watch import GAP
 from clusterboot.nodes.borrowed import Settings, with_marks
 from clusterboot.nodes.leftover_settings import changed_by_users, lowered_by_other_runs
 from clusterboot.nodes.memory import uneven_memory
-from clusterboot.nodes.views import Views
+from clusterboot.nodes.views import Views, number
 from clusterboot.plan.open_slots import lasting_marks, stale_marks
 from clusterboot.plan.placement import place
 from clusterboot.plan.steps import AddSlots
-from clusterboot.results import StatusResult, rows
+from clusterboot.results import NodeRow, StatusResult, rows
 from clusterboot.safety import preflight
 from clusterboot.safety.absent_nodes import with_way_out
 from clusterboot.safety.held_copies import release_first
@@ -50,13 +52,15 @@ async def status(
     wait: float = 0.0,
     report: Reporter = lambda event: None,
     recorded: Mapping[str, Settings] | None = None,
+    timed: bool = False,
 ) -> StatusResult:
     """Look at every node and judge the answers; changes nothing and raises nothing.
 
     With `wait` it looks for up to so many seconds until the cluster is Ready, or a reason why not is certain
     to stay. A node that has not answered everything `within` seconds is away. The reasons take up to a second
     and a half more, and a doubt whether a node has a clone a second. `recorded` is what an earlier version
-    has on record of lowered nodes (`borrowed.with_marks`).
+    has on record of lowered nodes (`borrowed.with_marks`). With `timed` it also measures response times,
+    which takes a few seconds more if a node seems slow.
     """
     until = now() + within
     end = end_of_waiting(wait, until)
@@ -65,7 +69,7 @@ async def status(
     while True:
         names = [node.name for node in topology.nodes]
         look = await look_at(fleet, names, until=until, wait=max(0.0, end - now()), report=report)
-        result = await _result_of_look(topology, fleet, until, look, recorded or {})
+        result, views = await _result_of_look(topology, fleet, until, look, recorded or {})
         verdict = result.verdict
         deadline.progress(verdict.links, verdict.complete)
         if (certain := one_stays_after(verdict.reasons)) == math.inf:
@@ -73,15 +77,15 @@ async def status(
         unusable = (reason for reason in verdict.reasons if reason.exit is Exit.NODE)
         stays = any(reason.cause not in Cause.MAY_PASS for reason in unusable) or deadline.idle >= certain
         if verdict.ready or stays or now() + RETRY_SECONDS >= end:
-            return result
+            return await _with_activity(result, fleet, look._replace(views=views), until) if timed else result
         report(Note(f"waiting: {verdict.reasons[0].message.removesuffix('.')}"))
         await asyncio.sleep(RETRY_SECONDS)
 
 
 async def _result_of_look(
     topology: Topology, fleet: Asker, until: float, look: Look, recorded: Mapping[str, Settings]
-) -> StatusResult:
-    """Return what a look tells, with everything that the nodes are asked because of it."""
+) -> tuple[StatusResult, Views]:
+    """Return what a look tells once all further questions are answered, and the views of all members."""
     members, views = await find_members(fleet, topology, look.views, until=until)
     away_ids = ids_of_away(topology, look.views, look.away, fleet.ip)
     topology, views = members.topology, with_marks(views, recorded)
@@ -94,7 +98,7 @@ async def _result_of_look(
         verdict = judge.verdict(views)
         verdict = verdict._replace(mesh=False, served=served_slots(views, verdict.nodes, deaf))
         problems = (*urgent, *look.away.values(), *topology.warnings)
-        return _result(topology, Findings(verdict, judge, views), problems)
+        return _result(topology, Findings(verdict, judge, views), problems), views
     find = partial(examine, topology, leaving=members.leaving, away=away_ids)
     goal = await examine_closely(fleet, topology, views, find, recorded, until=until)
     views, judge = goal.views, goal.judge
@@ -121,7 +125,7 @@ async def _result_of_look(
         *lowered_by_other_runs(views),
         *changed_by_users(views),
     )
-    return _result(topology, findings, problems)
+    return _result(topology, findings, problems), views
 
 
 def _result(topology: Topology, findings: Findings, problems: Iterable[Problem]) -> StatusResult:
@@ -132,6 +136,23 @@ def _result(topology: Topology, findings: Findings, problems: Iterable[Problem])
     verdict = findings.verdict._replace(ready=findings.verdict.ready and not reasons, reasons=reasons)
     nodes = rows(topology, findings.views, verdict, findings.judge.ids)
     return StatusResult(topology, verdict, nodes, warnings)
+
+
+async def _with_activity(result: StatusResult, fleet: Asker, look: Look, until: float) -> StatusResult:
+    """Return the result with how busy and how slow each node is, and a warning about slow nodes."""
+    # Advice that saves keys must not wait for measurements.
+    urgent = any(reason.urgency is Urgency.KEYS_IN_DANGER for reason in result.verdict.reasons)
+    timings = {} if urgent else await time_nodes(fleet, result.topology, look, until)
+
+    def measured(row: NodeRow) -> NodeRow:
+        view, timing = look.views.get(row.name), timings.get(row.name)
+        ops = view.info.get("instantaneous_ops_per_sec") if view else None
+        return row._replace(
+            ops_per_second=number(ops) if ops else None, response=timing.response if timing else None
+        )
+
+    warnings = (*result.warnings, *slow_nodes(timings))
+    return result._replace(nodes=tuple(map(measured, result.nodes)), warnings=warnings)
 
 
 def _without_attached(refusals: Iterable[Problem], views: Views) -> Iterator[Problem]:

@@ -32,7 +32,7 @@ _INFO_FIELDS = {
     *("mem_replication_backlog", "mem_aof_buffer", "mem_clients_normal", "mem_clients_slaves"),
     *("mem_not_counted_for_evict", "mem_cluster_slot_export"),
     *("rdb_last_bgsave_status", "aof_last_write_status", "aof_enabled", "aof_base_size"),
-    *("master_repl_offset", "connected_slaves", "server_time_usec"),
+    *("master_repl_offset", "connected_slaves", "server_time_usec", "instantaneous_ops_per_sec"),
     *("rdb_changes_since_last_save", "rdb_last_save_time", "total_net_repl_input_bytes"),
     *("repl_backlog_active", "repl_backlog_size", "cluster_enabled", "number_of_libraries"),
 }

@@ -139,14 +139,14 @@ def status(result: results.StatusResult) -> Document:
     """Return the document of `status`."""
     reasons = [problem(reason) for reason in result.verdict.reasons]
     fields = {"ready": result.ready, "mesh": result.verdict.mesh, "reasons": reasons}
-    rows = nodes(result.nodes, result.topology)
+    rows = _nodes_with_activity(result)
     return _document("status", (), result.warnings, result.exit, **fields, nodes=rows)
 
 
 def standalone(result: results.StandaloneResult) -> Document:
     """Return the document of `status` for a server that is not a cluster node."""
     reasons = [problem(reason) for reason in result.reasons]
-    fields = {**_EMPTY["status"], "reasons": reasons, "nodes": nodes(result.nodes, result.topology)}
+    fields = {**_EMPTY["status"], "reasons": reasons, "nodes": _nodes_with_activity(result)}
     return _document("status", (), result.warnings, Exit.NODE, **fields)
 
 
@@ -228,6 +228,14 @@ def nodes(rows: Sequence[results.NodeRow], topology: Topology) -> list[Document]
     """Return the nodes as they are; what is not known of a node that did not answer is null."""
     zones = {node.name: node.zone for node in topology.nodes}
     return [{**_fields(row, *_OF_NODE.split()), "zone": zones.get(row.name)} for row in rows]
+
+
+def _nodes_with_activity(result: results.StatusResult | results.StandaloneResult) -> list[Document]:
+    documents = nodes(result.nodes, result.topology)
+    for document, row in zip(documents, result.nodes, strict=True):
+        document["ops_per_second"] = row.ops_per_second
+        document["response_ms"] = None if row.response is None else round(1000 * row.response, 2)
+    return documents
 
 
 def _document(

@@ -188,19 +188,16 @@ def watch(
     def show(result: StatusResult) -> None:
         nonlocal shown, printed, looked, looked_at
         page = Page(console)
-        text.status(page, result)
-        page.headed = False  # the time comes first
+        text.status(page, result, watched=True)
         # Replaced as a whole: the thread of rich may draw a frame at any time.
         shown, looked, looked_at = page, clock(), time_of_day()
         if live is None:
-            with console.capture() as capture:
-                shown.print()
-            if capture.get() != printed:
+            if (state := _without_activity(console, result)) != printed:
                 if printed:
                     console.print()
                 console.print(looked_at)
                 shown.print()
-            printed = capture.get()
+            printed = state
 
     live = _start(console, draw, transient=False) if drawable(console) else None
     try:
@@ -208,6 +205,16 @@ def watch(
     finally:
         if live is not None:
             live.stop()
+
+
+def _without_activity(console: Console, result: StatusResult) -> str:
+    """Return a status as text, with its slow nodes but without the figures that differ at every look."""
+    page = Page(console)
+    text.status(page, result)
+    page.line(*(warning.node or "" for warning in words.about_slow_nodes(result.warnings)))
+    with console.capture() as capture:
+        page.print()
+    return capture.get()
 
 
 def _start(console: Console, draw: Callable[[], Page], *, transient: bool) -> Live:

@@ -1,9 +1,11 @@
-"""Nodes as tables: each primary with its replicas below it, and which node sees which."""
+"""Nodes as tables: each primary with its replicas below it, which node sees which, and slow logs."""
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence, Set
+from collections.abc import Container, Iterator, Mapping, Sequence, Set
+from datetime import UTC, datetime
+from heapq import nlargest
 
 from clusterboot.nodes.memory import NEARLY_FULL, percent
 from clusterboot.nodes.views import grouped
@@ -16,9 +18,11 @@ from clusterboot.render.words import clean
 from clusterboot.results import NodeRow
 from clusterboot.topology import Topology
 from clusterboot.topology.model import Balance
+from clusterboot.wording import milliseconds
 
 MAX_NODES = 32  # with a row each; a screen does not hold more
 _MAX_MISSED = 20
+_TOP = 3  # busiest and slowest nodes
 _NAME = 16  # the least width of a column of names
 
 
@@ -40,8 +44,11 @@ def same_version(rows: Sequence[NodeRow]) -> str:
     return f", {clean(version.capitalize())}" if version and not others else ""
 
 
-def actual(page: Page, topology: Topology, rows: Sequence[NodeRow]) -> None:
-    """Add a table of nodes as they are, with versions where these differ: else the head line has them."""
+def actual(page: Page, topology: Topology, rows: Sequence[NodeRow], slow: Set[str] | None = None) -> None:
+    """Add a table of nodes as they are, with versions where these differ: else the head line has them.
+
+    With the names of the `slow` nodes, it also shows the activity of each node.
+    """
     by_name = {row.name: row for row in rows}
     zones = {node.name: node.zone or "" for node in topology.nodes}
     mesh_only = topology.slots == "none"
@@ -51,19 +58,44 @@ def actual(page: Page, topology: Topology, rows: Sequence[NodeRow]) -> None:
     alone = words.not_seen({row.name: row.unseen for row in rows if row.id is not None})
     # How big empty nodes are says nothing.
     loaded = shown if any(row.keys for row in rows) else []
+    # Where activity needs the room, roles and slots go first: they rarely change, and the tree shows roles.
+    timed, role_rank, slots_rank = ([], 1, 0) if slow is None else (shown, OPTIONAL + 2, OPTIONAL + 1)
     page.table(
         Column("node", [f"{branch}{clean(name)}" for name, branch in order], least=_NAME),
-        Column("address", [_address(row) for row in shown], OPTIONAL + 1, least=_NAME),
-        Column("role", [] if mesh_only else roles, 1),
-        Column("slots", [row.slots.short for row in shown], least=12),
+        Column("address", [_address(row) for row in shown], OPTIONAL + 3, least=_NAME),
+        Column("role", [] if mesh_only else roles, role_rank),
+        Column("slots", [row.slots.short for row in shown], slots_rank, least=12),
         Column("keys", ["" if row.keys is None else f"{row.keys:,}" for row in loaded], OPTIONAL, right=True),
         Column("memory", [_memory(row) for row in loaded], 3, right=True),
+        Column("ops/s", [_ops(row) for row in timed], right=True),
+        Column("response", [_response(row, slow or ()) for row in timed], right=True),
         # Most often all see all, and else `who_sees_whom` says it too.
-        Column("sees", [_sees(row, len(rows) - 1, alone) for row in shown], OPTIONAL + 3, right=True),
+        Column("sees", [_sees(row, len(rows) - 1, alone) for row in shown], OPTIONAL + 5, right=True),
         Column("state", [_state(row, mesh_only, alone) for row in shown]),
         Column("server", [] if same_version(rows) else [clean(row.version or "") for row in shown], 2),
-        Column("zone", [(clean(zones.get(row.name, "")), DIM) for row in shown], OPTIONAL + 2),
+        Column("zone", [(clean(zones.get(row.name, "")), DIM) for row in shown], OPTIONAL + 4),
     )
+
+
+def busiest_and_slowest(page: Page, rows: Sequence[NodeRow], slow: Set[str]) -> None:
+    """Add the nodes with the most operations and the longest response times, side by side."""
+    busiest = nlargest(_TOP, rows, key=lambda row: row.ops_per_second or 0)
+    slowest = nlargest(_TOP, rows, key=lambda row: row.response or 0)
+    page.table(
+        Column("busiest", [clean(row.name) for row in busiest if row.ops_per_second], least=_NAME),
+        Column("ops/s", [_ops(row) for row in busiest if row.ops_per_second], right=True),
+        Column("slowest", [clean(row.name) for row in slowest if row.response], least=_NAME),
+        Column("response", [_response(row, slow) for row in slowest if row.response], right=True),
+    )
+
+
+def _ops(row: NodeRow) -> str:
+    # A fixed width keeps the columns from jumping between two looks.
+    return "" if row.ops_per_second is None else f"{row.ops_per_second:7,}"
+
+
+def _response(row: NodeRow, slow: Container[str]) -> Part:
+    return "" if row.response is None else (milliseconds(row.response), WARN if row.name in slow else "")
 
 
 def _address(row: NodeRow) -> str:
@@ -171,6 +203,34 @@ def spread(page: Page, topology: Topology, target: Placement) -> None:
     )
     if omitted > 1:
         page.line((f"  and {words.count(omitted, kind)} more", DIM))
+
+
+def slow_log(page: Page, reply: object) -> bool:
+    """Add a reply to SLOWLOG GET, a row for each command; returns False if it has another shape."""
+    if not isinstance(reply, list):
+        return False
+    rows = []
+    for entry in reply:
+        match entry:
+            case [_, int(at), int(microseconds), list(command), str(client), *_] if (
+                0 <= at < 2**32 and 0 <= microseconds < 2**63
+            ):
+                when = f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M:%S}"
+                line = clean(" ".join(map(str, command)), words.MAX_MESSAGE)
+                rows.append((when, milliseconds(microseconds / 10**6), clean(client), line))
+            case _:
+                return False
+    if not rows:
+        page.line("  no slow commands")
+        return True
+    times, durations, clients, commands = zip(*rows, strict=True)
+    page.table(
+        Column("time (UTC)", times),
+        Column("took", durations, right=True),
+        Column("client", clients, 1),
+        Column("command", commands, least=20),
+    )
+    return True
 
 
 def who_sees_whom(page: Page, rows: Sequence[NodeRow]) -> None:

@@ -18,6 +18,8 @@ from clusterboot.render.words import MAX_MESSAGE, clean
 from clusterboot.wording import agree
 
 _MAX_NAMES = 10
+_ABOVE_TABLE = 8  # lines of a watched status above its first node, with a warning
+_FEW = 6  # nodes; a summary would take as many lines as their table
 _SLOW = 5.0  # seconds; why a run took longer is of interest
 
 
@@ -120,8 +122,11 @@ def _dry_run(page: Page, result: results.UpResult) -> None:
         problems.add(page, result.verdict.reasons, problems.REASON)
 
 
-def status(page: Page, result: results.StatusResult) -> None:
-    """Add the verdict with its reasons, every node, and which nodes are not seen."""
+def status(page: Page, result: results.StatusResult, *, watched: bool = False) -> None:
+    """Add the verdict with its reasons, every node, and which nodes are not seen.
+
+    If it is `watched`, also how busy and how slow the nodes are.
+    """
     verdict = result.verdict
     total = words.count(len(result.topology.nodes), "node")
     version = tables.same_version(result.nodes)
@@ -139,10 +144,29 @@ def status(page: Page, result: results.StatusResult) -> None:
         clients = "" if mesh_only else answers(verdict.served)
         page.line(head, f"{clients}: {total}{version}, {words.count(len(verdict.reasons), 'reason')}{links}")
         problems.add(page, verdict.reasons, problems.REASON)
-    page.details()
-    tables.actual(page, result.topology, result.nodes)
+    if watched:
+        _with_activity(page, result)
+    else:
+        page.details()
+        tables.actual(page, result.topology, result.nodes)
     if not verdict.ready:
         tables.who_sees_whom(page, result.nodes)
+
+
+def _with_activity(page: Page, result: results.StatusResult) -> None:
+    """Add the warnings about slow nodes, and the table of nodes with their activity."""
+    warnings = words.about_slow_nodes(result.warnings)
+    slow = [warning.node for warning in warnings if warning.node]
+    # The screen does not scroll: more warnings would push the table out of it.
+    problems.add(page, warnings[:1], problems.WARNING)
+    if slow[1:]:
+        page.line(f"  also slow: {words.names(slow[1:], 3)}", hang=4)
+    page.line()  # not `details`: the verdict stays right below the time of the look, at any height
+    cropped = page.console.is_terminal and len(result.nodes) > max(page.console.height - _ABOVE_TABLE, _FEW)
+    if cropped or len(result.nodes) > tables.MAX_NODES:
+        tables.busiest_and_slowest(page, result.nodes, {*slow})
+        page.line()
+    tables.actual(page, result.topology, result.nodes, {*slow})
 
 
 def standalone(page: Page, result: results.StandaloneResult) -> None:
@@ -231,16 +255,19 @@ def restore(page: Page, result: results.RestoreResult) -> None:
         page.line("  writes to the source since the copy began may be missing", hang=4)
 
 
-def call(page: Page, result: results.CallResult, *, closed: bool = False) -> None:
+def call(page: Page, result: results.CallResult, *, closed: bool = False, slow_log: bool = False) -> None:
     """Add each answer below the nodes that gave it; the answer of a single node is shown without its name.
 
-    `closed`: the command makes a server close the connection instead of answering.
+    `closed`: the command makes a server close the connection instead of answering. `slow_log`: the command is
+    SLOWLOG GET.
     """
     alone = len(result.answers) == 1 and not result.errors
     for nodes, reply in result.answers:
         if not (alone and len(nodes) == 1):
             names = "" if alone else f": {words.names(nodes, _MAX_NAMES)}"
             page.line((f"{words.count(len(nodes), 'node')}{names}", HEAD))
+        if slow_log and tables.slow_log(page, reply):
+            continue
         for line in _reply(reply or "(closed the connection)" if closed else reply):
             page.line(line, hang=None)
 

@@ -211,6 +211,11 @@ def is_routine(warning: Problem) -> bool:
     return warning.code in _ROUTINE
 
 
+def about_slow_nodes(warnings: Iterable[Problem]) -> list[Problem]:
+    """Return the warnings about slow nodes, which `status --watch` shows."""
+    return [warning for warning in warnings if warning.code == "node-slow"]
+
+
 def routine(warnings: Iterable[Problem]) -> str:
     """Return "3 failovers, no action needed […]", or nothing if all `warnings` need action."""
     codes = Counter(warning.code for warning in warnings if is_routine(warning))

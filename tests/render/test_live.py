@@ -371,3 +371,14 @@ def test_watch_prints_only_what_changed_elsewhere() -> None:
         show(result._replace(verdict=verdict(SIX, NOT_SEEN, REASONS[:1])))
     assert written(to).count("Not Ready") == 2
     assert [line for line in written(to).splitlines() if line.startswith("14:")] == ["14:02:31", "14:02:34"]
+
+
+def test_watch_prints_again_when_a_node_becomes_slow_but_not_for_other_figures() -> None:
+    to = console(terminal=False)
+    slow = Problem("node-slow", "a is slow.", node="a")
+    with live.watch(to, 1.0) as show:
+        for ops, warnings in ((1111, ()), (2222, ()), (3333, (slow,)), (4444, (slow,))):
+            rows = tuple(row._replace(ops_per_second=ops, response=ops / 1e6) for row in broken().nodes)
+            show(broken()._replace(nodes=rows, warnings=warnings))
+    assert set(re.findall(r"\d,\d{3}", written(to))) == {"1,111", "3,333"}
+    assert written(to).count("warning: a is slow.") == 1

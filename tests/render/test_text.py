@@ -13,6 +13,7 @@ import pytest
 from rich.cells import cell_len
 from rich.console import Console
 
+from clusterboot.diagnosis.slow_nodes import Timing, slow_nodes
 from clusterboot.errors import Exit, Kind, Problem
 from clusterboot.goal.standalone import Standalone, report
 from clusterboot.plan.contents import Balanced
@@ -119,6 +120,28 @@ CLUSTERS = LsResult(
     )
 )
 
+
+def watched(number: int, slow: int = 1) -> StatusResult:
+    """A cluster under load with long addresses, whose last nodes are `slow`."""
+    hosts = [f"192.168.100.{101 + index}" for index in range(number)]
+    topology = Topology(tuple(Node(f"{host}:6379", host, 6379) for host in hosts), replicas=1)
+    timings = {
+        node.name: Timing((0.0003 if index < number - slow else 0.01 * (index + 10),) * 3)
+        for index, node in enumerate(topology.nodes)
+    }
+    sizes = {"keys": 12_345_678, "memory": 6 * 2**30, "maxmemory": 10 * 2**30}
+    rows = tuple(
+        row._replace(**sizes, ops_per_second=120_000 // (index + 1), response=timings[row.name].response)
+        for index, row in enumerate(node_rows(topology))
+    )
+    return StatusResult(topology, verdict(topology), rows, tuple(slow_nodes(timings)))
+
+
+SLOW_LOG = [
+    [8, 1_800_000_002, 1_203_000, ["KEYS", "session:*"], "10.0.0.9:51234", ""],
+    [7, 1_800_000_000, 12_400, ["EVAL", "local n = 0\nfor i = 1, 1e6 do n = n + i end", "0"], "[::1]:80", ""],
+]
+SLOW_LOGS = CallResult((Answer(("a",), SLOW_LOG), Answer(("b", "c"), []), Answer(("d",), [["odd", 1]])))
 KEPT = Problem("failed-over", "a is a replica of b now: a failover is kept.", hint="swap the roles back")
 ALIKE = [Problem("unreachable", f"n{index} cannot be reached.", hint="start it") for index in range(500)]
 ROWS = node_rows(local(2))
@@ -241,6 +264,8 @@ SCREENS: dict[str, Callable[[Page], None]] = {
     "status-broken": lambda to: text.status(to, broken()),
     "status-32": lambda to: text.status(to, many(32)),
     "status-big": lambda to: text.status(to, many(36)),
+    "watch": lambda to: text.status(to, watched(6), watched=True),
+    "watch-big": lambda to: text.status(to, watched(34, slow=3), watched=True),
     "standalone": lambda to: text.standalone(to, ALONE),
     "standalone-replica": lambda to: text.standalone(to, ALONE._replace(reasons=(REPLICA,), warnings=())),
     "roll": lambda to: text.roll(to, ROLLED, {}),
@@ -248,6 +273,7 @@ SCREENS: dict[str, Callable[[Page], None]] = {
     "roll-nothing": lambda to: text.roll(to, ROLLED._replace(steps=()), {}),
     "call": lambda to: text.call(to, CallResult(ANSWERS)),
     "call-one": lambda to: text.call(to, CallResult((Answer(("a",), ["x", ["y", None]]),))),
+    "call-slow-log": lambda to: text.call(to, SLOW_LOGS, slow_log=True),
     "down": lambda to: text.down(to, DownResult(("a", "b"), ("c",), ("d",))),
     "down-kept": lambda to: text.down(to, DownResult(("a", "b"), ("c",), kept=True)),
     "down-left": lambda to: text.down(to, DownResult(left=("a", "b"))),

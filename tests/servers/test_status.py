@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 import signal
 import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -147,6 +150,49 @@ def test_a_primary_that_is_nearly_full_beside_others_with_room_is_warned_about(n
         assert {row["maxmemory"] for row in outcome.json()["nodes"]} == {limit}
     coming = run("up", file, "--rebalance", "--dry-run", "-o", "json")
     assert "memory-uneven" not in coming.codes("warnings"), "that is what the hint says"
+
+
+def test_a_node_that_slow_commands_keep_blocking_is_named_and_the_hint_shows_them(nodes: Take) -> None:
+    two = nodes(2)
+    file, (_, b) = two.file(), two.addresses
+    two.ready_up(file)
+    two.configure({"slowlog-log-slower-than": "100000"})
+    two.reset_slowlog()
+    done = threading.Event()
+
+    def block() -> None:
+        while not done.wait(0.1):
+            two.ok(1, "DEBUG", "SLEEP", "0.5")
+
+    with ThreadPoolExecutor() as threads:
+        blocking = threads.submit(block)
+        try:
+            two.until(lambda: two.ok(1, "SLOWLOG", "LEN"), "it has been blocked")
+            status = run("status", file, "-o", "json")
+        finally:
+            done.set()
+        blocking.result()
+    (warning,) = problems(status, "warnings", "node-slow")
+    assert (warning["node"], status.json()["ready"]) == (b, True)
+    assert status.json()["nodes"][1]["response_ms"] >= 50
+    head, *entries = run(*shlex.split(warning["hint"].split("'")[1])[1:]).out.splitlines()
+    assert head.split() == ["time", "(UTC)", "took", "client", "command"]
+    assert any(" ms  127.0.0.1:" in entry and entry.endswith("  DEBUG SLEEP 0.5") for entry in entries)
+
+
+def test_activity_needs_no_more_rights_and_is_null_where_it_is_not_known(start: Start) -> None:
+    three = start(3)
+    assert "SLOWLOG" not in three.ready_up(three.file(), "-v").err
+    file = three.file(auth=three.user("+info", "+cluster", "+role", "+dbsize"))
+    three.ok(1, "ACL", "SETUSER", "ops", "-info")
+    three.servers.kill(2)
+    with launch("status", file, "--watch", "-o", "json") as process:
+        watched = json.loads(read_until(process, process.stdout, "\n", seconds=60))
+        process.send_signal(signal.SIGTERM)
+        finish(process, 20)
+    for document in (watched, run("status", file, "-o", "json", exit=5).json()):
+        types = [(type(row["ops_per_second"]), type(row["response_ms"])) for row in document["nodes"]]
+        assert types == [(int, float), (type(None), float), (type(None), type(None))]
 
 
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
