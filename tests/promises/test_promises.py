@@ -274,7 +274,7 @@ def test_clusters_that_older_versions_spawned_keep_working(
     def nodes() -> list[dict[str, Any]]:
         (cluster,) = clusterboot("ls", "-o", "json").json()["clusters"]
         assert (cluster["name"], cluster["file"]) == ("spawned", str(file))
-        return list(cluster["nodes"])
+        return [{key: node[key] for key in ("address", "pid", "running")} for node in cluster["nodes"]]
 
     address = f"127.0.0.1:{port}"
     assert nodes() == [{"address": address, "pid": process.pid, "running": True}]
