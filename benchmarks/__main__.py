@@ -35,7 +35,6 @@ from benchmarks import (
 from benchmarks.targets import Target
 from tests.harness.servers import Missing, binary
 
-RESULTS = Path(__file__).parent / "results"
 SERVERS = ("valkey91", "redis62", "redis70")
 
 
@@ -51,14 +50,14 @@ def main() -> int:
     _table("Targets", ("target", "at most", "measured", ""), map(_row, compared))
     if str(given.out) != "-":
         given.out.mkdir(parents=True, exist_ok=True)
-        for name, part in parts.items():
+        for name in parts:
             if results[name]:
                 measured = [result.document() for result in results[name]]
                 listed = [target.document() for target in targets[name]]
                 document = {"machine": _machine(), name: measured, "targets": listed}
                 (given.out / f"{name}.json").write_text(json.dumps(document, indent=1) + "\n")
-                if part.chart is not None:
-                    (given.out / f"{name}.svg").write_text(part.chart(results[name]))
+                if name in chart.CHARTS:
+                    (given.out / f"{name}.svg").write_text(chart.draw(name, given.out))
     return 0 if all(target.met for target in compared) else 1
 
 
@@ -78,7 +77,9 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--runs", type=int, default=3, help="number of runs per median")
     parser.add_argument("--large-runs", type=int, default=1, help="number of runs above 100 nodes")
     parser.add_argument("--no-boost", action="store_true", help="also measure 'up --no-boost'")
-    parser.add_argument("--out", type=Path, default=RESULTS, help="folder for the results; - writes none")
+    parser.add_argument(
+        "--out", type=Path, default=chart.RESULTS, help="folder for the results; - writes none"
+    )
     return parser.parse_args()
 
 
@@ -174,14 +175,13 @@ class Part(NamedTuple):
     title: str
     module: Any
     measure: Callable[[argparse.Namespace], Iterable[Any]]
-    chart: Callable[[Sequence[Any]], str] | None = None
 
 
 PARTS = {
-    "forming": Part("Time to Ready", forming, _form, chart.formed_svg),
-    "phases": Part("Where the time of 'up' goes, in seconds", phases, _phase, chart.phased_svg),
-    "joining": Part("Joining a serving cluster, from the first MEET on", joining, _join, chart.joined_svg),
-    "moving": Part("Moving slots", moving, _move, chart.moved_svg),
+    "forming": Part("Time to Ready", forming, _form),
+    "phases": Part("Where the time of 'up' goes, in seconds", phases, _phase),
+    "joining": Part("Joining a serving cluster, from the first MEET on", joining, _join),
+    "moving": Part("Moving slots", moving, _move),
     "millions": Part("Moving millions of keys", millions, _move_millions),
     "balancing": Part("Sharing out {0.balanced:,} keys and their memory", balancing, _balance),
     "restoring": Part("Restoring {0.restored:,} keys from 3 shards into 5", restoring, _restore),

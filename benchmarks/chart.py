@@ -1,149 +1,187 @@
-"""The charts of the README and the docs: seconds as bars, two beside each other in each group. Plain SVG."""
+"""The charts of the README and the docs, as plain SVG, drawn from the rows of the JSON files.
+
+    python -m benchmarks.chart
+
+redraws them without measuring anything.
+"""
 
 from __future__ import annotations
 
+import json
+import math
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from html import escape
+from pathlib import Path
+from typing import Any
 
-from benchmarks.forming import Formed
-from benchmarks.joining import Joined
-from benchmarks.moving import STAGES, TOOLS, Moved
-from benchmarks.phases import Phased
+from benchmarks.moving import STAGES
+from benchmarks.phases import PHASES
 from benchmarks.targets import SERVER_NAMES
 
-_COLORS = {"redis-cli": "#8c959f", "clusterboot": "#1a7f37", "agreed": "#1a7f37", "ready": "#0969da"}
-# Green: clusterboot's own work; blue: waiting for the servers.
-_PHASE_COLORS = {
-    "start-up": "#1a7f37",
-    "first look": "#2da44e",
-    "settings, MEETs": "#4ac26b",
-    "handshakes": "#0550ae",
-    "gossip, roles": "#0969da",
-    "first sync": "#54aeff",
-    "restoring": "#6fdd8b",
-    "end": "#aceebb",
-}
-_WIDTH, _LEFT, _RIGHT, _BAR, _GAP, _TOP = 760, 210, 150, 14, 14, 64
-# Readable on light and dark backgrounds.
+Rows = Sequence[Mapping[str, Any]]
+# Seconds by panel, by row, and by key of the legend; None for never.
+Panels = dict[str, dict[str, dict[str, float | None]]]
+
+RESULTS = Path(__file__).parent / "results"
+_GREY, _GREEN, _BLUE = "#848d97", "#238636", "#1f6feb"
+_COLORS = {"redis-cli": _GREY, "clusterboot": _GREEN, "servers": _BLUE, "agreed": _GREEN, "ready": _BLUE}
+# Narrow, so that the text can still be read on a phone.
+_WIDTH, _MARGIN, _LEFT, _AXIS, _LINE = 630, 8, 135, 350, 17
+# The background is part of the chart, because the browser's theme may differ from that of the page.
 _STYLE = (
-    "text{font:13px system-ui,-apple-system,'Segoe UI',sans-serif;fill:#1f2328}"
-    ".soft{fill:#59636e}.title{font-size:15px;font-weight:600}"
-    "@media(prefers-color-scheme:dark){text{fill:#e6edf3}.soft{fill:#9198a1}}"
+    "text{font:14px system-ui,-apple-system,'Segoe UI',sans-serif;fill:#1f2328}"
+    ".soft{fill:#59636e}.bold{font-weight:600}.page{fill:#fff}"
+    "@media(prefers-color-scheme:dark){text{fill:#e6edf3}.soft{fill:#9198a1}.page{fill:#0d1117}}"
 )
 
 
-def formed_svg(formed: Sequence[Formed]) -> str:
+def forming(rows: Rows) -> str:
     """Return the chart of all sizes that both tools formed."""
-    groups: dict[str, dict[str, float | None]] = {}
-    for run in formed:
-        group = groups.setdefault(f"{SERVER_NAMES.get(run.server, run.server)}, {run.nodes} nodes", {})
-        group[run.tool] = run.median("ready")
-    return _svg(
-        "Seconds until every node is Ready, one replica per primary",
+    panels: Panels = defaultdict(lambda: defaultdict(dict))
+    for row in sorted(rows, key=lambda row: (row["nodes"], row["server"])):
+        panels[f"{row['nodes']} nodes"][_server(row)][row["tool"]] = row["ready"]
+    return _seconds(
+        "Seconds from starting the command until the cluster is Ready",
+        "One replica per primary. Each cluster size has its own scale.",
         {"redis-cli": "redis-cli --cluster create", "clusterboot": "clusterboot up"},
-        groups,
+        panels,
     )
 
 
-def joined_svg(joined: Sequence[Joined]) -> str:
+def joining(rows: Rows) -> str:
     """Return the chart of nodes that join a serving cluster."""
-    groups: dict[str, dict[str, float | None]] = {}
-    for run in joined:
-        group = f"{SERVER_NAMES.get(run.server, run.server)}, {run.nodes} + a {run.role}"
-        groups[group] = {what: run.median(what) for what in ("agreed", "ready")}
-    legend = {"agreed": "all nodes agree on it", "ready": "the cluster is Ready"}
-    return _svg("Seconds until a node has joined a serving cluster", legend, groups)
+    legend = {"agreed": "all nodes agree on the new node", "ready": "the cluster is Ready"}
+    panels: Panels = defaultdict(dict)
+    for row in sorted(rows, key=lambda row: (row["nodes"], row["role"] == "primary", row["server"])):
+        panels[f"A {row['role']} joins {row['nodes']} nodes"][_server(row)] = {
+            key: row[key] for key in legend
+        }
+    return _seconds(
+        "Seconds until a node has joined a serving cluster", "Measured from the first MEET.", legend, panels
+    )
 
 
-def moved_svg(moved: Sequence[Moved]) -> str:
+def moving(rows: Rows) -> str:
     """Return the chart of both stages, for all servers on which both tools moved the slots."""
-    groups: dict[str, dict[str, float | None]] = {}
-    for run in moved:
-        if run.tool not in TOOLS:
-            continue
+    panels: Panels = defaultdict(lambda: defaultdict(dict))
+    for row in sorted(rows, key=lambda row: row["server"]):
         for stage, words in zip(STAGES, ("3 → 4", "4 → 3"), strict=True):
-            replicas = ", replicas" if run.replicas else ""
-            group = groups.setdefault(f"{SERVER_NAMES.get(run.server, run.server)}, {words}{replicas}", {})
-            group[run.tool] = run.median(stage)
-    return _svg(
-        "Seconds until the slots are moved, 200,000 keys and a hash of 50 MB",
-        {
-            "redis-cli": "redis-cli, or valkey-cli with atomic moves",
-            "clusterboot": "clusterboot up --rebalance",
-        },
-        groups,
+            panels[_server(row)][f"{words}, replicas" if row["replicas"] else words][row["tool"]] = row[stage]
+    return _seconds(
+        "Seconds to move slots from 3 to 4 primaries, and back",
+        "200,000 keys and a hash of 50 MB. Each server has its own scale.",
+        {"redis-cli": "redis-cli, or atomic valkey-cli", "clusterboot": "clusterboot up --rebalance"},
+        panels,
     )
 
 
-def phased_svg(phased: Sequence[Phased]) -> str:
-    """Return the chart of where the time of `up` goes."""
-    longest = max((sum(run.seconds.values()) for run in phased), default=1.0)
-    scale = (_WIDTH - _LEFT - _RIGHT) / longest
-    title = "Seconds of 'clusterboot up' by phase, one replica per primary"
-    out = _head(title, _PHASE_COLORS, len(phased) * (_BAR + _GAP))
-    y = _TOP
-    for run in phased:
-        name = f"{SERVER_NAMES.get(run.server, run.server)}, {run.nodes} nodes"
-        out.append(f'<text x="0" y="{y + _BAR - 2}">{escape(name)}</text>')
-        x = float(_LEFT)
-        for phase, seconds in run.seconds.items():
-            width = seconds * scale
-            color = _PHASE_COLORS[phase]
-            out.append(f'<rect x="{x:.1f}" y="{y}" width="{width:.1f}" height="{_BAR}" fill="{color}"/>')
-            x += width
-        total = f"{sum(run.seconds.values()):.1f} s"
-        out.append(f'<text class="soft" x="{x + 6:.1f}" y="{y + _BAR - 2}">{total}</text>')
-        y += _BAR + _GAP
-    return "\n".join([*out, "</svg>"]) + "\n"
-
-
-def _compared(seconds: float, other: float) -> str:
-    if seconds > other:
-        return f", {seconds / other:.1f} times as long"
-    return f", {other / seconds:.{0 if other > 3 * seconds else 1}f} times faster"
-
-
-def _head(title: str, legend: Mapping[str, str], height: float) -> list[str]:
-    """Return the start of a chart: its title, and a line of labels with their colours."""
-    out = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {_WIDTH} {_TOP + height + 4:g}" role="img" '
-        f'aria-label="{escape(title)}">',
-        f"<style>{_STYLE}</style>",
-        f'<text class="title" x="0" y="18">{escape(title)}</text>',
+def phases(rows: Rows) -> str:
+    """Return the chart of where the time of `up` goes. It shows shares: the total times are in `forming`."""
+    sizes = sorted({row["nodes"] for row in rows})
+    column = (_WIDTH - _LEFT) / len(sizes)
+    shares = [
+        {phase: seconds / sum(row["seconds"].values()) for phase, seconds in row["seconds"].items()}
+        for row in rows
     ]
-    x = 0.0
-    for label, color in legend.items():
-        out.append(f'<rect x="{x:g}" y="32" width="12" height="12" rx="2" fill="{color}"/>')
-        out.append(f'<text class="soft" x="{x + 16:g}" y="43">{escape(label)}</text>')
-        x += 24 + 7 * len(label)
-    return out
-
-
-def _svg(title: str, legend: Mapping[str, str], groups: Mapping[str, Mapping[str, float | None]]) -> str:
-    """Return a chart of seconds by group and key of `legend`; groups that lack a key are left out."""
-    shown: dict[str, dict[str, float]] = {}
-    for name, group in groups.items():
-        times = {tool: seconds for tool in legend if (seconds := group.get(tool)) is not None}
-        if len(times) == len(legend):
-            shown[name] = times
-    longest = max((seconds for times in shown.values() for seconds in times.values()), default=1.0)
-    scale = (_WIDTH - _LEFT - _RIGHT) / longest
-    out = _head(
-        title, {label: _COLORS[tool] for tool, label in legend.items()}, len(shown) * (2 * _BAR + _GAP)
+    scale = (column - 50) / max(max(share.values()) for share in shares)
+    body, y = [], 0
+    for server in dict.fromkeys(map(_server, rows)):
+        y += 2 * _LINE
+        lines = {phase: y + 4 + number * _LINE for number, phase in enumerate(PHASES, 1)}
+        body += [_text(_MARGIN, y, server, "bold"), *(_text(_MARGIN, lines[name], name) for name in PHASES)]
+        for row, share in zip(rows, shares, strict=True):
+            if _server(row) == server:
+                x = _LEFT + sizes.index(row["nodes"]) * column
+                body.append(_text(x, y, f"{row['nodes']} nodes"))
+                for phase, owner in PHASES.items():
+                    label = f"{share[phase]:.0%}" if share[phase] >= 0.01 else "<1%"
+                    body.append(_bar(x, lines[phase], share[phase] * scale, owner, label))
+        y = max(lines.values())
+    return _svg(
+        "Each phase's share of the time that 'clusterboot up' takes",
+        "Shares only: these runs use --log, and are not the ones timed against redis-cli.",
+        {"clusterboot": "clusterboot's own work", "servers": "waiting for the servers"},
+        body,
+        y,
     )
-    y = _TOP
-    for name, times in shown.items():
-        out.append(f'<text x="0" y="{y + _BAR + 4}">{escape(name)}</text>')
-        for tool, seconds in times.items():
-            width = max(2.0, seconds * scale)
-            out.append(
-                f'<rect x="{_LEFT}" y="{y}" width="{width:.1f}" height="{_BAR - 2}" rx="2" '
-                f'fill="{_COLORS[tool]}"/>'
+
+
+CHARTS = {chart.__name__: chart for chart in (forming, joining, moving, phases)}
+
+
+def draw(name: str, folder: Path = RESULTS) -> str:
+    """Return the chart of a benchmark, from its JSON file in `folder`."""
+    return CHARTS[name](json.loads((folder / f"{name}.json").read_text())[name])
+
+
+def _server(row: Mapping[str, Any]) -> str:
+    return SERVER_NAMES.get(row["server"], row["server"])
+
+
+def _seconds(title: str, note: str, legend: Mapping[str, str], panels: Panels) -> str:
+    """Return a chart with one labelled scale per panel; rows that lack a key of `legend` are left out."""
+    body, y = [], 0
+    for heading, rows in panels.items():
+        shown = {name: times for name, times in rows.items() if all(map(times.get, legend))}
+        if not shown:
+            continue
+        longest = max(times[key] for times in shown.values() for key in legend)
+        step = next(step for step in (1, 2, 5, 10, 20, 50, 100, 200) if longest <= 6 * step)
+        end = step * math.ceil(longest / step)
+        y += 2 * _LINE
+        body.append(_text(_MARGIN, y, heading, "bold"))
+        for name, times in shown.items():
+            y += 5
+            body.append(_text(_MARGIN, y + 1.5 * _LINE, name))
+            for key in legend:
+                y += _LINE
+                ratio = _ratio(times[key], times["redis-cli"]) if key == "clusterboot" else ""
+                body.append(_bar(_LEFT, y, times[key] / end * _AXIS, key, f"{times[key]:.1f} s{ratio}"))
+        body.append(f'<path d="M{_LEFT} {y + 7}h{_AXIS}" stroke="{_GREY}"/>')
+        for tick in range(0, end + 1, step):
+            x = _LEFT + tick / end * _AXIS
+            body.append(f'<path d="M{x:.1f} {y + 7}v4" stroke="{_GREY}"/>')
+            body.append(
+                _text(x - 4.5 * len(str(tick)), y + 25, f"{tick} s" if tick == end else str(tick), "soft")
             )
-            other = times.get("redis-cli", 0.0) if tool != "redis-cli" else 0.0
-            faster = _compared(seconds, other) if other else ""
-            x = _LEFT + width + 6
-            out.append(f'<text class="soft" x="{x:.1f}" y="{y + _BAR - 3}">{seconds:.1f} s{faster}</text>')
-            y += _BAR
-        y += _GAP
-    return "\n".join([*out, "</svg>"]) + "\n"
+        y += _LINE
+    return _svg(title, note, legend, body, y)
+
+
+def _ratio(seconds: float, other: float) -> str:
+    ratio = max(seconds / other, other / seconds)
+    digits, word = 1 if ratio < 10 else 0, "slower" if seconds > other else "faster"
+    return f", {ratio:.{digits}f}\N{MULTIPLICATION SIGN} {word}"
+
+
+def _text(x: float, y: float, words: str, style: str = "plain") -> str:
+    return f'<text class="{style}" x="{x:.1f}" y="{y:g}">{escape(words)}</text>'
+
+
+def _bar(x: float, y: float, width: float, key: str, label: str) -> str:
+    """Return a bar and its label, on the line of text at `y`."""
+    bar = f'<rect x="{x:.1f}" y="{y - 12}" width="{max(width, 1):.1f}" height="14" fill="{_COLORS[key]}"/>'
+    return bar + _text(x + width + 6, y, label)
+
+
+def _svg(title: str, note: str, legend: Mapping[str, str], body: Sequence[str], height: int) -> str:
+    """Return a chart: its title, a note and the legend, and below them a `body` of the given height."""
+    lines = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{_WIDTH}" viewBox="0 0 {_WIDTH} {height + 84}" '
+        f'role="img" aria-label="{escape(title)}">',
+        f"<style>{_STYLE}</style>",
+        '<rect class="page" width="100%" height="100%" rx="6"/>',
+        _text(_MARGIN, 20, title, "bold"),
+        _text(_MARGIN, 40, note, "soft"),
+        *(_bar(_MARGIN + index * _WIDTH / 2, 64, 14, key, legend[key]) for index, key in enumerate(legend)),
+        '<g transform="translate(0 64)">',
+        *body,
+        "</g></svg>\n",
+    ]
+    return "\n".join(lines)
+
+
+if __name__ == "__main__":
+    for part in CHARTS:
+        (RESULTS / f"{part}.svg").write_text(draw(part))

@@ -4,6 +4,8 @@
 
 Some phases are clusterboot's own work; in the others it waits for the servers, which make links, ping and
 start syncs only at their own ticks.
+
+The runs differ from those of `forming`, which write no log, so the chart shows shares and no total time.
 """
 
 from __future__ import annotations

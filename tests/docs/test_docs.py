@@ -13,6 +13,7 @@ import tomllib
 from operator import itemgetter
 from pathlib import Path
 from random import randrange
+from statistics import median
 
 import pytest
 import yaml
@@ -120,19 +121,20 @@ def test_every_option_and_every_input_of_the_action_is_documented() -> None:
         assert re.search(rf"^\|[^|]*`{name}`", PAGES["ci"], re.MULTILINE), name
 
 
-def test_the_figures_are_those_of_the_benchmarks() -> None:
-    for part, page, heading, order, keys in (
-        ("forming", "compare", "| nodes |", "nodes server tool", ["ready"]),
-        ("joining", "speed", "| joins |", "nodes role server", ["agreed", "ready"]),
-    ):
-        rows = json.loads((ROOT / f"benchmarks/results/{part}.json").read_text())[part]
-        chart = (ROOT / f"benchmarks/results/{part}.svg").read_text()
-        assert re.findall(r">([0-9.]+) s[,<]", chart) == [f"{row[key]:.1f}" for row in rows for key in keys]
-        # A replica before a primary, redis-cli before clusterboot.
-        for name in reversed(order.split()):
-            rows.sort(key=itemgetter(name), reverse=name in ("role", "tool"))
-        table = PAGES[page].partition(heading)[2].partition("\n")[2].partition("\n\n")[0]
-        assert re.findall(r"\d+\.\d", table) == [f"{row[key]:.1f}" for row in rows for key in keys]
+def test_the_times_to_form_a_cluster_are_those_of_the_benchmark() -> None:
+    rows = json.loads((ROOT / "benchmarks/results/forming.json").read_text())["forming"]
+    rows.sort(key=itemgetter("nodes", "server"))
+    figures = [f"{row['ready']:.1f}" for row in rows]
+    table = PAGES["compare"].partition("| nodes |")[2].partition("\n")[2].partition("\n\n")[0]
+    assert re.findall(r"\d+\.\d", table) == figures
+    assert re.findall(r">(\d+\.\d) s", (ROOT / "benchmarks/results/forming.svg").read_text()) == figures
+
+
+def test_the_times_to_move_slots_are_those_of_the_benchmark() -> None:
+    rows = json.loads((ROOT / "benchmarks/results/moving.json").read_text())["moving"]
+    for row in (row for row in rows if (row["server"], row["replicas"]) == ("redis86", 0)):
+        slowest = median(run["growing"][-1] for run in row["runs"])
+        assert f"| {row['grow']:.1f} | {slowest:.0f} |" in PAGES["compare"]
 
 
 def test_the_cost_of_measuring_slots_is_that_of_the_benchmark() -> None:
