@@ -65,7 +65,7 @@ def validate(shell: Shell, files: Sequence[Path]) -> Exit:
         return Exit.DONE
     if shell.json:
         document = render.json.validated_files([(label(file), _document(file)) for file in files])
-        write(render.json.dumps(document) + "\n")
+        shell.print_document(document)
         return Exit(document["exit"])
     exits = []
     for file in files:

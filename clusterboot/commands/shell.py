@@ -1,6 +1,7 @@
 """The frame around every command: its result goes to stdout, everything else to stderr.
 
-With `-o json` stdout is exactly one document, on failure too. Tracebacks are shown only with --debug.
+With `-o json` stdout is exactly one document, on failure too; one line on stderr then says why. Tracebacks
+are shown only with --debug.
 """
 
 from __future__ import annotations
@@ -62,12 +63,21 @@ class Shell:
     def result(self, document: Callable[[], Document], text: Callable[[Page], None]) -> None:
         """Print a result as JSON or text (not if quiet); raises UsageError if stdout cannot be written to."""
         if self.json:
-            write(render.json.dumps(document(), line=self.json_line) + "\n")
+            self.print_document(document())
         elif not self.quiet:
             with writing():
                 page = render.page.Page(self.console())
                 text(page)
                 page.print()
+
+    def print_document(self, document: Document) -> None:
+        """Print the one JSON document; for a failure also one line on stderr, even if quiet."""
+        write(render.json.dumps(document, line=self.json_line) + "\n")
+        # Ansible, systemd and CI jobs show stderr of a failed command, and few people read its JSON.
+        if not document["ok"] and (problems := document["errors"] or document.get("reasons")):
+            with to_stderr():
+                # Not on a console: that would wrap the line, and JSON output does not need rich.
+                print(_why(problems), file=words.Defused(sys.stderr) if words.obeyed() else sys.stderr)
 
     def note(self, text: str) -> None:
         """Print one line to stderr, unless quiet."""
@@ -110,7 +120,7 @@ class Shell:
             try:
                 failure = document or render.json.failure(command, problems)
                 failure["changed"] |= self.changed
-                write(render.json.dumps(failure, line=self.json_line) + "\n")
+                self.print_document(failure)
             except ClusterbootError as unwritten:
                 # A command that failed for the same reason has reported it.
                 self._print_errors(list(dict.fromkeys([*problems, *unwritten.problems])))
@@ -164,6 +174,16 @@ class Shell:
                 tap(exchange)
 
         self.tap = tell
+
+
+def _why(problems: Sequence[Document]) -> str:
+    """Return the first problem of a document as one line, with the number of the others."""
+    first, *others = problems
+    place = ":".join(str(first[key]) for key in ("file", "line", "column") if first[key] is not None)
+    # Further lines quote the log of a server.
+    message = first["message"].strip("\n").partition("\n")[0]
+    text = words.clean(f"{place}: {message}" if place else message, words.MAX_MESSAGE)
+    return f"error: {text} [{first['code']}]" + (f" (and {len(others)} more)" if others else "")
 
 
 def _without_values(arguments: Sequence[str]) -> Sequence[str]:
