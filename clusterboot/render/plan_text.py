@@ -22,6 +22,7 @@ from clusterboot.wording import agree
 MAX_STEPS = 6  # of each kind in the plan of a big cluster
 _MAX_LEAVING = 10  # names of nodes that leave
 _MAX_NAMED = 4  # nodes that forget the same one; of more only their number
+_EPOCHS = " (version numbers: the higher one wins a disputed slot)"
 
 
 def plan(page: Page, result: Validated) -> None:
@@ -72,7 +73,8 @@ def add_steps(page: Page, planned: Plan, transfers: Sequence[Transfer] = (), *, 
         if kind == "slots-move":
             _add_moves(page, steps, transfers, most)
         else:
-            page.line(f"  {words.count(len(steps), words.STEPS[kind])}")
+            meaning = [(_EPOCHS, DIM)] if kind == "epoch" else []
+            page.line(f"  {words.count(len(steps), words.STEPS[kind])}", *meaning, hang=4)
             add = _add_meets if kind == "meet" else _add_forgets if kind == "forget" else _add_rows
             add(page, steps, most)
 
