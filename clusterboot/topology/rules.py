@@ -187,9 +187,23 @@ def _check_counts(drafts: list[Draft], topology: Topology, span: Span, problems:
         message = f"{rule}, but by role, slots or replica_of there are {count(fixed, 'primary', 'primaries')}"
     elif replicas > most:
         message = f"{rule}, but by role or replica_of there are {replicas}"
+    meant = _replicas_meant(topology.replicas, total)
     if message:
-        problems.add("topology-replicas", message, span.at("replicas"), hint=hint)
+        problems.add("topology-replicas", message, span.at("replicas"), hint=meant or hint)
+    elif meant:
+        problems.warn("topology-replicas", rule, span.at("replicas"), None, meant)
     return primaries
+
+
+def _replicas_meant(replicas: int, nodes: int) -> str | None:
+    """Return what to write if `replicas` looks like a total: of all replicas or, as in Kubernetes, all nodes.
+
+    The sign is that it leaves no primary, or a single one with more replicas than it asks for.
+    """
+    if replicas < 2 or nodes == 1 + replicas or nodes >= 2 * (1 + replicas):
+        return None
+    meant = max(1, replicas // (nodes - replicas)) if replicas < nodes else int(nodes >= 6)
+    return f"'replicas' is per primary: did you mean {meant}?"
 
 
 def _check_primaries(
@@ -227,6 +241,8 @@ def _check_primaries(
         )
         message += f"lists {len(drafts)}: {count(left, 'node')} {agree('is', range(left))} left for replicas"
         hint = f"add {count(needed - len(drafts), 'node')}, or write replicas: {left // wanted}"
+        if left == topology.replicas and left >= wanted:
+            hint = f"'replicas' is per primary: did you mean {left // wanted}?"
         problems.warn("topology-replicas", message, span.at("replicas"), None, hint)
     return wanted + empty
 
