@@ -29,9 +29,9 @@ def option(
     return typer.Option(default, name, metavar=metavar, min=least, help=text, show_default=False)
 
 
-def flag(name: str, text: str) -> Any:
+def flag(name: str, text: str, *short: str) -> Any:
     """Return an option without a value."""
-    return option(name, text, default=False)
+    return typer.Option(False, name, *short, help=text, show_default=False)
 
 
 def variable(
@@ -166,7 +166,7 @@ def _globals(
     debug: bool = variable("debug", "Show tracebacks.", default=False),
     no_color: bool = flag("--no-color", "No colour; NO_COLOR does the same."),
     version: bool = typer.Option(
-        False, "--version", callback=_version, is_eager=True, help="Show the version."
+        False, "--version", "-V", callback=_version, is_eager=True, help="Show the version."
     ),
 ) -> None:
     given = {name: context.get_parameter_source(name) for name in ("output", "quiet")}

@@ -27,6 +27,7 @@ from clusterboot.cli.parameters import (
 )
 from clusterboot.commands.connect import ConnectOptions, default_file
 from clusterboot.commands.explain import codes
+from clusterboot.errors import usage_error
 
 
 @command("clusterboot init", "clusterboot init orders.yaml 10.0.0.{1..6}:6379")
@@ -145,7 +146,7 @@ def up(
 @command("clusterboot status topology.yaml", "clusterboot status 127.0.0.1:7001")
 def status(
     topology: FileOrMember = None,
-    watch: bool = flag("--watch", "Look again and again until Ctrl-C."),
+    watch: bool = flag("--watch", "Look again and again until Ctrl-C.", "-w"),
     interval: float | None = option(
         "--interval", "With --watch: the time between two looks. Default: 1.", "SECONDS", least=0.1
     ),
@@ -170,7 +171,7 @@ def status(
 @command("clusterboot roll topology.yaml --dry-run -- docker restart redis-{port}")
 def roll(
     context: typer.Context,
-    topology: NamedFile,
+    topology: File = None,
     nodes: list[str] | None = option("--node", "Restart only this node; can be repeated.", "NAME"),
     since: str | None = option(
         "--since", "Leave out nodes that have started after this time, as the first run prints it.", "TIME"
@@ -187,10 +188,10 @@ def roll(
     Replicas come first, and take the place of their primary before that is restarted. Nodes that have a newer
     version than others are done: after an interrupted upgrade, run the same command again.
     """
-    connect = ConnectOptions(timeout, ask_pass)
+    file, connect = topology or default_file(), ConnectOptions(timeout, ask_pass)
     from clusterboot.commands import roll
 
-    return roll.roll(shell, topology, context.obj, connect, nodes=nodes or (), since=since, dry_run=dry_run)
+    return roll.roll(shell, file, context.obj, connect, nodes=nodes or (), since=since, dry_run=dry_run)
 
 
 @command(
@@ -199,7 +200,7 @@ def roll(
 )
 def call(
     context: typer.Context,
-    topology: NamedFile,
+    topology: File = None,
     primaries: bool = flag("--primaries", "Only to nodes that are primaries now."),
     replicas: bool = flag("--replicas", "Only to nodes that are replicas now."),
     nodes: list[str] | None = option("--node", "Only to this node; can be repeated.", "NAME"),
@@ -207,11 +208,11 @@ def call(
     ask_pass: bool = ASK_PASS,
 ) -> int:
     """Send one command to every node. Equal answers are shown once."""
-    connect = ConnectOptions(timeout, ask_pass)
+    file, connect = topology or default_file(), ConnectOptions(timeout, ask_pass)
     from clusterboot.commands import call
 
     return call.call(
-        shell, topology, context.obj, connect, primaries=primaries, replicas=replicas, nodes=nodes or ()
+        shell, file, context.obj, connect, primaries=primaries, replicas=replicas, nodes=nodes or ()
     )
 
 
@@ -260,7 +261,7 @@ def restore(
 
 @command("clusterboot down topology.yaml")
 def down(
-    topology: FileOrName,
+    topology: FileOrName = None,
     keep_data: bool = flag("--keep-data", "Save and keep the keys: 'up --spawn' goes on with them."),
     reset: bool = flag("--reset", "Reset live nodes to standalone nodes without slots. Asks before."),
     yes: bool = flag("--yes", "Confirm --reset; needed where nobody can be asked."),
@@ -272,10 +273,15 @@ def down(
 
     With --reset, reset live nodes to standalone nodes without slots.
     """
+    if reset and topology is None:
+        # The working directory alone must not decide which live cluster is taken apart.
+        message = "--reset takes a live cluster apart, so it does not default to topology.yaml."
+        raise usage_error(message, "name the file, as in: clusterboot down topology.yaml --reset")
+    file = topology or default_file("name the file or a spawned cluster; 'clusterboot ls' lists them")
     connect = ConnectOptions(timeout, ask_pass)
     from clusterboot.commands import down
 
-    return down.down(shell, topology, connect, reset=reset, yes=yes, flush=flush, keep_data=keep_data)
+    return down.down(shell, file, connect, reset=reset, yes=yes, flush=flush, keep_data=keep_data)
 
 
 @command("clusterboot ls")

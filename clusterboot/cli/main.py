@@ -56,7 +56,6 @@ _EQUIVALENTS = {
     "the file, or --password-env for HOST:PORT",
     "--tls --cacert --cert": "set 'tls' in the file; 'clusterboot init --from HOST:PORT --tls' writes it",
     "--replicas --cluster-replicas": "set 'replicas' in the file, or run 'clusterboot init --replicas N'",
-    "version": "run 'clusterboot --version'",
     "--json": "add '-o json'",
     "-f --file": "the file needs no option, as in 'clusterboot {} FILE'",
 }
@@ -68,6 +67,7 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     complete()
     given = list(sys.argv[1:] if arguments is None else arguments)
     global_options, words = _globals_first(given)
+    words = _with_help_as_option(words)
     if words and words[0] in COMMANDS:
         # typer makes the options of all registered commands, which takes longer than to read a topology.
         app.registered_commands = [COMMANDS[words[0]]]
@@ -105,6 +105,9 @@ def _refuse(message: str, command: str, given: Sequence[str]) -> int:
     hint = f"run 'clusterboot {command} --help'" if command in COMMANDS else "run 'clusterboot --help'"
     if without_dashes:
         hint = f"the command follows two dashes: clusterboot {command} topology.yaml -- COMMAND"
+        if message.startswith(_UNEXPECTED):
+            # The first word was taken for the file, so the parser names the second: in AUTH x, a password.
+            message = "the two dashes before the command are missing."
     elif message.startswith("Missing argument") and command in _TWO_PATHS:
         hint = "name both, as in: clusterboot " + _TWO_PATHS[command]
     elif "'TOPOLOGY'" in message:
@@ -135,6 +138,18 @@ def _globals_first(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
         else:
             words.append(word)
     return global_options, words
+
+
+def _with_help_as_option(words: list[str]) -> list[str]:
+    """Return `help [COMMAND]` and `version` as the options that do the same; other words unchanged."""
+    match words:
+        case ["help"] | ["help", "help" | "version"]:
+            return ["--help"]
+        case ["help", command, *_]:
+            return [command, "--help"]
+        case ["version", *rest]:
+            return ["--version", *rest]
+    return words
 
 
 def _plainly(message: str) -> str:

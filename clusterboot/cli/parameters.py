@@ -30,7 +30,7 @@ def time_limit(limit: str, *, more: str = "") -> Any:
     return variable("timeout", text, default=None, metavar="SECONDS", least=0.1)
 
 
-# Without a file, all commands but `run` and `down` read topology.yaml.
+# Without a file, commands read topology.yaml; `backup` and `restore` have two paths, so both are named.
 File = Annotated[Path | None, argument("The YAML file; - is stdin. Default: topology.yaml.")]
 NamedFile = Annotated[Path, argument("The YAML file; - is stdin.")]
 Files = Annotated[list[Path] | None, argument("The YAML files; - is stdin. Default: topology.yaml.")]
@@ -42,9 +42,10 @@ FileOrMember = Annotated[
     ),
 ]
 FileOrName = Annotated[
-    Path,
+    Path | None,
     argument(
-        "The topology file (YAML; - is stdin), or the name of a spawned cluster as 'ls' shows it.",
+        "The topology file (YAML; - is stdin), or the name of a spawned cluster as 'ls' shows it. "
+        "Default: topology.yaml, except with --reset.",
         files_and_clusters,
     ),
 ]

@@ -56,11 +56,11 @@ def name_file(file: Path) -> None:
         raise usage_error(message, "name the file; 'clusterboot init' writes one")
 
 
-def default_file() -> Path:
-    """Return the file for a command that got none; raises UsageError if it is not there."""
+def default_file(hint: str = "name the file; 'clusterboot init' writes one") -> Path:
+    """Return the file for a command that got none; raises UsageError with `hint` if it is not there."""
     if not DEFAULT_FILE.exists():
         message = f"no topology file is named, and there is no {DEFAULT_FILE} in this folder."
-        raise usage_error(message, "name the file; 'clusterboot init' writes one")
+        raise usage_error(message, hint)
     return DEFAULT_FILE
 
 

@@ -56,6 +56,7 @@ def file(tmp_path: Path) -> Path:
         ("up", ("--exit-code",), "--exit-code needs --dry-run."),
         ("status", ("--interval", "2"), "--interval needs --watch."),
         ("status", ("--watch", "--quiet"), "--watch with --quiet shows nothing."),
+        ("status", ("-w", "--quiet"), "--watch with --quiet shows nothing."),
         ("status", ("--password-env", "X"), "--password-env is for HOST:PORT: a topology file says how to"),
         ("down", ("--yes",), "--yes needs --reset."),
         ("down", ("--reset",), "--reset permanently removes every node"),
@@ -171,10 +172,46 @@ def test_the_file_of_the_working_directory_is_the_default(file: Path) -> None:
             assert "hunter2" not in outcome.err
     url = clusterboot("status", "redis://192.0.2.1:7001", env=WIDE)
     assert url.err.splitlines()[1:] == ["  → write 192.0.2.1:7001"], url
-    for command in ("validate", "plan", "up", "status"):
-        outcome = clusterboot(command, cwd=file.parent, env=WIDE)
+    for command in ("validate", "plan", "up", "status", "down", "call -- PING", "roll -- echo {name}"):
+        outcome = clusterboot(*command.split(), cwd=file.parent, env=WIDE)
         assert outcome.exit == 2, outcome
         assert outcome.err.startswith("error: no topology file is named, and there is no topology.yaml in")
+        assert ("'clusterboot ls' lists them" in outcome.err) == (command == "down")
+
+
+@pytest.mark.parametrize("words", ["call CONFIG GET x", "call AUTH hunter2", "roll systemctl restart redis"])
+def test_a_command_without_file_and_dashes_is_not_taken_for_a_file(file: Path, words: str) -> None:
+    outcome = clusterboot(*words.split(), cwd=file.parent, env=WIDE)
+    assert outcome.exit == 2
+    assert outcome.err.splitlines() == [
+        "error: the two dashes before the command are missing. [usage]",
+        f"  → the command follows two dashes: clusterboot {words.split()[0]} topology.yaml -- COMMAND",
+    ]
+    assert "after two dashes" in clusterboot(*words.split()[:2], cwd=file.parent, env=WIDE).err
+
+
+@pytest.mark.parametrize(
+    ("habit", "option"),
+    [
+        ("help", "--help"),
+        ("help help", "--help"),
+        ("help up", "up --help"),
+        ("--no-color help call", "call --help"),
+        ("help run", "run --help"),
+        ("version", "--version"),
+        ("-V", "--version"),
+    ],
+)
+def test_help_and_version_are_commands_too(habit: str, option: str) -> None:
+    outcome = clusterboot(*habit.split())
+    assert (outcome.exit, outcome.err, outcome.out) == (0, "", clusterboot(*option.split()).out)
+
+
+def test_init_asks_whether_replicas_was_meant_as_a_total() -> None:
+    for replicas, status in (("3", 0), ("6", 2)):
+        outcome = clusterboot("init", "-", "--replicas", replicas, env=WIDE)
+        assert outcome.exit == status
+        assert "  → 'replicas' is per primary: did you mean 1?\n" in outcome.err
 
 
 def test_a_plan_can_be_seen_with_the_other_strategy(file: Path) -> None:
@@ -285,9 +322,8 @@ def test_without_a_command_the_help_is_shown_and_the_status_is_2() -> None:
 @pytest.mark.parametrize(
     ("command", "arguments"),
     [
-        *((command, "[OPTIONS] [TOPOLOGY]") for command in ("plan", "up")),
+        *((command, "[OPTIONS] [TOPOLOGY]") for command in ("plan", "up", "down")),
         ("status", "[OPTIONS] [TOPOLOGY|HOST:PORT]"),
-        ("down", "[OPTIONS] TOPOLOGY"),
         ("backup", "[OPTIONS] TOPOLOGY DIR"),
         ("restore", "[OPTIONS] SOURCE... TOPOLOGY"),
         *((command, "[OPTIONS]") for command in ("ls", "schema")),
@@ -295,8 +331,7 @@ def test_without_a_command_the_help_is_shown_and_the_status_is_2() -> None:
         ("validate", "[OPTIONS] [TOPOLOGY]..."),
         ("init", "[OPTIONS] [FILE|HOST:PORT]..."),
         ("completion", "[OPTIONS] SHELL"),
-        *((command, "[OPTIONS] TOPOLOGY -- COMMAND [ARGS]...") for command in ("roll", "call")),
-        ("run", "[OPTIONS] [TOPOLOGY] -- COMMAND [ARGS]..."),
+        *((command, "[OPTIONS] [TOPOLOGY] -- COMMAND [ARGS]...") for command in ("roll", "call", "run")),
     ],
 )
 def test_the_help_shows_arguments_and_global_options(command: str, arguments: str) -> None:
@@ -354,8 +389,7 @@ def test_several_files_are_all_checked(file: Path) -> None:
     ("words", "meant"),
     [
         ("start", "clusterboot up --spawn"),
-        ("help up", "clusterboot up --help"),
-        ("version", "clusterboot --version"),
+        ("help start", "clusterboot up --spawn"),
         ("--cluster create 10.0.0.1:6379", "clusterboot init HOST:PORT..."),
         ("-f topology.yaml up", "clusterboot up FILE"),
         ("down --file topology.yaml", "clusterboot down FILE"),
@@ -406,8 +440,8 @@ def test_a_command_without_two_dashes_gets_a_hint(words: str) -> None:
         ("run --replicas 1.5 -- true", "'--replicas': it is not a whole number."),
         ("run a b -- true", "unexpected argument: b."),
         ("ls a", "unexpected argument: a."),
-        ("call FILE CONFIG SET requirepass hunter2", "unexpected argument: CONFIG."),
-        ("down", "Missing argument 'TOPOLOGY'."),
+        ("call FILE CONFIG SET requirepass hunter2", "the two dashes before the command are missing."),
+        ("backup", "Missing argument 'TOPOLOGY'."),
         ("ls --nope", "No such option: --nope."),
         (
             "explain conection-refused",
@@ -429,6 +463,8 @@ def test_a_code_is_explained_with_the_entry_of_the_docs() -> None:
     assert "\nDo: For a member of a cluster, follow the steps of the hint" in explained
     for code, shown in (("topology-role", "topology-…"), ("topology-unreadable", "topology-unreadable")):
         assert clusterboot("explain", code).out.startswith(f"{shown}  ")
+    beyond_the_hint = ("password_file", "--ask-pass", "username", "masteruser")
+    assert all(word in clusterboot("explain", "auth-required").out for word in beyond_the_hint)
     listed = clusterboot("explain").out
     [explained] = clusterboot("explain", "keys-unserved", "-o", "json").json()["entries"]
     assert "(values-kept ('clusterboot explain values-kept'))" in explained["text"]

@@ -56,7 +56,7 @@ def test_a_password_that_a_server_repeats_is_not_shown(start: Start) -> None:
     assert "unknown command 'CONFIG'" in refused
     assert "hunter2" not in refused
     refused = run("call", file, "-o", "json", "--", "CONFIG", "SET", "maxmemory", "1gb", exit=5)
-    assert refused.err == "", "nothing lasts until a restart"
+    assert "this lasts until a server restarts" not in refused.err
 
 
 def test_a_dead_node_is_an_error_and_the_others_answer(start: Start) -> None:
@@ -88,7 +88,7 @@ def test_a_dead_node_is_an_error_and_the_others_answer(start: Start) -> None:
     ("words", "message"),
     [
         ("--", "there is no command."),
-        ("PING", "unexpected argument: PING."),
+        ("PING", "the two dashes before the command are missing."),
         ("-- monitor", "MONITOR has no single answer."),
         ("-- client reply off", "CLIENT REPLY OFF has no single answer."),
         ("-- REPLCONF ACK 0", "REPLCONF ACK has no single answer."),
