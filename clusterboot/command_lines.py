@@ -13,9 +13,10 @@ LOOK_AGAIN = f"run '{STATUS}' again"
 TAKEOVER = "CLUSTER FAILOVER TAKEOVER"
 
 
-def call(names: Iterable[str], command: str) -> str:
+def call(names: Iterable[str], command: str, *, ask_pass: bool = False) -> str:
     """Return the line that sends `command`, as a shell reads it, to these nodes; without `names` to all."""
-    return f"clusterboot call TOPOLOGY{''.join(f' --node {quote(name)}' for name in names)} -- {command}"
+    options = "".join(f" --node {quote(name)}" for name in names) + (" --ask-pass" if ask_pass else "")
+    return f"clusterboot call TOPOLOGY{options} -- {command}"
 
 
 def restore(source: str) -> str:

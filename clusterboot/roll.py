@@ -181,7 +181,7 @@ async def _refuse(request: Request, steps: Sequence[Restart | Failover], views: 
         name: number(view.config.get("min-replicas-to-write", view.info.get("min_slaves_good_slaves", "")))
         for name, view in views.items()
     }
-    problems = list(restart_order.restart_refusals(steps, views, needed))
+    problems = list(restart_order.restart_refusals(steps, views, needed, request.topology.nodes))
     failovers = ((step.node, ("CLUSTER", "FAILOVER")) for step in steps if isinstance(step, Failover))
     # INFO tells one process from the next.
     problems += await missing_permissions(request.fleet, failovers, ((name, ("INFO",)) for name in views))

@@ -38,7 +38,8 @@ def diagnose(bus: BusView, findings: Findings, evidence: Evidence) -> tuple[Prob
     if not causes and evidence.closed.isdisjoint(bus.gaps):
         causes = _apart(bus)
     # A node that is dropped again and again never ends its first sync.
-    replicas = (problem for problem in unsynced(findings, evidence) if problem.node not in refused)
+    behind = unsynced(findings, evidence, bus.nodes.values())
+    replicas = (problem for problem in behind if problem.node not in refused)
     causes += [*replicas, *old_owners(findings)]
     return in_order((*findings.causes, *symptoms(findings, explained), *causes))
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain
 from typing import Any
 
@@ -19,6 +19,7 @@ from clusterboot.nodes.versions import missing_modules, version_problem
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.nodes.waiting_replicas import LONG_DELAY
 from clusterboot.safety.held_copies import copies_held, stop_with_data
+from clusterboot.topology import Node
 from clusterboot.wording import duration
 
 _LOAD = "load it on {0} as on the other nodes (loadmodule in its configuration), and start {0} again"
@@ -26,12 +27,12 @@ _LOAD = "load it on {0} as on the other nodes (loadmodule in its configuration),
 _YOUNG = 10
 
 
-def unsynced(findings: Findings, evidence: Evidence) -> Iterator[Problem]:
-    """Yield a problem for every replica that is out of sync."""
+def unsynced(findings: Findings, evidence: Evidence, nodes: Collection[Node]) -> Iterator[Problem]:
+    """Yield a problem for every replica that is out of sync; `nodes` are those of the topology."""
     views = findings.there
     cloned = {problem.node for problem in findings.causes if problem.urgency is Urgency.CLONE}
     for name, primary in findings.out_of_sync():
-        replica = _Replica(views[name], primary, views, evidence)
+        replica = _Replica(views[name], primary, views, evidence, nodes)
         problem = next(chain.from_iterable(rule(replica) for rule in _RULES))
         # No sync ends while another server has the id of the primary, and none begins while that cannot save.
         waits = primary in cloned or (replica.source is not None and not replica.source.writable)
@@ -59,8 +60,10 @@ def ended(problem: Problem, views: Views) -> Problem:
 class _Replica:
     """A replica that is out of sync, with all that the rules ask of it and of its primary."""
 
-    def __init__(self, view: View, primary: str | None, views: Views, evidence: Evidence) -> None:
-        self.view, self.views, self.evidence = view, views, evidence
+    def __init__(
+        self, view: View, primary: str | None, views: Views, evidence: Evidence, nodes: Collection[Node]
+    ) -> None:
+        self.view, self.views, self.evidence, self.nodes = view, views, evidence, nodes
         self.name, self.peer, self.primary = view.name, primary, primary or "its primary"
         self.source = views.get(self.primary)  # the view of its primary
         self.info = {**view.info, **evidence.replication.get(view.name, {})}
@@ -207,7 +210,7 @@ def _may_not_replicate(replica: _Replica) -> Iterator[Problem]:
 def _cannot_log_in(replica: _Replica) -> Iterator[Problem]:
     if replica.denied:
         # On all nodes: a primary with an old password could not replicate after a failover.
-        way_out = give_masterauth()
+        way_out = give_masterauth(replica.views, replica.nodes)
         if replica.evidence.masteruser.get(replica.name):
             way_out = {"hint": f"set masterauth and masteruser on {replica.name}; {replica.evidence.rerun}"}
         yield replica.because(

@@ -90,7 +90,7 @@ def examine(
             problem for problem in adopted.refusals if problem in before or problem not in doubtful
         )
         if away or not mesh_only:
-            refusals += preflight.replication_refusals(pairs, views)
+            refusals += preflight.replication_refusals(pairs, views, topology.nodes)
     if not (away or views.fresh):
         # A replica that is about to take over is waited for.
         urgent = (problem for problem in rescue.urgent_problems(views, {}) if not problem.passes)
@@ -102,7 +102,7 @@ def examine(
         steps = steps._replace(steps=steps.meets if mesh_only else (*drops, *steps.steps))
         refusals = preflight.met_at_loopback(topology, steps.meets, views)
     judge = Judge(target, ids, mesh_only=mesh_only or bool(away), gone=topology.gone)
-    warnings = (*topology.warnings, *preflight.warnings(views, pairs), *target.warnings)
+    warnings = (*topology.warnings, *preflight.warnings(views, pairs, topology.nodes), *target.warnings)
     return Goal(views, target, judge, steps, adopted.stages, refusals, doubtful, warnings)
 
 

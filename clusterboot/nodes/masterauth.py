@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from shlex import quote
 from typing import Any
 
 from clusterboot.command_lines import call
 from clusterboot.errors import Kind, Problem, refusal, warning
-from clusterboot.nodes.views import Views
+from clusterboot.nodes.ports import password_in_shell
+from clusterboot.nodes.views import Views, grouped
+from clusterboot.topology import Auth, Node
 from clusterboot.wording import agree, clause, shortened
+
+# For a password that is in no variable or file of the topology: it was typed, is in the topology itself, or
+# belongs to another user. Not PASSWORD: the topology may name that one for the login of clusterboot.
+_VARIABLE = "MASTERAUTH"
+_UNNAMED = f'"${{{_VARIABLE}:?set it to the password}}"'
 
 
 def primary_of(views: Views) -> dict[str, str]:
@@ -23,33 +30,68 @@ def _locked_out(name: str, primary: str, views: Views) -> bool:
     return views[primary].config.get("requirepass") == "set" and views[name].config.get("masterauth") == ""
 
 
-def _remedy(views: Views) -> dict[str, Any]:
-    lacking = [name for name, view in views.items() if view.config.get("masterauth") == ""]
+def _partners(pairs: Mapping[str, str], views: Views) -> dict[str, str]:
+    """Return whose password each node needs: that of its primary, else of a replica, else its own."""
+    pairs = primary_of(views) | {**pairs}
+    partners = {primary: name for name, primary in pairs.items()} | pairs
+    return {name: partners.get(name, name) for name in views}
+
+
+def _remedy(pairs: Mapping[str, str], views: Views, nodes: Iterable[Node]) -> dict[str, Any]:
+    # A primary without a password refuses a replica that sends one.
+    lacking = {name: peer for name, peer in _partners(pairs, views).items() if _locked_out(name, peer, views)}
     users = filter(None, (view.config.get("masteruser") for view in views.values()))
-    return give_masterauth([] if len(lacking) == len(views) else lacking, next(users, None))
+    return _give(lacking, views, nodes, next(users, None))
 
 
-def give_masterauth(names: Collection[str] = (), user: str | None = None) -> dict[str, Any]:
-    """Return, as fields of a problem, how nodes, by default all, log in to their primaries."""
-    settings = [*([f"masteruser {quote(user)}"] if user else []), 'masterauth "${PASSWORD:?}"']
+def give_masterauth(views: Views, nodes: Iterable[Node]) -> dict[str, Any]:
+    """Return, as fields of a problem, how all nodes get the password of their primaries."""
+    return _give(_partners({}, views), views, nodes, None)
+
+
+def _give(
+    partners: Mapping[str, str], views: Views, nodes: Iterable[Node], user: str | None
+) -> dict[str, Any]:
+    """Return, as fields of a problem, how nodes log in to their `partners`, as `user` or the default one."""
+    auths = {node.name: node.auth for node in nodes if node.auth}
+    logins = {name: auths.get(partner, Auth()) for name, partner in partners.items()}
+    passwords = {name: _password(auth, user or "default") for name, auth in logins.items()}
+    unnamed = {logins[name] for name, password in passwords.items() if password is None}
+    if len({auth.password for auth in unnamed}) > 1:  # one variable cannot hold them
+        return {"hint": "set masterauth on each node to the password of the other nodes of its shard"}
+    whose = f" of the user {user or 'default'}" if user or any(auth.username for auth in unnamed) else ""
+    first = f"put the password{whose} into the variable {_VARIABLE}, " if unnamed else ""
+    settings = [(f"masteruser {quote(user)}", name) for name in partners if user]
+    settings += [(f"masterauth {password or _UNNAMED}", name) for name, password in passwords.items()]
+    # A node that asks for a password and has answered without `auth` in the file got a typed one.
+    typed = any(name not in auths and views[name].config.get("requirepass") == "set" for name in partners)
     return {
-        "hint": "put the password into the variable PASSWORD, run this, and set the same in the "
-        f"configuration of {'these' if names else 'all'} nodes:",
-        "commands": tuple(call(names, f"CONFIG SET {setting}") for setting in settings),
+        "hint": f"{first}run this, and set the same in the configuration of "
+        f"{'all' if len(partners) == len(views) else 'these'} nodes:",
+        "commands": tuple(
+            call(() if len(names) == len(views) else names, f"CONFIG SET {setting}", ask_pass=typed)
+            for setting, names in grouped(settings).items()
+        ),
     }
 
 
-def locked_out(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
+def _password(auth: Auth, user: str) -> str | None:
+    """Return how a shell reads the password of `user`, if the topology says where it is."""
+    return password_in_shell(auth) if (auth.username or "default") == user else None
+
+
+def locked_out(primary_of: Mapping[str, str], views: Views, nodes: Iterable[Node]) -> Iterator[Problem]:
     """Yield a refusal for each node that is to replicate another one and has no password for it."""
-    for name, primary in primary_of.items():
-        if _locked_out(name, primary, views):
-            message = f"{name} is to replicate {primary}, which asks for a password, and has no masterauth."
-            yield refusal(
-                "masterauth-missing", message, name, primary, kind=Kind.CANNOT_ATTACH, **_remedy(views)
-            )
+    pairs = {name: primary for name, primary in primary_of.items() if _locked_out(name, primary, views)}
+    remedy = _remedy(primary_of, views, nodes) if pairs else {}
+    for name, primary in pairs.items():
+        message = f"{name} is to replicate {primary}, which asks for a password, and has no masterauth."
+        yield refusal("masterauth-missing", message, name, primary, kind=Kind.CANNOT_ATTACH, **remedy)
 
 
-def locked_out_after_failover(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
+def locked_out_after_failover(
+    primary_of: Mapping[str, str], views: Views, nodes: Iterable[Node]
+) -> Iterator[Problem]:
     """Yield a warning about primaries that could not replicate their replicas after a failover."""
     pairs = {primary: name for name, primary in primary_of.items() if _locked_out(primary, name, views)}
     if pairs:
@@ -60,5 +102,5 @@ def locked_out_after_failover(primary_of: Mapping[str, str], views: Views) -> It
             f"replicate {shortened(replicas)}, which {agree('asks', replicas)} for a password.",
             primaries[0],
             replicas[0],
-            **_remedy(views),
+            **_remedy(primary_of, views, nodes),
         )

@@ -57,9 +57,15 @@ def redis_cli(host: str, port: int, auth: Auth | None) -> str:
     client = f"redis-cli -h {host} -p {port}"
     if auth is None:
         return client
-    password = f"${{{auth.password_env or 'PASSWORD'}:?}}"
-    password = f"$(cat {quote(str(auth.password_file))})" if auth.password_file else password
-    return f'REDISCLI_AUTH="{password}" {client}{f" --user {quote(auth.username)}" if auth.username else ""}'
+    password = password_in_shell(auth) or '"${PASSWORD:?set it to the password in the topology}"'
+    return f"REDISCLI_AUTH={password} {client}{f' --user {quote(auth.username)}' if auth.username else ''}"
+
+
+def password_in_shell(auth: Auth) -> str | None:
+    """Return the word with which a shell reads a password from its variable or file; None without either."""
+    if auth.password_file:
+        return f'"$(cat {quote(str(auth.password_file))})"'
+    return f'"${{{auth.password_env}:?}}"' if auth.password_env else None
 
 
 def dials(replica: View, node: View) -> bool:

@@ -10,7 +10,7 @@ default if it has the newest version and others do not.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from clusterboot.addresses import BUS_MODE
@@ -20,7 +20,7 @@ from clusterboot.nodes.masterauth import locked_out
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.steps import Failover
 from clusterboot.slots import NONE
-from clusterboot.topology import Role, Topology
+from clusterboot.topology import Node, Role, Topology
 from clusterboot.wording import clause, join_words
 
 
@@ -140,10 +140,13 @@ def with_current_slots(topology: Topology, views: Views) -> Topology:
     return topology._replace(nodes=tuple(nodes), balance="slots")
 
 
-def restart_refusals(steps: Collection[Step], views: Views, needed: Mapping[str, int]) -> Iterator[Problem]:
+def restart_refusals(
+    steps: Collection[Step], views: Views, needed: Mapping[str, int], nodes: Iterable[Node] = ()
+) -> Iterator[Problem]:
     """Yield what forbids `steps`: keys that clients could not read or write in the meantime.
 
-    `needed` has how many replicas each node needs for a write (min-replicas-to-write).
+    `needed` has how many replicas each node needs for a write (min-replicas-to-write). `nodes` say where
+    their passwords are.
     """
     primary_ids = {name: view.me.primary or view.id for name, view in views.items()}
     replicas = Counter(view.me.primary for view in views.values() if view.me.replica)
@@ -158,7 +161,8 @@ def restart_refusals(steps: Collection[Step], views: Views, needed: Mapping[str,
             blocked[0],
             hint=f"run 'CONFIG SET min-replicas-to-write 0' on {join_words(blocked)} for this time",
         )
-    yield from locked_out({step.peer: step.node for step in steps if isinstance(step, Failover)}, views)
+    after_failover = {step.peer: step.node for step in steps if isinstance(step, Failover)}
+    yield from locked_out(after_failover, views, nodes)
     for step in steps:
         if isinstance(step, Restart) and step.emptied and len(views.primaries) == 1:
             yield refusal(

@@ -21,7 +21,7 @@ from clusterboot.plan.steps import Meet
 from clusterboot.safety.held_copies import copies_held
 from clusterboot.safety.unlisted_nodes import Unlisted, start_empty, strangers
 from clusterboot.slots import Slots
-from clusterboot.topology import Topology
+from clusterboot.topology import Node, Topology
 from clusterboot.wording import clause, join_words, shortened
 
 
@@ -82,12 +82,12 @@ def too_few_databases(primary_of: Mapping[str, str], views: Views) -> Iterator[P
             )
 
 
-def warnings(views: Views, primary_of: Mapping[str, str]) -> Iterator[Problem]:
+def warnings(views: Views, primary_of: Mapping[str, str], nodes: Iterable[Node] = ()) -> Iterator[Problem]:
     """Yield the warnings about nodes that may be changed all the same.
 
-    `primary_of` says which node replicates which, or is to.
+    `primary_of` says which node replicates which, or is to; `nodes` say where their passwords are.
     """
-    yield from locked_out_after_failover(primary_of, views) if _ask_for_passwords(views) else ()
+    yield from locked_out_after_failover(primary_of, views, nodes) if _ask_for_passwords(views) else ()
     yield from () if views.fresh else copies_held(views)
     yield from _mixed_majors(views)
     yield from cannot_meet(views, members=True) if views.mixed else ()
@@ -254,10 +254,12 @@ def _old(topology: Topology, views: Views) -> Iterator[Problem]:
             yield refusal("bus-port-too-old", message, node.name, hint=hint)
 
 
-def replication_refusals(primary_of: Mapping[str, str], views: Views) -> tuple[Problem, ...]:
+def replication_refusals(
+    primary_of: Mapping[str, str], views: Views, nodes: Iterable[Node] = ()
+) -> tuple[Problem, ...]:
     """Return what keeps replicas from their primaries: a missing masterauth, versions, databases."""
     return (
-        *(locked_out(primary_of, views) if _ask_for_passwords(views) else ()),
+        *(locked_out(primary_of, views, nodes) if _ask_for_passwords(views) else ()),
         *(cannot_follow(primary_of, views) if views.mixed else ()),
         *too_few_databases(primary_of, views),
     )

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 from typing import Self, TypeAlias
 
-from clusterboot.command_lines import STATUS
+from clusterboot.command_lines import STATUS, call
 from clusterboot.errors import Cause, Kind, NodeFailed, Problem, Remedy, node_problem
 from clusterboot.wire.node_commands import name_of, rules_of
 from clusterboot.wording import shortened
@@ -33,7 +33,9 @@ _KINDS = {
     "auth-required": (
         r"NOAUTH\b|ERR operation not permitted",
         "{node} asks for a password, and the topology gives none.",
-        "add auth: {{password_env: REDIS_PASSWORD}} to the topology and set this variable, or use --ask-pass",
+        "add 'auth: {{password_env: REDIS_PASSWORD}}' to the topology, and export the password in this "
+        "variable. Replicas need it too: if the servers have no masterauth yet, also run this, and set the "
+        "same in their configuration:",
     ),
     "wrong-password": (
         r"WRONGPASS\b|ERR invalid password",
@@ -89,6 +91,8 @@ _KINDS = {
     ),
     "busy": (r"BUSY\b", "{node} takes no other commands now: {text}", "wait for it{or_kill}"),
 }
+# Shown below the hint, but not a command for scripts: it would replace a masterauth that is set already.
+_EXTRA_LINES = {"auth-required": (call((), 'CONFIG SET masterauth "${REDIS_PASSWORD:?}"'),)}
 # EXEC says it so: "EXECABORT Transaction discarded because of: NOPERM …".
 _DENIED = re.compile(r"(EXECABORT .*: )?NOPERM\b")
 # The arguments of an unknown command may be a password, as in 'redis-cli -a x'. SHUTDOWN NOSAVE, which a busy
@@ -225,7 +229,8 @@ def explain(reply: Rejected, node: str) -> Problem:
             or_kill = (
                 f", or run '{kill[0]}' there, which works as long as it has written nothing" if kill else ""
             )
-            return node_problem(code, message, node, hint=hint.format(or_kill=or_kill))
+            lines = _EXTRA_LINES.get(code, ())
+            return node_problem(code, message, node, hint=hint.format(or_kill=or_kill), extra_lines=lines)
     hint = "correct this on the node, then run the same command again: it goes on from here"
     setslot = Kind.SETSLOT_AT_REPLICA if "SETSLOT only with" in reply else Kind.SETSLOT_REFUSED
     kind = setslot if reply.command == "CLUSTER SETSLOT" else Kind.OTHER

@@ -358,7 +358,7 @@ def test_a_primary_lists_a_replica_elsewhere_or_not_at_all(lines: list[str], lin
 @pytest.mark.parametrize(
     ("user", "hint"),
     [
-        ("", 'clusterboot call TOPOLOGY -- CONFIG SET masterauth "${PASSWORD:?}"'),
+        ("", 'clusterboot call TOPOLOGY -- CONFIG SET masterauth "${MASTERAUTH:?set it to the password}"'),
         ("x", "set masterauth and masteruser on b; then run the same command again"),
     ],
 )
@@ -435,7 +435,7 @@ def lagging(nodes: Views, unserved: Slots = NONE) -> Findings:
 def behind(nodes: Views, info: dict[str, str], evidence: Evidence) -> Problem:
     """The problem of b, a replica of a that is out of sync and has this INFO."""
     nodes["b"] = replace(nodes["b"], info={"role": "slave", "master_link_status": "down", **info})
-    (problem,) = unsynced(lagging(nodes), evidence)
+    (problem,) = unsynced(lagging(nodes), evidence, ())
     return problem
 
 

@@ -202,7 +202,7 @@ def test_a_line_for_a_node_outside_the_topology_has_the_login_and_not_the_passwo
     assert [redis_cli("h", 1, login) for login in logins] == [
         'REDISCLI_AUTH="${PW:?}" redis-cli -h h -p 1 --user ops',
         """REDISCLI_AUTH="$(cat 'my file')" redis-cli -h h -p 1""",
-        'REDISCLI_AUTH="${PASSWORD:?}" redis-cli -h h -p 1',
+        'REDISCLI_AUTH="${PASSWORD:?set it to the password in the topology}" redis-cli -h h -p 1',
     ]
 
 
