@@ -20,8 +20,8 @@ from tests.docs.test_docs import PAGES, README, TEXTS, blocks
 from tests.harness.cli import ROOT, program
 
 PYTHON = Path(sys.base_prefix, "bin")
-# Without a host in it, pip before 24 refuses the URL of a local repository.
-HOST = "file://localhost"
+# How the README begins the URL of a local repository. Without a host in it, pip before 24 refuses the URL.
+(HOST,) = re.findall(r"`(file://\S*)/PATH` for one on this", README)
 # Without a server: PATH of an environment is its own folder.
 FORM = "clusterboot run --primaries 1 --replicas 0 -- python -c 'import os; print(os.environ[\"REDIS_URL\"])'"
 FORMED = re.compile(r"redis://127\.0\.0\.1:\d+\n$")
@@ -121,6 +121,18 @@ def test_the_wheel_and_the_source_package_form_a_cluster(tmp_path: Path, ending:
 @pytest.mark.parametrize(("command", "place"), commands())
 def test_every_install_command_works(repository: Path, tmp_path: Path, command: str, place: str) -> None:
     try_install(command, repository, place, tmp_path)
+
+
+def test_pip_23_takes_the_url_of_a_local_repository_as_the_readme_writes_it(
+    repository: Path, tmp_path: Path
+) -> None:
+    env = environment(tmp_path)
+    run("pip install pip==23.2.1", tmp_path, **env)
+    (package,) = re.findall(r"`('clusterboot\S* @ git\+URL')`", README)
+    refused = run(f"pip install {package.replace('URL', repository.as_uri())}", tmp_path, fails=True, **env)
+    assert "Invalid requirement" in refused
+    run(f"pip install {package.replace('URL', f'{HOST}{repository}')}", tmp_path, **env)
+    assert FORMED.search(run(FORM, tmp_path, PATH=f"{tmp_path}/env/bin"))
 
 
 def test_the_program_says_how_to_repair_its_installation(repository: Path, tmp_path: Path) -> None:
