@@ -1,0 +1,28 @@
+# Restarts one server with its new files. 'clusterboot roll' runs this once the server has no slots to serve.
+- name: Restart a server
+  hosts: redis
+  gather_facts: false
+  become: "{{ redis_systemd }}"
+  tasks:
+    - name: Refuse to restart several servers at once
+      ansible.builtin.assert:
+        that: ansible_play_hosts_all | length == 1
+        fail_msg: Run site.yml, which restarts the servers one at a time.
+        quiet: true
+
+    # Stopping comes first, so that a running server always has the files that are in place.
+    - name: Stop the server
+      ansible.builtin.import_tasks: tasks/stop.yml
+
+    - name: Start it with the new files, or else with the old ones
+      block:
+        - name: Start it with the new files
+          ansible.builtin.import_tasks: tasks/start.yml
+          vars: {files: new}
+      rescue:
+        - name: Start it with the old files
+          ansible.builtin.import_tasks: tasks/start.yml
+          vars: {files: old}
+        - name: Stop the roll
+          ansible.builtin.fail:
+            msg: The server did not start with its new files, and runs with the old ones again.
