@@ -208,7 +208,8 @@ def _by_member(shell: Shell, source: str, options: ConnectOptions, login: Login)
         flags = login.flags() if login.password_env else ""
         about = partial(examine_server, seed_alone, login=flags, ask_pass=options.ask_pass)
         return run_async(member.ask(about, tap=shell.tap))
-    # As the file that 'init --from' writes: its rules hold here too.
-    topology = load_new(described(describe(answers), source), source)
+    # As the file that 'init --from' writes: its rules hold here too, and hints name its variable.
+    in_file = auth and auth._replace(username=login.username)
+    topology = load_new(described(describe(answers), source, in_file), source)
     everyone = dict.fromkeys((node.name for node in topology.reached), member.credentials[seed.name])
     return Access(topology, everyone, member.deadline)

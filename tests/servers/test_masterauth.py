@@ -122,6 +122,8 @@ def test_the_hints_for_a_running_cluster_use_the_same_variable(start: Start, tmp
     assert_ready(file, env)
     two.ok(0, "CONFIG", "SET", "masterauth", "")
     hint = only_hint(file, "primary-without-masterauth", 0, env, "status")
+    by_member = run("status", two.addresses[0], "--password-env", "ORDERS", env=env)
+    assert 'CONFIG SET masterauth "${ORDERS:?}"' in by_member.err
     refused = run("roll", file, "-o", "json", "--", "echo", "{port}", env=env, exit=3).json()["errors"]
     assert [(error["code"], error["hint"]) for error in refused] == [("masterauth-missing", hint)]
     paste(hint, tmp_path, env)
