@@ -185,8 +185,9 @@ def roll(
     The command follows two dashes and restarts one node. It runs here, without a shell, with {host}, {port},
     {name} and {zone} filled in, such as 'ssh {host} systemctl restart redis'.
 
-    Replicas come first, and take the place of their primary before that is restarted. Nodes that have a newer
-    version than others are done: after an interrupted upgrade, run the same command again.
+    Replicas come first, and take the place of their primary before that is restarted. Without --node, nodes
+    that have a newer version than others are skipped: after an interrupted upgrade, run the same command
+    again.
     """
     file, connect = topology or default_file(), ConnectOptions(timeout, ask_pass)
     from clusterboot.commands import roll

@@ -69,7 +69,7 @@ def suspects(timings: Mapping[str, Timing]) -> dict[str, float]:
     """Return the nodes that need more samples after the first, each with the time from which one is late.
 
     The first sample follows other replies, so it tends to find a node between two blocks. Then the slow log
-    or the time of the look gives the node away.
+    or the time of the look still shows the problem.
     """
     if len(timings) < 2:
         return {}
@@ -78,8 +78,8 @@ def suspects(timings: Mapping[str, Timing]) -> dict[str, float]:
 
     def suspect(name: str) -> bool:
         timing = timings[name]
-        # Neither distance explains it (even with TLS and login, a look takes fewer than `RATIO` round trips),
-        # nor a busy machine, on which all looks take long and differ widely.
+        # The limit rules out distance (even with TLS and login, a look takes fewer than `RATIO` round trips)
+        # and a busy machine, on which all looks take long and differ widely.
         held_up = timing.look - usual_look >= max(late_from(timing.response), 2 * usual_look)
         return timing.response >= limits[name] or timing.slow_command or held_up
 

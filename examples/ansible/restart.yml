@@ -10,6 +10,27 @@
         fail_msg: Run site.yml, which restarts the servers one at a time.
         quiet: true
 
+    - name: Ask the cluster about this server
+      ansible.builtin.command: {argv: [clusterboot, status, "{{ redis_topology }}", -o, json]}
+      delegate_to: localhost
+      become: false
+      register: status
+      changed_when: false
+      failed_when: status.rc not in [0, 3, 4, 5]
+
+    # People also run this playbook by hand. If the server does not answer, the other nodes have to.
+    - name: Refuse to restart a primary that has slots
+      vars:
+        nodes: "{{ (status.stdout | from_json).nodes }}"
+        node: "{{ nodes | selectattr('name', 'eq', inventory_hostname) | first }}"
+      ansible.builtin.assert:
+        that:
+          - not node.slots
+          - node.role is not none or nodes | selectattr('role') | list | length == nodes | length - 1
+          - node.role is not none or inventory_hostname not in nodes | map(attribute='primary')
+        fail_msg: "{{ inventory_hostname }} may have slots. Follow 'clusterboot status {{ redis_topology }}'."
+        quiet: true
+
     # Stopping comes first, so that a running server always has the files that are in place.
     - name: Stop the server
       ansible.builtin.import_tasks: tasks/stop.yml

@@ -118,7 +118,7 @@ def changes(output: str) -> list[int]:
 def test_the_page_forms_a_cluster_and_its_second_run_changes_nothing(example: Example, count: int) -> None:
     if count == 2:  # Ansible takes many seconds for each host
         example.hosts("12")
-    start, stop, _ = blocks(PAGE, "sh")
+    start, stop, *_ = blocks(PAGE, "sh")
     output = example.shell(start.replace("pip install ansible-core\n", "") + stop)
     assert [number > 0 for number in changes(output)] == [True] * count + [False] * count, output
     assert f"● Ready: {count} nodes" in output
@@ -211,6 +211,28 @@ def test_a_typo_in_the_first_run_can_be_corrected(example: Example, kind: str) -
 
 
 @pytest.mark.soak
+def test_the_page_changes_the_password_and_repairs_a_replica(example: Example) -> None:
+    example.hosts("12")
+    example.play()
+    example.fill()
+    by_hand = f"cd {example.folder}; ansible-playbook -i local.ini restart.yml --limit "
+    assert "redis1 may have slots" in example.shell(by_hand + "redis1", fails=True)
+    # Without a time limit, the two failures take minutes.
+    play = f"cd {example.folder}; CLUSTERBOOT_TIMEOUT=10 ansible-playbook -i local.ini site.yml "
+    example.shell(play + """-e '{"redis_extra_config": ["masteruser nobody"]}'""", fails=True)
+    example.shell(play, fails=True)
+    example.shell(by_hand + "redis2")
+    assert not any(changes(example.play()))
+
+    recipe = blocks(PAGE, "sh")[-1].replace("topology.yaml", "local.yaml").replace("hosts.ini", "local.ini")
+    example.shell(f'cd {example.folder}; NEW="another one"\n{recipe}')
+    keys = example.shell(
+        f"cd {example.folder}; REDIS_PASSWORD='another one' clusterboot call local.yaml -- DBSIZE"
+    )
+    assert keys.split() == ["2", "nodes", str(len(KEYS))]
+
+
+@pytest.mark.soak
 def test_no_server_starts_or_stops_if_that_could_cost_keys(example: Example) -> None:
     example.hosts("12")
     example.play()
@@ -231,5 +253,6 @@ def test_no_server_starts_or_stops_if_that_could_cost_keys(example: Example) -> 
     for members, leaving in (("12", ""), ("1", "2")):
         example.hosts(members, leaving)
         assert "redis1 is not started" in example.play("-e redis_replicas=0", fails=True)
+    example.shell(f"cd {example.folder}; sh local/redis2/start.sh")
     assert example.processes() == {"redis2": before["redis2"]}
     assert example.ask("redis2", "DBSIZE") == len(KEYS)

@@ -1,5 +1,5 @@
 # Starts a server whose data folder is empty.
-- name: Ask the nodes that run
+- name: Ask the running nodes
   ansible.builtin.command:
     cmd: clusterboot status - -o json
     # Leaving hosts count as nodes here: one of them may be the replica.
@@ -39,6 +39,9 @@
   become: "{{ redis_systemd }}"
   when: not ansible_check_mode
   block:
+    - name: Allow systemd to start it with this data folder
+      ansible.builtin.file: {path: "{{ redis_data_dir }}/.may-start", state: touch, mode: "0644"}
+      when: redis_systemd
     - name: Start it with the new files
       ansible.builtin.import_tasks: start.yml
       vars: {files: new}
