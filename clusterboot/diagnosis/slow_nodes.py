@@ -39,7 +39,7 @@ class Timing(NamedTuple):
         return min(sorted(self.replies)[-LATE_REPLIES:])
 
     def often_late(self, limit: float) -> bool:
-        """Return whether so many replies took `limit` seconds or longer that it is not a hiccup."""
+        """Return whether at least `LATE_REPLIES` replies took `limit` seconds or longer."""
         return len(self.replies) >= LATE_REPLIES and self.response >= limit
 
 
