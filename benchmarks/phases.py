@@ -27,8 +27,8 @@ from tests.harness.servers import Servers
 
 # In order. Whose time it is decides the colour in the chart.
 PHASES = {
-    "start-up": "clusterboot",
-    "first look": "clusterboot",
+    "startup": "clusterboot",
+    "first poll": "clusterboot",
     "settings, MEETs": "clusterboot",
     "handshakes": "servers",
     "gossip, roles": "servers",

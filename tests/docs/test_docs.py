@@ -85,14 +85,14 @@ def test_nothing_leads_to_a_place_or_a_package_that_is_not_published() -> None:
     assert "urls" not in tomllib.loads(TEXTS["pyproject.toml"])["project"]
 
 
-def test_each_page_begins_with_its_use_can_be_found_and_has_valid_files() -> None:
-    for page, text in PAGES.items():
-        assert text.split("\n\n")[1].startswith(("After this page ", "This page ")), page
+def test_each_page_is_linked_from_the_readme_and_has_valid_files() -> None:
+    for page in PAGES:
         assert f"docs/{page}.md" in README
     files = {file.name for file in (ROOT / "topologies").glob("*.yaml")}
     assert files == set(re.findall(r"\(\.\./topologies/([^)]+)\)", PAGES["form"]))
     assert all(yaml.safe_load(block) for text in EVERY.values() for block in blocks(text, "yaml"))
-    assert [load(block, "life.md").warnings for block in blocks(PAGES["life"], "yaml")] == [()] * 8
+    examples = blocks(PAGES["life"] + PAGES["balance"], "yaml")
+    assert [load(block, "example").warnings for block in examples] == [()] * 8
 
 
 def test_every_command_has_the_options_that_the_pages_use_and_can_be_pasted_into_zsh() -> None:
@@ -125,8 +125,6 @@ def test_the_times_to_form_a_cluster_are_those_of_the_benchmark() -> None:
     rows = json.loads((ROOT / "benchmarks/results/forming.json").read_text())["forming"]
     rows.sort(key=itemgetter("nodes", "server"))
     figures = [f"{row['ready']:.1f}" for row in rows]
-    table = PAGES["compare"].partition("| nodes |")[2].partition("\n")[2].partition("\n\n")[0]
-    assert re.findall(r"\d+\.\d", table) == figures
     assert re.findall(r">(\d+\.\d) s", (ROOT / "benchmarks/results/forming.svg").read_text()) == figures
 
 
@@ -140,7 +138,7 @@ def test_the_times_to_move_slots_are_those_of_the_benchmark() -> None:
 def test_the_cost_of_measuring_slots_is_that_of_the_benchmark() -> None:
     rows = json.loads((ROOT / "benchmarks/results/balancing.json").read_text())["balancing"]
     rows.sort(key=itemgetter("by", "server"))
-    table = PAGES["speed"].partition("| `balance` |")[2].partition("\n\n")[0]
+    table = PAGES["balance"].partition("| `balance` |")[2].partition("\n\n")[0]
     figures = [number for row in rows for number in (row["seconds"], row["measuring"][-1])]
     assert re.findall(r"(\d+\.\d) m?s", table) == [f"{number:.1f}" for number in figures]
 

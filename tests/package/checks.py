@@ -21,7 +21,7 @@ from tests.harness.cli import ROOT, program
 
 PYTHON = Path(sys.base_prefix, "bin")
 # How the README begins the URL of a local repository. Without a host in it, pip before 24 refuses the URL.
-(HOST,) = re.findall(r"`(file://\S*)/PATH` for one on this", README)
+(HOST,) = re.findall(r"`(file://\S*)/PATH` for a local", README)
 # Without a server: PATH of an environment is its own folder.
 FORM = "clusterboot run --primaries 1 --replicas 0 -- python -c 'import os; print(os.environ[\"REDIS_URL\"])'"
 FORMED = re.compile(r"redis://127\.0\.0\.1:\d+\n$")
