@@ -1,6 +1,6 @@
 - id: clusterboot-validate
   name: clusterboot validate
-  description: Check the topology files of Redis and Valkey clusters.
+  description: Check topology files for Redis and Valkey clusters.
   entry: clusterboot validate
   language: python
   types: [yaml]

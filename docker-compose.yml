@@ -1,19 +1,19 @@
-# Six nodes on this machine, and clusterboot, which joins them into a cluster and exits with the status of 'up':
+# Runs six nodes on this machine. clusterboot joins them into a cluster and exits with the status of 'up':
 #
 #   docker compose run --rm --build clusterboot          (0: the cluster is Ready)
 #   IMAGE=valkey/valkey:9 docker compose run --rm --build clusterboot
 #   docker compose down --volumes
 #
-# Run the first command again after a restart of the machine or of Docker: it starts what is missing.
+# After the machine or Docker restarts, rerun the first command to start any missing nodes.
 #
-# All services share the network of the service 'network', and the ports are published on the host. So a node has
-# the same address for the other nodes, for containers in this network and for clients on the host.
+# All services share the network of the 'network' service, and the ports are published on the host. Other nodes,
+# containers in that network and clients on the host therefore all reach a node at the same address.
 # See docs/docker.md.
 name: clusterboot
 
 x-node: &node
   image: ${IMAGE:-redis:8}
-  # Redis 8.12 and later needs this setting to start a cluster node, others do not know it (docs/servers.md).
+  # Redis 8.12 and later needs this setting to start a cluster node; other servers lack it (docs/servers.md).
   entrypoint:
     - sh
     - -c
@@ -23,7 +23,7 @@ x-node: &node
       exec docker-entrypoint.sh "$$@"
     - sh
   network_mode: service:network
-  # 'restart' keeps the order in 'docker compose restart': a node that restarts first stays in the old network.
+  # 'restart' makes 'docker compose restart' restart 'network' first. Otherwise a node could stay in the old network.
   depends_on: {network: {condition: service_started, restart: true}}
   restart: unless-stopped
 

@@ -1,11 +1,11 @@
 #!/bin/sh
-# Starts the local servers of a topology, forms a cluster, shows it, and stops everything.
+# Starts a topology's local servers, forms a cluster, shows its status, and stops everything.
 # usage: demo.sh CLUSTERBOOT TOPOLOGY
 set -eu
 clusterboot=$1
 topology=$2
 
-# A separate state folder, so that the demo does not affect clusters that you have spawned.
+# Use a separate state directory, so that the demo does not affect clusters you have spawned.
 CLUSTERBOOT_STATE=$(mktemp -d)
 export CLUSTERBOOT_STATE
 clean_up() {

@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../clusterboot/topology/schema.json
-# Bus ports other than the client port + 10000.
+# Nodes whose bus port is not the client port + 10000.
 version: 1
 name: bus-port
 nodes:

@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../clusterboot/topology/schema.json
 # The nodes meet in a chain: the first meets the second, the second the third, and so on.
-# This sends as many MEETs as a star, but no node has to meet all others.
+# This sends as many MEETs as a star, but no single node has to meet all the others.
 version: 1
 name: chain
 nodes:

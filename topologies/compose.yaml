@@ -1,5 +1,5 @@
 # yaml-language-server: $schema=../clusterboot/topology/schema.json
-# The six nodes of docker-compose.yml. Each has the name of its service and its own port in the shared network.
+# The six nodes in docker-compose.yml. Each is named after its service and has its own port in the shared network.
 #   docker compose run --rm --build clusterboot
 version: 1
 name: compose

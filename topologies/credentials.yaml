@@ -7,7 +7,7 @@ nodes:
   - 10.0.0.2:6379
   - host: 10.0.0.3
     port: 6379
-    auth:                           # overrides the auth below
+    auth:                           # overrides the top-level auth below
       username: ops
       password_file: secrets/redis-c
 auth:

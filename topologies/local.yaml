@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../clusterboot/topology/schema.json
 # Six nodes on this machine: three primaries with one replica each.
-#   clusterboot up --spawn topologies/local.yaml    (starts the servers too)
+#   clusterboot up --spawn topologies/local.yaml    (also starts the servers)
 version: 1
 name: local
 nodes:

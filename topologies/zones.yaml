@@ -1,6 +1,6 @@
 # yaml-language-server: $schema=../clusterboot/topology/schema.json
-# Two hosts in each of three zones. Each replica is in another zone than its primary, so every slot is
-# still served after the loss of one zone.
+# Two hosts in each of three zones. No replica shares a zone with its primary, so every slot is still
+# served if one zone is lost.
 version: 1
 name: zones
 nodes:

@@ -1,5 +1,5 @@
-# Forms the cluster, and takes back pods that have moved. It changes nothing if the cluster is Ready, and never moves
-# slots. Not a plain Job, which 'kubectl apply' could not change later. run.sh runs it at once.
+# Forms the cluster and rejoins pods that have moved. It changes nothing if the cluster is Ready, and never moves slots.
+# This is a CronJob because 'kubectl apply' cannot update a plain Job. Use run.sh to run it immediately.
 apiVersion: batch/v1
 kind: CronJob
 metadata: {name: clusterboot}
@@ -8,8 +8,8 @@ spec:
   concurrencyPolicy: Forbid
   jobTemplate:
     spec:
-      backoffLimit: 0                 # the next run tries again
-      activeDeadlineSeconds: 600      # a pod that cannot start, as with a wrong image, must not block the next run
+      backoffLimit: 0                 # the next run is the retry
+      activeDeadlineSeconds: 600      # a pod that cannot start (a wrong image, say) must not block the next run
       template:
         metadata: {labels: {app: clusterboot}}
         spec:

@@ -1,14 +1,14 @@
 # kubectl apply -k examples/kubernetes
-# Before and after that: docs/kubernetes.md
+# For the steps before and after, see docs/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: redis
 resources: [redis.yaml, clusterboot.yaml]
 
 images:
-  - {name: clusterboot, newName: clusterboot, newTag: "latest"}   # where you have pushed it
+  - {name: clusterboot, newName: clusterboot, newTag: "latest"}   # set to the image you pushed
 
-# Without a hash in its name: each run of clusterboot is a new pod, which reads the present file.
+# The name needs no hash, because each clusterboot run is a new pod that reads the current file.
 configMapGenerator:
   - {name: redis-topology, files: [topology.yaml]}
 generatorOptions: {disableNameSuffixHash: true}

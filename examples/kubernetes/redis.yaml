@@ -3,18 +3,18 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata: {name: redis}
 spec:
-  replicas: 6                         # as many as topology.yaml lists
+  replicas: 6                         # must match the number of nodes in topology.yaml
   serviceName: redis
-  podManagementPolicy: Parallel       # after an outage no node waits for another one
-  minReadySeconds: 60                 # a pause between two nodes in a rolling update, since Kubernetes 1.34
+  podManagementPolicy: Parallel       # after an outage, nodes start without waiting for each other
+  minReadySeconds: 60                 # pause between nodes in a rolling update (Kubernetes 1.34 and later)
   selector: {matchLabels: {app: redis}}
   template:
     metadata: {labels: {app: redis}}
     spec:
       automountServiceAccountToken: false
-      securityContext:                # 999 is the user of the images of both Redis and Valkey
+      securityContext:                # both the Redis and Valkey images run as user 999
         {runAsNonRoot: true, runAsUser: 999, runAsGroup: 999, fsGroup: 999, seccompProfile: {type: RuntimeDefault}}
-      # Not DoNotSchedule: pods would stay Pending on a single machine, or while one is drained.
+      # With DoNotSchedule, pods would stay Pending on a single machine, or while a machine is drained.
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -27,8 +27,8 @@ spec:
       containers:
         - name: redis
           image: redis:8              # or valkey/valkey:9
-          # Redis 8.12 and later needs this setting to start a cluster node, others do not know it. The bus
-          # is protected by the NetworkPolicy below. Kubernetes reads $$ as $.
+          # Redis 8.12 and later needs this setting to start a cluster node; other servers lack it. The
+          # NetworkPolicy below protects the cluster bus. Kubernetes reads $$ as $.
           command:
             - sh
             - -c
@@ -37,25 +37,25 @@ spec:
               grep -qs $$setting "$$(command -v redis-server)" && set -- "$$@" --$$setting no
               exec docker-entrypoint.sh "$$@"
             - sh
-          # The server hides its arguments, and so the password, from the list of processes.
+          # The server hides its arguments, including the password, from the process list.
           args: [
             --cluster-enabled, "yes",
-            --cluster-announce-ip, $(POD_IP),       # a pod that restarts has a new address, and tells the others
+            --cluster-announce-ip, $(POD_IP),       # a restarted pod announces its new address
             --appendonly, "yes", --save, "",
-            --maxmemory, 256mb,                     # the rest of the limit below is for buffers and rewriting the file
+            --maxmemory, 256mb,                     # leaves room under the limit below for buffers and AOF rewrites
             --requirepass, $(REDISCLI_AUTH), --masterauth, $(REDISCLI_AUTH),
           ]
           env:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-            # redis-cli in the pod uses this variable too.
+            # redis-cli in the pod also uses this variable.
             - {name: REDISCLI_AUTH, valueFrom: {secretKeyRef: {name: redis, key: password}}}
           ports:
             - {name: client, containerPort: 6379}
             - {name: bus, containerPort: 16379}
-          # Clients get no node without a cluster: a new one, or one that has lost its volume. A replica is ready once it
-          # is in sync, so that no drain and no update stops its primary before. Whether the cluster is well does not
-          # matter: what still serves must be found. There is no livenessProbe: a restart does not help a busy node, and
-          # its replica takes over.
+          # Keeps clients away from a node that is not in a cluster because it is new or has lost its volume. A replica
+          # is ready only once it is in sync, so a drain or update cannot stop its primary before then. The probe
+          # ignores cluster health, because clients must still find the nodes that work. There is no livenessProbe:
+          # a restart does not help a busy node, and its replica takes over.
           readinessProbe:
             periodSeconds: 5
             timeoutSeconds: 5
@@ -71,7 +71,7 @@ spec:
                     *role:master* | *master_link_status:up*) ;;
                     *) exit 1 ;;
                   esac
-          # Before a primary stops, a replica takes its place: clients wait for less than a second, not for 20.
+          # Fails over before a primary stops, so that clients wait less than a second instead of 20 seconds.
           lifecycle:
             preStop:
               exec:
@@ -80,7 +80,7 @@ spec:
                   - -c
                   - |
                     cli=$(command -v redis-cli || command -v valkey-cli)
-                    # While the password changes, the replica may have only the new one.
+                    # During a password change, the replica may accept only the new password.
                     export REDISCLI_AUTH="$("$cli" config get masterauth | tail -n 1)"
                     replica=$("$cli" info replication |
                       sed -n 's/^slave[0-9]*:ip=\(.*\),port=\(.*\),state=online.*/-h \1 -p \2/p' | head -n 1)
@@ -91,30 +91,30 @@ spec:
                     done
           resources:
             requests: {cpu: 100m, memory: 512Mi}
-            limits: {memory: 512Mi}   # none for CPU: a throttled node looks dead to the others
+            limits: {memory: 512Mi}   # no CPU limit, because a throttled node looks dead to other nodes
           securityContext:
             {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           volumeMounts:
-            - {name: data, mountPath: /data}        # the working directory of the images
+            - {name: data, mountPath: /data}        # the working directory in both images
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:
         accessModes: [ReadWriteOnce]
         resources: {requests: {storage: 2Gi}}
 ---
-# The names of the pods: redis-0.redis, redis-1.redis, …
+# Gives the pods their hostnames: redis-0.redis, redis-1.redis, …
 apiVersion: v1
 kind: Service
 metadata: {name: redis}
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true      # nodes have to be found before they are ready
+  publishNotReadyAddresses: true      # hostnames must resolve before the nodes are ready
   selector: {app: redis}
   ports:
     - {name: client, port: 6379}
     - {name: bus, port: 16379}
 ---
-# For clients: any node that is ready. It tells them the addresses of the others.
+# Clients connect here to any ready node, and learn the other nodes' addresses from it.
 apiVersion: v1
 kind: Service
 metadata: {name: redis-client}
@@ -130,8 +130,8 @@ spec:
   maxUnavailable: 1
   selector: {matchLabels: {app: redis}}
 ---
-# The client port has a password. The bus port has none, and a new pod may get the address of a former one: without this
-# policy, nodes of two clusters could meet.
+# The client port has a password, but the bus port does not, and a new pod may reuse an old pod's address. Without this
+# policy, nodes from two clusters could meet.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: redis}
@@ -141,8 +141,8 @@ spec:
   ingress:
     - ports: [{port: 6379}]
       from:
-        - namespaceSelector: {}       # all pods of all namespaces; name those of your applications to allow fewer
+        - namespaceSelector: {}       # all pods in all namespaces; narrow this to your applications
     - ports: [{port: 16379}]
       from:
         - podSelector: {matchLabels: {app: redis}}
-        - podSelector: {matchLabels: {app: clusterboot}}    # tests the port when nodes do not reach each other
+        - podSelector: {matchLabels: {app: clusterboot}}    # probes the port when nodes cannot reach each other

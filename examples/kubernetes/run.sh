@@ -1,22 +1,22 @@
 #!/bin/sh
-# Runs a command of clusterboot in Kubernetes, at once, prints its log and ends with its exit status:
+# Runs a clusterboot command in Kubernetes immediately, prints its log and returns its exit status:
 #
 #   sh examples/kubernetes/run.sh up --rebalance --dry-run
 #
-# The Job is made from cronjob/clusterboot, and has the topology that was applied last.
+# The Job is created from cronjob/clusterboot and uses the most recently applied topology.
 set -eu
 
 command=${1:?'which command? for example: status'}
 shift
 job=clusterboot-$command-$(date +%s)-$$
 
-# kubectl writes the arguments as JSON. Kubernetes replaces $(NAME) in them, and reads $$ as $.
+# kubectl encodes the arguments as JSON. Kubernetes expands $(NAME) in them, and reads $$ as $.
 arguments=$(kubectl create job "$job" --image=none --dry-run=client \
     -o 'jsonpath={.spec.template.spec.containers[0].command}' -- "$command" /topology/topology.yaml "$@")
 arguments=$(printf '%s\n' "$arguments" | sed 's/\$/$$/g')
 
-# Without an owner: the CronJob would delete the Job, and its log, after a few more runs. Without a deadline: moving
-# slots may take hours. The log is still there the next morning.
+# Remove the owner, or the CronJob would delete the Job and its log after a few more runs. Remove the deadline,
+# because moving slots may take hours. Keep the log for a day.
 kubectl create job "$job" --from=cronjob/clusterboot --dry-run=client -o json |
     kubectl patch --local -f - -o json -p "
         metadata: {ownerReferences: null}
@@ -28,7 +28,7 @@ kubectl create job "$job" --from=cronjob/clusterboot --dry-run=client -o json |
 trap 'echo "$job goes on. To see it: kubectl logs --follow job/$job. To stop it: kubectl delete job $job" >&2
     exit 130' INT
 
-# Prints why there is no pod, or why it does not start: a quota, no room on any machine, a wrong image.
+# Prints why the pod is missing or does not start: a quota, no room on any machine, or a wrong image.
 warnings=
 warn() {
     known=$warnings
@@ -37,7 +37,7 @@ warn() {
     [ "$warnings" = "$known" ] || printf '%s\n' "$warnings" >&2
 }
 
-# Prints the log from where it was: kubectl ends early, and without an error, when its connection is cut.
+# Prints the log from where it left off, because kubectl exits early, without an error, if its connection drops.
 printed=0
 follow() {
     printed=$(kubectl logs --follow "job/$job" | {
@@ -49,11 +49,11 @@ follow() {
             printed=$line
         done
         echo "$printed"
-    }) || exit                          # nobody reads it any more
+    }) || exit                          # the output was closed
 }
 exec 3>&1
 
-# What fails is tried again. The log is read once more after the end, so that it is complete.
+# Retry anything that fails. Read the log once more after the Job ends, so that it is complete.
 until
     state=$(kubectl get job "$job" --ignore-not-found -o 'jsonpath={.kind}{.status.conditions[*].type}') &&
         pod=$(kubectl get pods --selector "job-name=$job" -o \

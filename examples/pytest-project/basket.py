@@ -11,7 +11,7 @@ class Baskets:
 
     def put(self, customer: str, article: str, count: int = 1) -> None:
         """Add `count` of an article to a customer's basket and to the total."""
-        # The braces are a hash tag: both keys are in one slot, as a transaction in a cluster requires.
+        # The braces are a hash tag. It puts both keys in one slot, which a cluster transaction requires.
         pipeline = self._client.pipeline(transaction=True)
         pipeline.hincrby(f"basket:{{{customer}}}", article, count)
         pipeline.incrby(f"articles:{{{customer}}}", count)

@@ -1,4 +1,4 @@
-"""The fixtures are part of clusterboot; its extra 'embedded' brings the server."""
+"""clusterboot provides the fixtures, and its 'embedded' extra provides the server."""
 
 import pytest
 from basket import Baskets
