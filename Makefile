@@ -3,7 +3,7 @@
 #   make test   environment, everything the tests need, all checks
 # The rest: make redis-py (the client with the oldest redis-py), make containers (Docker Compose and the image),
 # make soak (the long tests, more kinds of servers, and make mutants), make bench (the benchmarks), make pictures
-# (those of the docs), make package (the package, and every way to install it), make format, make clean.
+# (for the docs), make package (the package, and every way to install it), make format, make clean.
 
 PYTHON ?= python3
 VENV := .venv
@@ -12,7 +12,7 @@ PYTEST := $(BIN)/python -m pytest
 # As in pyproject.toml.
 OLDEST_REDIS_PY := 6.2
 
-# Some machines switch it on; every process that the tests start would compile all modules again.
+# If it is set, every process that the tests start recompiles all modules.
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: demo test check redis-py containers soak mutants bench pictures package format schema clean
@@ -29,7 +29,7 @@ check: $(VENV)/.developing
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
 
-# The tests of the client once more. pip puts that redis-py into a folder of its own, which goes first on the path.
+# Reruns the client tests. pip installs that redis-py into a separate directory, which goes first on the path.
 redis-py: $(VENV)/.redis-py $(VENV)/.servers
 	PYTHONPATH=$(CURDIR)/$(VENV)/redis-py CLUSTERBOOT_REDIS_PY=$(OLDEST_REDIS_PY). $(PYTEST) -m "not soak" -n 3 \
 		tests/wire tests/servers/test_ready.py tests/servers/test_secrets.py
@@ -43,7 +43,7 @@ soak: $(VENV)/.all-servers
 	CLUSTERBOOT_TEST_EXAMPLES=1000 $(PYTEST) -m "not soak and not server" -n 4 tests/nodes tests/plan tests/safety tests/goal tests/loop tests/rebalance tests/test_slots.py
 	$(MAKE) mutants
 
-# The modules that decide or give back are changed, one thing at a time: a fast test has to fail.
+# Mutates the modules that make decisions or restore settings, one change at a time. A fast test has to fail.
 mutants: $(VENV)/.mutating
 	CLUSTERBOOT_TEST_EXAMPLES=20 $(BIN)/python -m tests.mutants
 
@@ -53,7 +53,7 @@ bench: $(VENV)/.all-servers
 pictures: $(VENV)/.developing
 	$(BIN)/python -m benchmarks.pictures
 
-# Then every install command of the README and the docs, in an environment of its own.
+# Also tries every documented install command, each in a fresh environment.
 package: $(VENV)/.packaging
 	rm -rf dist
 	$(BIN)/python -m build
@@ -86,7 +86,7 @@ $(VENV)/.developing: $(VENV)/.installed pyproject.toml
 	$(BIN)/python -m pip install --quiet --group dev
 	@touch $@
 
-# Tests are skipped whose servers cannot be fetched.
+# If a server cannot be fetched, its tests are skipped.
 $(VENV)/.servers: tests/harness/fetch.py $(VENV)/.developing
 	@$(BIN)/python -m tests.harness.fetch && touch $@ || true
 

@@ -31,7 +31,7 @@
         fail_msg: "{{ inventory_hostname }} may have slots. Follow 'clusterboot status {{ redis_topology }}'."
         quiet: true
 
-    # Stopping comes first, so that a running server always has the files that are in place.
+    # Stop first, so that a running server always matches its config files.
     - name: Stop the server
       ansible.builtin.import_tasks: tasks/stop.yml
 

@@ -29,7 +29,7 @@
       run_once: true
       become: false
 
-    # Only new servers: one that has data may be older than its replica, or stopped on purpose.
+    # Only new servers: an existing server may have older data than its replica, or be stopped on purpose.
     - name: Start new servers
       ansible.builtin.include_tasks: tasks/first_start.yml
       when: is_new
@@ -39,7 +39,7 @@
       vars:
         subcommand: up
         arguments: "{{ ['--rebalance'] + (dry_run or ['--wait', '30']) }}"
-        # The restarts below may be what raises maxmemory.
+        # The restarts below may raise maxmemory.
         tolerated: "{{ ['writes-refused'] if outdated_hosts else [] }}"
       when: can_plan | bool
 

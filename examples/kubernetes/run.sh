@@ -25,7 +25,7 @@ kubectl create job "$job" --from=cronjob/clusterboot --dry-run=client -o json |
           ttlSecondsAfterFinished: 86400
           template: {spec: {containers: [{name: clusterboot, args: $arguments}]}}" |
     kubectl create -f - >&2
-trap 'echo "$job goes on. To see it: kubectl logs --follow job/$job. To stop it: kubectl delete job $job" >&2
+trap 'echo "$job is still running. To see it: kubectl logs --follow job/$job. To stop it: kubectl delete job $job" >&2
     exit 130' INT
 
 # Prints why the pod is missing or does not start: a quota, no room on any machine, or a wrong image.

@@ -138,7 +138,7 @@ def test_the_times_to_move_slots_are_those_of_the_benchmark() -> None:
 def test_the_cost_of_measuring_slots_is_that_of_the_benchmark() -> None:
     rows = json.loads((ROOT / "benchmarks/results/balancing.json").read_text())["balancing"]
     rows.sort(key=itemgetter("by", "server"))
-    table = PAGES["balance"].partition("| `balance` |")[2].partition("\n\n")[0]
+    table = PAGES["balance"].rpartition("| `balance` |")[2].partition("\n\n")[0]
     figures = [number for row in rows for number in (row["seconds"], row["measuring"][-1])]
     assert re.findall(r"(\d+\.\d) m?s", table) == [f"{number:.1f}" for number in figures]
 

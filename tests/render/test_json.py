@@ -40,7 +40,7 @@ DRY = formed()._replace(dry_run=True, steps=(), boost=None, verdict=verdict(loca
 
 # One document of each kind, under the heading of docs/json.md that has its example.
 DOCUMENTS: dict[str, Any] = {
-    "What every document has": json.failure("validate", [WRONG]),
+    "Common fields": json.failure("validate", [WRONG]),
     "init": json.init(InitResult("t.yaml", "version: 1\n", local(6), valid(local(6)).placement, "")),
     "validate": json.validated(valid(local(6, replicas=1))),
     "plan": json.validated(valid(local(6, replicas=1)), "plan"),

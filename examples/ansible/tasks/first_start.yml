@@ -1,8 +1,8 @@
-# Starts a server whose data folder is empty.
+# Starts a server whose data directory is empty.
 - name: Ask the running nodes
   ansible.builtin.command:
     cmd: clusterboot status - -o json
-    # Leaving hosts count as nodes here: one of them may be the replica.
+    # Retiring hosts count as nodes here: one of them may be the replica.
     stdin: "{{ lookup('template', 'topology.yaml.j2') | replace('retire:', '') }}"
   delegate_to: localhost
   run_once: true
@@ -12,7 +12,7 @@
   changed_when: false
   failed_when: status.rc not in [0, 3, 4, 5]
 
-# If a primary has lost its disk, its replica would copy the empty server.
+# If a primary has lost its disk, its replica would sync from the empty server.
 - name: Make sure that no replica is waiting for this address
   vars:
     nodes: "{{ (status.stdout | from_json).nodes }}"
@@ -39,7 +39,7 @@
   become: "{{ redis_systemd }}"
   when: not ansible_check_mode
   block:
-    - name: Allow systemd to start it with this data folder
+    - name: Allow systemd to start it with this data directory
       ansible.builtin.file: {path: "{{ redis_data_dir }}/.may-start", state: touch, mode: "0644"}
       when: redis_systemd
     - name: Start it with the new files
@@ -50,7 +50,7 @@
       ansible.builtin.import_tasks: stop.yml
       vars: {permanently: true}
     # Redis 8 writes this file before it rejects a setting. Without it, the next run starts the server again.
-    - name: Leave its data folder empty
+    - name: Leave its data directory empty
       ansible.builtin.file: {path: "{{ redis_data_dir }}/nodes.conf", state: absent}
     - name: Stop the playbook
       ansible.builtin.fail:

@@ -7,7 +7,7 @@
 - name: Install the package
   when: redis_systemd and not installed.stat.exists
   block:
-    # It would take the port, and every upgrade of the package would restart it.
+    # That service would occupy the port, and every upgrade of the package would restart it.
     - name: Mask the service that comes with the package
       ansible.builtin.file:
         {src: /dev/null, dest: "/etc/systemd/system/{{ redis_package }}.service", state: link, follow: false}
@@ -28,7 +28,7 @@
   changed_when: false
   failed_when: program.rc != 0 and not ansible_check_mode
 
-- name: Create the folders
+- name: Create the directories
   ansible.builtin.file:
     path: "{{ item }}"
     state: directory
@@ -47,7 +47,7 @@
   diff: "{{ ansible_diff_mode and item != 'password.conf.j2' }}"
   register: written
 
-# Files decide, not a handler: a run that is interrupted forgets no restart.
+# Compare files instead of notifying a handler, so that an interrupted run does not forget a restart.
 - name: Compare them with the files in use
   ansible.builtin.shell: |
     ls {{ redis_data_dir | quote }} | grep -qv lost+found || { echo new; exit; }
