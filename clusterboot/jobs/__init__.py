@@ -1,5 +1,5 @@
-"""Atomic moves: servers bring whole slots to each other by themselves, all or nothing.
+"""Atomic slot migration: the servers move whole slots between themselves, all or nothing.
 
-`valkey` and `redis` have what differs: how a job is started, followed and ended, what its states mean, and
-how much moves at once.
+`valkey` and `redis` contain the server-specific parts: how to start, follow and cancel a job, what its states
+mean, and how much one job may move.
 """

@@ -1,4 +1,4 @@
-"""What a target loses while keys arrive there, by the counters of its INFO stats."""
+"""Detects from a target's INFO stats counters whether it loses keys during a move."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from clusterboot.wire.ask import text
 from clusterboot.wire.replies import Command, Reply
 
 STATS: Command = ("INFO", "stats")
-# Redis 7.0 and later can be asked for both at once.
+# Redis 7.0 and later accept both sections in one command.
 STATS_AND_MEMORY: Command = (*STATS, "memory")
-# Errors in answer to sources, primaries and replicas, but not to clients (afterErrorReply in networking.c).
+# Counts error replies to sources, primaries and replicas, not to clients (afterErrorReply in networking.c).
 _ERRORS, _EVICTED = "unexpected_error_replies", "evicted_keys"
 
 
 class Arrival:
-    """Counts from the first reply to INFO on how many commands `target` refused, and keys it evicted."""
+    """Counts the commands that `target` has rejected and the keys it has evicted since the first INFO."""
 
     def __init__(self, source: View, target: View, slots: Slots) -> None:
         self._source = source
@@ -31,11 +31,11 @@ class Arrival:
         self._full = False
 
     def count(self, info: Reply) -> None:
-        """Take a reply to INFO into account."""
+        """Update the counts from an INFO reply."""
         fields = defaultdict(str, parse_fields(text(info)))
         now = {name: number(fields[name]) for name in (_ERRORS, _EVICTED)}
         before, self._last = self._last or now, now
-        # CONFIG RESETSTAT sets them to 0.
+        # CONFIG RESETSTAT resets the counters to 0.
         more = {name: count - before[name] if count >= before[name] else count for name, count in now.items()}
         self._refused += more[_ERRORS]
         self._evicted += more[_EVICTED]
@@ -44,35 +44,36 @@ class Arrival:
 
     @property
     def too_much(self) -> Problem | None:
-        """The problem of a target that is full, though there was room for the keys that come.
+        """The problem for a target that has filled up even though it had room for the incoming keys.
 
-        Keys that a task of Redis brings do not heed its maxmemory, and are evicted in the end. None where the
-        source has evicted some too: in such a cache that is daily life.
+        A Redis task ignores the target's maxmemory, so keys are evicted at the end. None if the source has
+        also evicted keys, because eviction is normal in such a cache.
         """
         if not (self._full or self._evicted) or number(self._source.info.get(_EVICTED, "")):
             return None
         source, target = self._source.name, self._target.name
         evicted = f" and evicted {self._evicted:,} of its keys" if self._evicted else ""
-        came = f"while {self._slots.named} came from {source}"
-        message = f"{target} has reached its maxmemory{evicted} {came}: no more slots move."
-        hint = f"raise maxmemory on {target}, or give it fewer slots (weight in the topology)"
+        came = f"while receiving {self._slots.named} from {source}"
+        message = f"{target} reached its maxmemory{evicted} {came}. No more slots will be moved."
+        hint = f"raise maxmemory on {target} or give it fewer slots ('weight' in the topology)"
         hint += ", then run the same command again"
         return node_problem("too-little-memory", message, target, source, hint)
 
     def refuses(self, *, moved: bool) -> Problem | None:
-        """Return the problem of a target that has refused some of what a task of Redis brought.
+        """Return the problem for a target that rejected some of the commands from a Redis task.
 
-        The source does not hear of it. With `moved` it has deleted the keys all the same.
+        The source is never told. If `moved` is true, it has deleted the keys anyway.
         """
         if not self._refused:
             return None
         source, target = self._source.name, self._target.name
-        what = f"{target} refused {self._refused:,} of the commands that brought {self._slots.named} from"
-        hint = f"look for CRITICAL in the log of {target}, which names the error, and correct its cause"
+        what = f"{target} rejected {self._refused:,} of the commands that moved {self._slots.named} from"
+        hint = f"search the log of {target} for CRITICAL to find the error, and fix its cause"
         if moved:
-            what += f" {source}, which has deleted their keys: they are lost."
-            hint += f". The last RDB file of {source} may have them: copy it before {source} saves again"
+            what += f" {source}. The keys are lost because {source} has already deleted them."
+            hint += f". The last RDB file of {source} may contain the keys: copy it before {source} "
+            hint += "saves again"
         else:
-            what += f" {source}, which still has all keys: the move was cancelled in time."
+            what += f" {source}. The move was canceled in time, so {source} still has all its keys."
             hint += ", then run the same command again"
         return node_problem("keys-refused", what, target, source, hint)

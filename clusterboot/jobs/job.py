@@ -1,4 +1,4 @@
-"""A job that moves slots atomically (Redis calls it a task), and one window of slots that it moves."""
+"""A migration job (a task, in Redis terms) and the window of slots that it moves atomically."""
 
 from __future__ import annotations
 
@@ -18,17 +18,17 @@ from clusterboot.slots import NONE, Slots
 from clusterboot.wire.ask import CLUSTER_NODES, Asker, now, text, until
 from clusterboot.wire.replies import Command, Reply, items, raise_errors
 
-# Seconds without an answer of a node after which a job is given up; and between two requests for one.
+# Seconds that a node may stay silent before its job is abandoned, and seconds between retries.
 SILENT, _BACK_OFF = 10.0, 0.1
-# After Ctrl-C: seconds for the job to end by itself, and for its end once it is cancelled.
+# After Ctrl-C: seconds to wait for the job to finish on its own, and then to stop once canceled.
 _GRACE, _CANCELLED_GRACE = 2.0, 3.0
 
 
 class Job(NamedTuple):
-    """A job that runs or has ended, as `node` lists it, which is one of its two ends.
+    """A running or finished job, as listed by `node`, which is either its source or its target.
 
-    `source` and `target` are ids. `stuck`: it waits for what may never come. `paused` is for how many seconds
-    the source kept writes waiting, as far as that is known, `retries` how often a server restarted it.
+    `source` and `target` are node IDs. `stuck` means that the job may wait forever. `paused` is how many
+    seconds the source blocked writes, as far as is known. `retries` is how often a server restarted the job.
     """
 
     id: str
@@ -54,7 +54,7 @@ def entries(reply: Reply) -> Iterator[Mapping[str, str]]:
 
 
 def shown(ranges: str) -> str:
-    """Return the slots of a job, which a server lists as "0-5 7-7", for a sentence."""
+    """Format a job's slots for a message; the server lists them as "0-5 7-7"."""
     try:
         return Slots.parse(ranges.replace(" ", ",")).short
     except ValueError:
@@ -62,39 +62,40 @@ def shown(ranges: str) -> str:
 
 
 def unanswered(failed: NodeFailed) -> NodeFailed:
-    """Return the error of a node that may still answer; raises the error of a node whose process has ended.
+    """Return the error if the node may still answer; raise it if the node's process has exited.
 
-    Its jobs have ended with it: they are in memory only.
+    Jobs exist only in memory, so they do not survive the process.
     """
     if any(problem.cause in Cause.NOT_LISTENING for problem in failed.problems):
         raise failed
     return failed
 
 
-def slots_moving(node: str, what: str, hint: str = "let that end first") -> Problem:
-    """Return the refusal for slots that are being moved already; `what` names them, or is its reply."""
-    message = f"{node} has slots that are being moved already: {what}"
+def slots_moving(node: str, what: str, hint: str = "wait for that move to finish") -> Problem:
+    """Return the refusal for slots that are already moving; `what` names them, or is the node's reply."""
+    message = f"{node} is already part of a slot move: {what}"
     return refusal("slots-moving", message, node, hint=f"{hint}, then run the same command again")
 
 
 def key_bytes(source: View) -> int:
-    """Return how many bytes a key of `source` has on average, at least 100."""
+    """Return the average size of a key on `source` in bytes, at least 100."""
     return max(100, number(source.info.get("used_memory_dataset", "")) // max(source.keys, 1))
 
 
 def job_seconds(blocked: float) -> float:
-    """Return how long a job should take, if even the smallest job blocks its source for `blocked` seconds.
+    """Return how long a job should take if even the smallest job blocks its source for `blocked` seconds.
 
-    That is as long as a run that is cancelled waits for it, or longer where the forks of a large source would
-    take more than a twentieth of the time.
+    Normally this is the time that a canceled run waits for a job. It is longer if the forks of a large source
+    would otherwise use more than a twentieth of the time.
     """
     return min(10.0, max(_GRACE, 20 * blocked))
 
 
 class JobPace(ABC):
-    """How many `slots` and `keys` a job may have.
+    """Limits how many `slots` and `keys` one job may move.
 
-    `alone`: whether a target takes slots from one source at a time. `rest`: seconds before the next job.
+    `alone` means that a target imports from only one source at a time. `rest` is the pause before the next
+    job, in seconds.
     """
 
     slots: int
@@ -103,35 +104,35 @@ class JobPace(ABC):
     rest = 0.0
 
     def cut(self, left: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
-        """Return the first of the slots `left`, as many as one job may have, at least one.
+        """Return as many slots from the start of `left` as one job may move, at least one.
 
-        That does not depend on how many slots the target has `served` so far, as it does by copy.
+        Unlike in a key-by-key move, it does not matter how many slots the target has `served` so far.
         """
         return first_with(left[: self.slots], keys, self.keys)
 
     @abstractmethod
     def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
-        """Take into account that a job took `seconds`, and paused its source for `paused` seconds."""
+        """Adjust the pace after a job that took `seconds` and paused its source for `paused` seconds."""
 
     def tried_first(self, target: str, slots: Slots, keys: Mapping[int, int]) -> Slots:
-        """Return those of `slots` that have to go to `target` in a job of their own before the others.
+        """Return the `slots` that must move to `target` in a separate job, before the rest.
 
-        `keys` is the number of keys by slot, where there are any.
+        `keys` is the number of keys in each non-empty slot.
         """
         return NONE
 
-    def starved(self, slots: int) -> None:  # noqa: B027  # only Valkey waits for such a moment
-        """Take into account that a job with `slots` found no moment in which nothing was written to them."""
+    def starved(self, slots: int) -> None:  # noqa: B027  # only Valkey waits for a gap in the writes
+        """Adjust the pace after a job of `slots` slots found no gap in the writes to them."""
 
 
 class Window(ABC):
-    """One window of slots, from `source`, which serves them, to `target`, and the job that moves it.
+    """A window of slots to move from their owner, `source`, to `target`, and the job that moves them.
 
-    `starved`: the job found no moment in which nothing was written to its slots.
+    `starved` means that the job found no gap in the writes to its slots.
     """
 
     def __init__(self, fleet: Asker, source: View, target: View, slots: Slots) -> None:
-        """Take a window whose slots nobody else moves."""
+        """Set up the window; nothing else may be moving its slots."""
         self.fleet = fleet
         self.source = source
         self.target = target
@@ -139,10 +140,10 @@ class Window(ABC):
         self.starved = False
 
     async def run(self) -> Job:
-        """Run one job to its end; if this is cancelled or fails, the job is cancelled unless it ends soon.
+        """Run one job to completion. On cancellation or failure, cancel the job unless it finishes soon.
 
-        Raises Refused when slots are open (somebody moves some by hand) or are in another job, NodeFailed
-        when a node refuses the job or does not answer.
+        Raises Refused if slots are open (a manual move is in progress) or belong to another job. Raises
+        NodeFailed if a node rejects the job or does not answer.
         """
         self.starved = False
         try:
@@ -161,23 +162,23 @@ class Window(ABC):
 
     @abstractmethod
     async def start(self) -> None:
-        """Start the job, unless it runs already: a reply was lost, or a run was killed."""
+        """Start the job, unless it is already running because a reply was lost or a run was killed."""
 
     @abstractmethod
     async def follow(self, end: float = inf) -> Job:
-        """Wait until the job has ended on both ends, or till `end` (loop time)."""
+        """Wait until the job has finished on both nodes, or until `end` (loop time)."""
 
     @abstractmethod
     async def cancel(self) -> None:
-        """End the job, if it has not ended, and no other one."""
+        """Cancel this job if it is still running, without affecting other jobs."""
 
     async def ask(self, node: View, command: Command) -> Reply:
-        """Ask a node, for some seconds while it does not answer; NodeFailed then, or if it refuses."""
+        """Query a node, retrying for a few seconds. Raises NodeFailed if it stays silent or refuses."""
         [reply] = await self.ask_all(node, command)
         return reply
 
     async def ask_all(self, node: View, *commands: Command) -> list[Reply]:
-        """Do as `ask`, with several commands in one request."""
+        """Like `ask`, but send several commands in one request."""
         replies: list[Reply] = []
 
         async def silent() -> NodeFailed | None:
@@ -194,27 +195,27 @@ class Window(ABC):
         return replies
 
     async def by_owner(self) -> Job:
-        """Return how a job ended that is not listed any more, by which node serves the slots now."""
+        """Infer the outcome of a job that is no longer listed from the current owner of its slots."""
         peers = parse_nodes(text(await self.ask(self.target, CLUSTER_NODES)))
         moved = any(peer.id == self.target.id and not self.slots - peer.slots for peer in peers)
         ends = self.source.id, self.target.id
-        return Job("", "", True, "", *ends, "", "the job is not listed any more", ended=True, moved=moved)
+        return Job("", "", True, "", *ends, "", "the job is no longer listed", ended=True, moved=moved)
 
     def why_failed(self, job: Job) -> Problem:
-        """Return the problem of a job that has moved nothing."""
+        """Return the problem for a job that moved nothing."""
         source, target, reason = self.source.name, self.target.name, (job.message or job.state).rstrip(".")
-        hint = f"look at the logs of {source} and {target}, then run the same command again"
+        hint = f"check the logs of {source} and {target}, then run the same command again"
         if self.starved:
-            reason = "clients write to them without a pause"
-            hint = f"on {source}, run 'CONFIG SET slot-migration-max-failover-repl-bytes 16mb' first"
+            reason = "clients never stop writing to the keys being moved"
+            hint = f"first run 'CONFIG SET slot-migration-max-failover-repl-bytes 16mb' on {source}"
         message = f"{source} could not move {self.slots.named} to {target}: {reason}."
         return node_problem("move-failed", message, source, target, hint)
 
     def lost_writes(self, job: Job) -> Problem:
-        """Return the problem of a job that failed at the source, after the target took the slots."""
+        """Return the problem for a job that failed on the source after the target took over the slots."""
         source, target = self.source.name, self.target.name
-        message = f"{target} took {self.slots.named} over so late that {source} may have accepted writes to "
-        message += f"them meanwhile, which are lost: {job.message}."
-        hint = "check what clients wrote in these seconds, and the load of both nodes; then run the command "
-        hint += "again"
+        message = f"{target} took over {self.slots.named} so late that {source} may still have accepted "
+        message += f"writes to the moved keys. Any such writes are lost: {job.message}."
+        hint = "check what clients wrote during those seconds and the load on both nodes, then run the "
+        hint += "command again"
         return node_problem("writes-may-be-lost", message, source, target, hint, kind=Kind.KEYS_AT_RISK)

@@ -1,13 +1,13 @@
-"""Tasks of Redis 8.4 and later: CLUSTER MIGRATION, sent to the target. See cluster_asm.c of Redis.
+"""Migration tasks in Redis 8.4 and later: CLUSTER MIGRATION, sent to the target. See Redis's cluster_asm.c.
 
-The source forks a snapshot of the slots, streams later writes, pauses all its writes for some milliseconds,
-and the target takes the slots over at once; a task that fails leaves everything as it was. But its target
-tries it again each second, until it is cancelled there. CLUSTER NODES does not show
-it. A node has one task at a time, whether it sends slots or takes some.
+The source forks a snapshot of the slots, streams later writes, and pauses all writes for a few milliseconds.
+The target then takes over all the slots in one step. A failed task changes nothing, but the target retries it
+every second until it is canceled on the target. Tasks do not appear in CLUSTER NODES. A node runs only one
+task at a time, whether as source or as target.
 
-A target that cannot take a key only logs that, and the source deletes it in the end (afterErrorReply in
-networking.c). So the counters of the target are read with each look at the task, which is cancelled as soon
-as something is wrong. That comes in time unless the task is as short as a look.
+If the target cannot store a key, it only logs the error, and the source still deletes the key at the end
+(afterErrorReply in networking.c). So every poll of the task also reads the target's counters, and the task is
+canceled as soon as they show a problem. This is early enough unless the task is as short as one poll.
 """
 
 from __future__ import annotations
@@ -40,20 +40,20 @@ from clusterboot.wire.replies import Command, Rejected, Reply, explain
 _MIGRATION: Command = ("CLUSTER", "MIGRATION")
 TASKS: Command = (*_MIGRATION, "STATUS", "ALL")
 _FINAL = frozenset({"completed", "canceled"})
-# The state of a task that was only created, and the seconds after which that is an error.
+# The state of a task that has not started yet, and the seconds after which that state is an error.
 _NOT_BEGUN, _BEGINS = "none", 10.0
 _FAILED = "failed"
-_WAITS = "it does not begin while writes are paused there, or while keys of an earlier move are being deleted"
-# In the refusals of a target that takes or gives slots already, and of one that may still hear of an owner.
+_WAITS = "the task cannot start while the target has writes paused or is deleting keys from an earlier move"
+# Phrases in the error replies of a target that is already moving slots, or has yet to learn a slot's owner.
 _OF_OTHERS = ("in progress", "overlapping", "STABLE")
 _UNHEARD = ("no owner", "different source")
-# How often a target may try a task again.
+# How many times a target may retry a task.
 _RETRIES = 2
 _BACK_OFF = 0.25
 
 
 def parse(node: str, reply: Reply) -> list[Job]:
-    """Return the tasks that a node lists, those that run first; odd entries are skipped."""
+    """Return the tasks that a node lists, running tasks first; malformed entries are skipped."""
     return [
         Job(
             *(fields["id"], node, fields["operation"] == "migrate", fields["slots"]),
@@ -70,10 +70,10 @@ def parse(node: str, reply: Reply) -> list[Job]:
 
 
 async def cancel(fleet: Asker, ends: Iterable[Job]) -> None:
-    """End a task at its target, which would start it again, and then at its source.
+    """Cancel a task on its target, which would otherwise restart it, and then on its source.
 
-    If only the source ended it, that would take writes again, which are lost if the target takes over at this
-    moment. A source whose task has failed takes writes already.
+    If the task were canceled only on the source, the source would accept writes again. They would be lost if
+    the target took over at that moment. A source whose task has failed already accepts writes.
     """
     ended: Reply = 0
     for job in sorted(ends, key=lambda job: job.exports):
@@ -82,12 +82,12 @@ async def cancel(fleet: Asker, ends: Iterable[Job]) -> None:
 
 
 class TaskWindow(Window):
-    """One window of slots, and the task that moves it."""
+    """A window of slots and the task that moves it."""
 
     _id = ""
 
     async def start(self) -> None:
-        """Start the task, unless it runs already."""
+        """Start the task, unless it is already running."""
         self._arrival = Arrival(self.source, self.target, self.slots)
         ends = [str(end) for pair in self.slots.ranges for end in pair]
         command = (*_MIGRATION, "IMPORT", *ends)
@@ -96,7 +96,7 @@ class TaskWindow(Window):
             try:
                 info, reply = await self.fleet.ask(self.target.name, STATS_AND_MEMORY, command)
             except NodeFailed as silent:
-                # It may have started the task: another one for the same slots would be refused.
+                # The task may have started anyway. If so, a second one for the same slots is rejected.
                 return unanswered(silent)
             self._arrival.count(info)
             if not isinstance(reply, Rejected):
@@ -116,10 +116,10 @@ class TaskWindow(Window):
             raise failed
 
     async def follow(self, end: float = inf) -> Job:
-        """Wait until the task has ended on both ends, or until `end` (loop time).
+        """Wait until the task has finished on both nodes, or until `end` (loop time).
 
-        A task that keeps failing is cancelled. Raises NodeFailed if it does not begin, and if the target
-        loses keys.
+        Cancels a task that keeps failing. Raises NodeFailed if the task does not start or the target loses
+        keys.
         """
         start = now()
         begins = start + _BEGINS
@@ -144,25 +144,25 @@ class TaskWindow(Window):
             await asyncio.sleep(min(SHORT_PAUSE, (now() - start) / 10))
 
     async def _stop(self, task: Job) -> None:
-        """End the task, if it has not ended, and raise NodeFailed with what the target has lost."""
+        """Cancel the task if it is still running, and raise NodeFailed with what the target has lost."""
         if not task.ended:
-            # Without another look at both ends: it may complete at any moment.
+            # Do not poll both nodes first, because the task may complete at any moment.
             await cancel(self.fleet, [task, task._replace(node=self.source.name, exports=True)])
             task = await self._task(self.target) or await self.by_owner()
         raise NodeFailed(*filter(None, (self._arrival.refuses(moved=task.moved), self._arrival.too_much)))
 
     async def cancel(self) -> None:
-        """End the task."""
+        """Cancel the task."""
         tasks = []
         for view in (self.target, self.source):
-            with suppress(NodeFailed):  # it may have died, and its task with it
+            with suppress(NodeFailed):  # the node may have died, taking the task with it
                 tasks.append(await self._task(view))
         await cancel(self.fleet, [task for task in tasks if task is not None and not task.ended])
 
     async def _task(self, view: View) -> Job | None:
-        """Return the task as one of its ends lists it; while its id is not known, only if it runs.
+        """Return the task as one node lists it. While its ID is unknown, only a running task matches.
 
-        At its source it is `paused` for as long as the fork took, if that is longer.
+        On the source, `paused` is the duration of the fork if that was longer than the write pause.
         """
         which = ("ID", self._id) if self._id else ("ALL",)
         reply, info = await self.ask_all(view, (*_MIGRATION, "STATUS", *which), STATS_AND_MEMORY)
@@ -179,9 +179,10 @@ class TaskWindow(Window):
         return same and task.target == self.target.id and not task.ended
 
     async def _both_ends(self, task: Job) -> Job:
-        """Wait until the source knows that the slots have moved; returns for how long it was blocked.
+        """Wait until the source knows that the slots have moved; return the task with `paused` filled in.
 
-        The pause or the fork blocked it. After a failover, this source is not that of the task.
+        Both the write pause and the fork block the source. After a failover, `self.source` is not the node
+        that the task names as its source.
         """
         at_source: Job | None = None
 
@@ -190,7 +191,7 @@ class TaskWindow(Window):
             at_source = await self._task(self.source)
             return at_source is not None and not at_source.ended
 
-        with suppress(NodeFailed):  # it may have died since
+        with suppress(NodeFailed):  # the source may have died in the meantime
             await until(unheard, SILENT, SHORT_PAUSE)
             task = task._replace(paused=at_source.paused if at_source else 0.0)
         if at_source is not None and not at_source.moved and task.source == self.source.id:
@@ -199,32 +200,32 @@ class TaskWindow(Window):
 
 
 class Pace(JobPace):
-    """How much a task may have. It pauses its source for a few milliseconds, however much that is.
+    """Limits the size of a task. A task of any size pauses its source for only a few milliseconds.
 
-    But each task needs a fork, which blocks a large source for longer. So tasks are sized by `job_seconds`.
+    But every task needs a fork, which blocks a large source for longer. So `job_seconds` sets the size.
     """
 
     alone = True
     _FIRST_BYTES, _LEAST_KEYS = 100_000_000, 1_000
-    # A task with more keys takes so long that it can be cancelled once its target refuses some. A smaller one
-    # may end before that: so the first few keys go alone, and show whether the target takes them.
+    # A task with more keys than this runs long enough to be canceled if the target rejects keys. A smaller
+    # task may finish too soon, so a few keys move first to test whether the target accepts them.
     _CANCELLED_IN_TIME, _FEW = 5_000, 30
 
     def __init__(self, source: View) -> None:
-        """Begin with as many keys of `source` as should take about a second."""
+        """Start with the number of keys that `source` should be able to move in about a second."""
         self.slots = COUNT
-        self._targets: set[str] = set()  # that have received keys
+        self._targets: set[str] = set()  # the targets that have received keys
         self.keys = max(self._LEAST_KEYS, self._FIRST_BYTES // key_bytes(source))
 
     def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
-        """Take into account that a task with `keys` took `seconds`, and blocked its source for `paused`."""
+        """Adjust the pace after a task moved `keys` in `seconds` and blocked its source for `paused`."""
         aim = job_seconds(paused)
         if keys > self.keys // 2 or seconds > aim:
             factor = min(8.0, max(0.25, aim / max(seconds, 0.001)))
             self.keys = max(self._LEAST_KEYS, int(self.keys * factor))
 
     def tried_first(self, target: str, slots: Slots, keys: Mapping[int, int]) -> Slots:
-        """Return slots with a few keys, if they are the first ones for this target and there are not many."""
+        """Return slots with a few keys as a trial, if this is the target's first task and it is small."""
         total = sum(keys.values())
         if not total or target in self._targets:
             return NONE

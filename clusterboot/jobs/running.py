@@ -1,7 +1,7 @@
-"""The jobs of a cluster, whichever kind its servers have; most have none.
+"""Lists, cancels and reports a cluster's migration jobs, on either Redis or Valkey. Most clusters have none.
 
-`running_jobs` returns the atomic moves in progress; `View.moves` says from a look alone whether there may be
-any. Neither sees slots that are moved by copy: these have marks in CLUSTER NODES (`plan/open_slots`).
+`running_jobs` returns the atomic moves in progress. `View.moves` shows from a look alone whether there may be
+any. Neither detects key-by-key moves, which appear as open slots in CLUSTER NODES (`plan/open_slots`).
 """
 
 from __future__ import annotations
@@ -21,20 +21,21 @@ from clusterboot.wording import join_words
 
 
 def window(fleet: Asker, source: View, target: View, slots: Slots) -> Window:
-    """Return a window of slots that a job is to move."""
+    """Return the window that moves `slots` with the right kind of job for the source."""
     kind = valkey.JobWindow if source.kind == "valkey" else redis.TaskWindow
     return kind(fleet, source, target, slots)
 
 
 def pace(source: View) -> JobPace:
-    """Return the pace of the jobs of a source."""
+    """Return the pace for a source's jobs."""
     return valkey.Pace(source) if source.kind == "valkey" else redis.Pace(source)
 
 
 async def running_jobs(fleet: Asker, views: Views) -> list[Job]:
-    """Return the jobs that have not ended, as the primaries among `views` list them.
+    """Return the unfinished jobs that the primaries in `views` list.
 
-    Both ends of a job list it. Raises NodeFailed when a node does not answer, Refused when it hides some.
+    Both the source and the target list a job. Raises NodeFailed if a node does not answer, and Refused if a
+    node has jobs but refuses to list them.
     """
     primaries = [view for view in views.primaries if view.moves is not None]
     listed = await asyncio.gather(*(_listed(fleet, view) for view in primaries))
@@ -45,35 +46,35 @@ async def _listed(fleet: Asker, view: View) -> list[Job]:
     command, parse = (valkey.JOBS, valkey.parse) if view.kind == "valkey" else (redis.TASKS, redis.parse)
     [reply] = await fleet.ask(view.name, command)
     if isinstance(reply, Rejected) and view.moves:
-        raise Refused(slots_moving(view.name, f"'{' '.join(command)}' shows them."))
+        raise Refused(slots_moving(view.name, f"'{' '.join(command)}' shows the details."))
     return parse(view.name, reply)
 
 
 async def cancel(fleet: Asker, jobs: Iterable[Job], views: Views) -> None:
-    """End jobs; `jobs` has what both ends list."""
+    """Cancel jobs; `jobs` contains the entries from both the source and the target."""
     for ends in grouped((job.id, job) for job in jobs).values():
         await (valkey if views[ends[0].node].kind == "valkey" else redis).cancel(fleet, ends)
 
 
 def foreign_job_refusals(jobs: Iterable[Job], views: Views) -> list[Problem]:
-    """Return a refusal for each job, which somebody else has started."""
+    """Return a refusal for each of `jobs`, which this run did not start."""
     problems = []
     for target, what, cancelling in _described(jobs, views):
-        hint = f", or {cancelling}, because one that has failed never ends by itself" if cancelling else ""
-        problems.append(slots_moving(target, f"{what}.", f"let that end first{hint}"))
+        hint = f", or {cancelling} (a failed task never stops on its own)" if cancelling else ""
+        problems.append(slots_moving(target, f"{what}.", f"wait for that move to finish{hint}"))
     return problems
 
 
 def cancelled_job_warnings(jobs: Iterable[Job], views: Views) -> list[Problem]:
-    """Return a warning for each job that was cancelled because it kept failing."""
-    hint = "if somebody else moves slots, tell them"
-    return _warnings(jobs, views, "{} was getting {}, which did not go on: it is ended.", hint)
+    """Return a warning for each job that was canceled because it kept failing."""
+    hint = "if another operator is moving slots, let them know"
+    return _warnings(jobs, views, "{} was receiving {}. The move was stuck and has been canceled.", hint)
 
 
 def running_job_warnings(jobs: Iterable[Job], views: Views) -> list[Problem]:
     """Return a warning for each job."""
-    hint = f"let it end; '{REBALANCE}' ends one that fails again and again"
-    return _warnings(jobs, views, "{} is getting {}.", hint)
+    hint = f"wait for the move to finish; if it keeps failing, '{REBALANCE}' cancels it"
+    return _warnings(jobs, views, "{} is receiving {}.", hint)
 
 
 def _warnings(jobs: Iterable[Job], views: Views, message: str, hint: str) -> list[Problem]:
@@ -84,7 +85,7 @@ def _warnings(jobs: Iterable[Job], views: Views, message: str, hint: str) -> lis
 
 
 def _described(jobs: Iterable[Job], views: Views) -> Iterator[tuple[str, str, str]]:
-    """Yield the target of each job, what it moves, and on Redis how to cancel it: at the target first."""
+    """Yield each job's target, what it moves and, on Redis, how to cancel it (on the target first)."""
     names = {view.id: name for name, view in views.items()}
     by_target = sorted(jobs, key=lambda job: job.exports)
     for job_id, ends in grouped((job.id, job) for job in by_target).items():
@@ -92,6 +93,6 @@ def _described(jobs: Iterable[Job], views: Views) -> Iterator[tuple[str, str, st
         source, target = names.get(job.source, job.source), names.get(job.target, job.target)
         kind = "task" if views[job.node].kind == "redis" else "job"
         why = f": {job.message}" if job.message and not job.ended else ""
-        what = f"slots {shown(job.slots)} from {source}, as the {kind} {job_id} ({job.state}{why})"
+        what = f"slots {shown(job.slots)} from {source} in {kind} {job_id} ({job.state}{why})"
         nodes = join_words([end.node for end in ends])
         yield target, what, f"run 'CLUSTER MIGRATION CANCEL ID {job_id}' on {nodes}" if kind == "task" else ""

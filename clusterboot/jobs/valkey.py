@@ -1,9 +1,9 @@
-"""Jobs of Valkey 9.0 and later: CLUSTER MIGRATESLOTS, sent to the source. See its cluster_migrateslots.c.
+"""Migration jobs in Valkey 9.0 and later: CLUSTER MIGRATESLOTS, sent to the source.
 
-The source forks a snapshot of the slots, streams what is written meanwhile, pauses all its writes, and the
-target takes the slots over at once; a job that fails leaves everything as it was. An OK to MIGRATESLOTS
-proves nothing: CLUSTER GETSLOTMIGRATIONS has the state of the job on both ends, and is what ends it here.
-CLUSTER NODES does not show it.
+The source forks a snapshot of the slots, streams later writes, and pauses all writes. The target then takes
+over all the slots in one step. A failed job changes nothing. An OK from MIGRATESLOTS proves nothing, so a job
+counts as finished only when CLUSTER GETSLOTMIGRATIONS, which shows its state on both nodes, says so. Jobs do
+not appear in CLUSTER NODES. See Valkey's cluster_migrateslots.c.
 """
 
 from __future__ import annotations
@@ -35,29 +35,29 @@ JOBS: Command = ("CLUSTER", "GETSLOTMIGRATIONS")
 CANCEL: Command = ("CLUSTER", "CANCELSLOTMIGRATIONS")
 _CLIENTS: Command = ("INFO", "clients")
 
-# Before a job pauses its source it waits for a moment without unsent writes, indefinitely; it tries every
-# 100 ms. Seconds after which it is stuck.
+# Before a job pauses its source, it waits indefinitely for a moment with no unsent writes, checking every
+# 100 ms. After MAX_WAITING_TO_PAUSE seconds in this state, the job counts as stuck.
 _WAITING_TO_PAUSE = "waiting-to-pause"
 MAX_WAITING_TO_PAUSE = 2.0
 _FINAL = frozenset({"success", "failed", "cancelled"})
 
-# INFO clients, while the source takes no writes because of a job.
+# Appears in INFO clients while a job has paused writes on the source.
 _PAUSED = "paused_reason:slot_migration_in_progress"
-# Seconds between two requests for a job, and between two looks at all jobs, at least.
+# Seconds between attempts to start a job, and minimum seconds between polls of the job list.
 _BACK_OFF, _LOOK = 0.25, 0.1
-# With more ranges in a job, Valkey 9.0.0 to 9.0.4 writes into memory that it has given back: in
-# generateSyncSlotsEstablishCommand, corrected by valkey-io/valkey#3283.
+# If a job has more ranges, Valkey 9.0.0 to 9.0.4 write to freed memory in generateSyncSlotsEstablishCommand
+# (fixed by valkey-io/valkey#3283).
 _MAX_RANGES = 7
 
 
 def max_ranges(*ends: View) -> int:
-    """Return how many ranges of slots a job between two nodes may have."""
+    """Return the maximum number of slot ranges in a job between two nodes."""
     breaks = (view.kind == "valkey" and (9, 0, 0) <= view.version < (9, 0, 5) for view in ends)
     return _MAX_RANGES if any(breaks) else COUNT
 
 
 def parse(node: str, reply: Reply) -> list[Job]:
-    """Return the jobs that a node lists, the newest first; odd entries are skipped."""
+    """Return the jobs that a node lists, newest first; malformed entries are skipped."""
     return [
         Job(
             *(fields["name"], node, fields["operation"] == "EXPORT", fields["slot_ranges"]),
@@ -72,14 +72,14 @@ def parse(node: str, reply: Reply) -> list[Job]:
 
 
 async def cancel(fleet: Asker, ends: Iterable[Job]) -> None:
-    """End all jobs of a source: it cannot end a single one."""
+    """Cancel all jobs on a source; Valkey cannot cancel a single job."""
     for job in ends:
         if job.exports:
             await fleet.ask(job.node, CANCEL)
 
 
 class JobWindow(Window):
-    """One window of slots, and the job that moves it."""
+    """A window of slots and the job that moves it."""
 
     @property
     def _ranges(self) -> str:
@@ -87,7 +87,7 @@ class JobWindow(Window):
         return " ".join(f"{low}-{high}" for low, high in self.slots.ranges)
 
     async def start(self) -> None:
-        """Start the job, unless it runs already."""
+        """Start the job, unless it is already running."""
         ends = [str(end) for pair in self.slots.ranges for end in pair]
         command = ("CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", *ends, "NODE", self.target.id)
         again = False
@@ -97,7 +97,7 @@ class JobWindow(Window):
             try:
                 [reply] = await self.fleet.ask(self.source.name, command)
             except NodeFailed as silent:
-                # It may have started the job: another one for the same slots would be refused.
+                # The job may have started anyway. If so, a second one for the same slots is rejected.
                 return unanswered(silent)
             if not isinstance(reply, Rejected):
                 return None
@@ -108,7 +108,7 @@ class JobWindow(Window):
                     return None
             if "manually" in reply or (running and again):
                 raise Refused(slots_moving(self.source.name, reply))
-            again = running  # the job may have ended since that reply: the next one tells
+            again = running  # the job may have finished since this reply; the next reply will show
             failed = NodeFailed(explain(reply, self.source.name))
             if not running and not reply.transient and "Unknown node name" not in reply:
                 raise failed
@@ -118,19 +118,19 @@ class JobWindow(Window):
             raise failed
 
     async def follow(self, end: float = inf) -> Job:
-        """Wait until the job has ended on both ends, or until `end` (loop time).
+        """Wait until the job has finished on both nodes, or until `end` (loop time).
 
-        INFO shows the pause, and is cheaper than a list of all jobs in the log: 1,000 of them take 50 ms.
-        The job is `paused` for the longest time between two answers that showed no pause, so that includes
-        the fork and the deletion of the keys.
+        INFO shows the pause and is cheaper than listing the job log, which takes 50 ms for 1,000 jobs.
+        `paused` is the longest interval between two replies that showed no pause, so it includes the fork and
+        the deletion of the keys.
         """
         longest, was_paused = 0.0, False
         start = waiting_since = look_at = unpaused_at = now()
         while True:
             paused = _PAUSED in text(await self.ask(self.source, _CLIENTS))
             if paused:
-                # An idle target says only at its next tick, up to 100 ms later, that the slots are its own.
-                # Writes stay paused until then, and any request wakes it.
+                # An idle target does not claim the slots until its next tick, up to 100 ms later, and writes
+                # stay paused until then. Any request wakes it up.
                 with suppress(NodeFailed):
                     await self.fleet.ask(self.target.name, _CLIENTS, timeout=1.0)
             else:
@@ -149,25 +149,25 @@ class JobWindow(Window):
                 elif now() - waiting_since > MAX_WAITING_TO_PAUSE and self._alone(jobs):
                     self.starved = True
                     await self.ask(self.source, CANCEL)
-            # A job that takes long waits for a child process, maybe for minutes.
+            # A long job is waiting for a child process, possibly for minutes.
             between = SHORT_PAUSE if now() - start < 1 else 4 * SHORT_PAUSE
             await asyncio.sleep(SHORT_PAUSE / 5 if paused else between)
 
     async def cancel(self) -> None:
-        """End the job, unless another one of the source runs: cancelling ends all of a node."""
+        """Cancel the job, unless the source is running another job, which would be canceled with it."""
         if self._alone((await self._jobs())[1]):
             await self.ask(self.source, CANCEL)
 
     async def _jobs(self) -> tuple[Job | None, list[Job]]:
-        """Return the newest job for these slots, None where none is listed, and all jobs of the source."""
+        """Return the newest job for these slots (None if none is listed) and all of the source's jobs."""
         jobs = parse(self.source.name, await self.ask(self.source, JOBS))
         own = (job for job in jobs if job.exports and job.slots == self._ranges)
         return next((job for job in own if job.target == self.target.id), None), jobs
 
     async def _both_ends(self, job: Job) -> Job:
-        """Wait until the target has ended a job that failed, too; returns it with the messages of both.
+        """Wait until a failed job has also finished on the target; return it with both nodes' messages.
 
-        Until then the target deletes keys of these slots.
+        Until then, the target is still deleting keys in these slots.
         """
         end = now() + SILENT
         while job.ended and not job.moved:
@@ -185,43 +185,44 @@ class JobWindow(Window):
         return job
 
     def _alone(self, jobs: list[Job]) -> bool:
-        """Whether this job runs, and no other job on the source."""
+        """Whether this job is the only one running on the source."""
         running = [job for job in jobs if job.exports and not job.ended]
         return len(running) == 1 and running[0].slots == self._ranges
 
 
 def _joined(source: str, target: str) -> str:
-    """Return the messages of both ends of a job, without those that only refer to the other end."""
+    """Join the source's and the target's messages, omitting any that only point to the other node."""
     messages = dict.fromkeys(text for text in (source, target) if text and "GETSLOTMIGRATIONS on" not in text)
     return "; ".join(messages) or source or target
 
 
 class Pace(JobPace):
-    """How much a job may have, by how long it blocks the clients of its source.
+    """Limits the size of a job according to how long it blocks the source's clients.
 
-    Each job waits about 100 ms for the servers' ticks. At its end the source pauses all writes for some 15
-    ms, and then deletes the keys in one go: 1 to 2 ms per 1,000 keys, and 9 ms if it lists 1,000 ended jobs.
-    Where slots have few keys, jobs are so small that clients hardly notice. Where they have many, such jobs
-    would take minutes and delay calls ten times a second, so there are fewer and larger ones instead.
+    Every job waits about 100 ms for the servers' ticks. At the end, the source pauses all writes for about
+    15 ms and then deletes the keys in one go. That takes 1 to 2 ms per 1,000 keys, or 9 ms if the source
+    lists 1,000 finished jobs. If slots have few keys, jobs are kept so small that clients hardly notice. With
+    many keys, such small jobs would run for minutes and delay requests ten times a second, so fewer, larger
+    jobs are used.
 
-    The fork and the pause do not depend on the job. Where they take longer than a job should, smaller jobs
-    would only repeat them more often.
+    The fork and the pause do not depend on the size of the job. If they alone take longer than a job should,
+    smaller jobs would only repeat them more often.
     """
 
     alone = False
-    # The slots of a small job. Jobs are large if these slots hold more keys or bytes, on average.
+    # Slots in a small job. Large jobs are used if that many slots hold more keys or bytes, on average.
     _SMALL_SLOTS, _MANY_KEYS, _MANY_BYTES = 600, 25_000, 50_000_000
-    # The keys of the first job, and the seconds for which a job should block its source.
+    # The number of keys in the first job, and the seconds for which a job should block its source.
     _SMALL, _LARGE = (8_000, 0.05), (25_000, 0.18)
     # Deleting this many keys adds little to the fork and the pause.
     _FEW_KEYS = 2_500
-    # Jobs that have to succeed before the next may have twice as many slots again, after one has starved.
+    # After a job has starved, the slot limit doubles again each time this many jobs have succeeded.
     _RECOVERY = 8
-    # Clients that were blocked for longer, in seconds, get up to half that time to catch up.
+    # Clients that were blocked for more than _NOTICED seconds get up to half that time to catch up.
     _NOTICED, _MAX_REST = 0.08, 0.25
 
     def __init__(self, source: View) -> None:
-        """Begin with a job that is short on a slow machine too, and with large values."""
+        """Start with a job that is short even on a slow host or with large values."""
         by_bytes = max(1, self._MANY_BYTES // key_bytes(source))
         large = source.keys * self._SMALL_SLOTS > min(self._MANY_KEYS, by_bytes) * len(source.me.slots)
         self.slots = self._most_slots = COUNT if large else self._SMALL_SLOTS
@@ -232,14 +233,14 @@ class Pace(JobPace):
         self._since_starved = 0
 
     def cut(self, left: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
-        """Return the slots of the next job; all jobs that `left` needs get equal shares of its keys."""
+        """Return the slots for the next job, spreading the keys in `left` evenly over the remaining jobs."""
         allowed = super().cut(left, keys, served)
         total = sum(keys.get(slot, 0) for slot in left)
         share = total / max(1, ceil(total / self.keys))
         return allowed[: len(first_with(left, keys, share)) + 1]
 
     def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
-        """Take into account that a job with `keys` took `seconds`, and blocked its source for `paused`."""
+        """Adjust the pace after a job moved `keys` in `seconds` and blocked its source for `paused`."""
         self.rest = min(paused / 2, self._MAX_REST) if paused > self._NOTICED else 0.0
         self._since_starved += 1
         if self._since_starved % self._RECOVERY == 0:
@@ -248,11 +249,11 @@ class Pace(JobPace):
         self._had_small_job |= keys <= self._FEW_KEYS or slots == 1
         unavoidable = self._least_pause if self._had_small_job else 0.0
         room = job_seconds(unavoidable) / max(seconds, 0.001)
-        if keys > self.keys // 4 or room < 1:  # a smaller job shows little
+        if keys > self.keys // 4 or room < 1:  # a smaller job is a poor guide
             room = min(room, max(self._aim, 1.5 * unavoidable) / max(paused, 0.001))
             wanted = (keys + keys / slots / 2) * room  # `cut` rounds down to whole slots
             self.keys = max(self._least_keys, self.keys // 4, min(4 * self.keys, int(wanted)))
 
     def starved(self, slots: int) -> None:
-        """Take into account that a job with `slots` found no moment in which nothing was written to them."""
+        """Adjust the pace after a job of `slots` slots found no gap in the writes to them."""
         self.slots, self._since_starved = min(self.slots, max(1, slots // 2)), 0
