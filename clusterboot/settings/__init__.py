@@ -1,1 +1,1 @@
-"""Settings of nodes that a run lowers or holds, and restores in any case."""
+"""Lowers or holds node settings during a run, and restores them however the run ends."""

@@ -1,8 +1,8 @@
-"""Settings that a run borrows from nodes, and restores at its end.
+"""Borrows node settings for the duration of a run, and restores them at the end.
 
-While a cluster forms its timers are lowered (`nodes.borrowed`); on one that serves, elections or replica
-migration of single nodes are held until a change is done (`nodes.borrowed`). The nodes keep their own values
-in a mark, so any later run can restore them (`restore`); a helper process does it if this one is killed.
+Timers are lowered while a cluster forms. On a live cluster, elections or replica migration are held on single
+nodes until a change is complete (`nodes.borrowed`). Each node stores its original values in a mark, so any
+later run can restore them (`restore`). A helper process does so if this process is killed.
 """
 
 from __future__ import annotations
@@ -24,53 +24,53 @@ from clusterboot.settings.restore import Configurator, Restoring
 from clusterboot.wire.ask import CLUSTER_INFO, SHORT_PAUSE, Asker, now, text, until
 from clusterboot.wording import count, shortened
 
-# Max seconds for restoring what an interrupted run left lowered in a cluster that serves.
+# Max seconds for restoring settings that an interrupted run left lowered in a live cluster.
 _SKIPPED_SECONDS = 5.0
-# Max seconds for changing the timeout of a node once more, and with the low one of a new primary.
+# Max seconds for changing a node's timeout again, and for leaving a new primary on its low timeout.
 _SET_AGAIN_SECONDS, _REJOINS = 5.0, 0.3
 
 
 class Helper(Protocol):
-    """A process that restores settings if this one dies before (`helper_client.HelperClient`)."""
+    """A process that restores settings if this process dies first (`helper_client.HelperClient`)."""
 
     async def start(self) -> None:
-        """Start it, once, and wait until it is ready; OSError when it cannot be started."""
+        """Start the helper if necessary, and wait until it is ready. Raises OSError if it cannot start."""
 
     def dismiss(self) -> None:
-        """End it: there is nothing to restore any more."""
+        """Stop the helper, because nothing is left to restore."""
 
 
 class Boost:
-    """What a run has lowered and holds.
+    """Tracks the settings that a run has lowered or is holding.
 
-    `warnings` are about settings that were restored for another run, or could not be held or restored;
-    `not_restored` is the problem of the latter.
+    `warnings` report settings that were restored on behalf of another run, or could not be held or restored.
+    `not_restored` is the problem for settings that could not be restored.
     """
 
     def __init__(self, fleet: Asker, names: Iterable[str], helper: Helper | None = None) -> None:
-        """Without a `helper` the next run restores what a killed run leaves lowered."""
+        """Without a `helper`, settings that a killed run leaves lowered are restored by the next run."""
         self._fleet = fleet
         self._names = tuple(names)
         self._helper = helper
         self._configure = Configurator(fleet)
-        # Own values by node: of nodes whose timers are lowered, of nodes that are held, and of nodes that
-        # were lowered and have their own values again.
+        # Original values by node, for nodes whose timers are lowered, nodes that are held, and nodes that
+        # were lowered and have been restored.
         self._lowered: dict[str, Settings] = {}
         self._held: dict[str, Settings] = {}
         self._given_back: dict[str, Settings] = {}
-        # Nodes that another run has left lowered, and whether they may still be lowered.
+        # Nodes that another run left lowered, and whether they may still be lowered.
         self._left_lowered: dict[str, bool] = {}
         self._restored: set[str] = set()
         self._low_values: dict[str, str] = {}  # the values of the lowered timers
-        self.high = 0  # the timeout in ms of nodes that are many or busy, even if their own is lower
-        self._too_low: set[str] = set()  # nodes that may have a lower timeout than that
-        self._in_force: dict[str, str] = {}  # the timeout that each node was given last
+        self.high = 0  # the timeout in ms for large or busy clusters, even if a node's original is lower
+        self._too_low: set[str] = set()  # nodes whose timeout may be below `high`
+        self._in_force: dict[str, str] = {}  # the timeout last set on each node
         self._reason: str | None = None  # why a node was not lowered
         self.warnings: list[Problem] = []
         self.not_restored: Problem | None = None
 
     def find_lowered(self, views: Views) -> None:
-        """Note the nodes that another run has left lowered, to restore them."""
+        """Record the nodes that another run left lowered, so that this run restores them."""
         self._left_lowered |= dict.fromkeys(borrowed.lowered_nodes(views), True)
 
     @property
@@ -79,23 +79,23 @@ class Boost:
         return bool(self._lowered or self._held) or any(self._left_lowered.values())
 
     def handshake_seconds(self, least: float) -> float:
-        """Return how long a handshake lives: `least` seconds, or longer once timeouts were raised."""
+        """Return the lifetime of a handshake: `least` seconds, or longer once timeouts have been raised."""
         return max(least, borrowed.handshake_seconds(self.high / 1000))
 
     async def _start_helper(self) -> str | None:
-        """Start the helper, if there is one; returns why it cannot be started, or None."""
+        """Start the helper, if there is one. Return the reason if it cannot start, otherwise None."""
         try:
             if self._helper is not None:
                 await self._helper.start()
         except OSError as failed:
-            return f"no helper process can be started: {failed.strerror or failed}"
+            return f"cannot start the helper process: {failed.strerror or failed}"
         return None
 
     async def lower(self, views: Mapping[str, View], *, linking: bool = True) -> float:
-        """Lower the timers of all nodes; returns the node timeout now in force, in seconds.
+        """Lower the timers on all nodes; return the node timeout now in effect, in seconds.
 
-        A node that refuses it keeps its own values, and the report names it. Only nodes that are `linking`
-        to each other may need a high timeout.
+        A node that refuses keeps its original values and is named in the report. A high timeout may be needed
+        only if the nodes are `linking` to each other.
         """
         if why := await self._start_helper():
             self._reason = why
@@ -116,20 +116,20 @@ class Boost:
         return max(*in_force, self.high / 1000)
 
     async def lower_again(self, views: Iterable[View]) -> None:
-        """Lower the timers of nodes that have restarted with their own; nothing if none was lowered."""
+        """Lower the timers on nodes that have restarted; do nothing if no node was lowered."""
         if self._lowered:
             timeout = int(self._low_values[TIMEOUT])
             await asyncio.gather(*(self._lower(view, self._lowered, timeout) for view in views))
 
     async def _lower(self, view: View, owns: dict[str, Settings], most: float) -> float:
         try:
-            # One command reads all values, and one sets them: another run may change them at this moment.
+            # Read all values in one command and set them in one, because another run may be changing them.
             current, _ = await self._configure.read(view.name)
             own = borrowed.own_values(view, current)
             wanted = borrowed.to_lower(own, most, self.high)
             if wanted is None:
                 key = borrowed.too_large(own) or TIMEOUT
-                self._reason = f"{view.name} has {key} {own.get(key, 'hidden')}, which a mark cannot keep"
+                self._reason = f"{view.name} has {key} {own.get(key, 'hidden')}, which a run cannot restore"
                 return view.node_timeout
             self._in_force[view.name] = wanted[TIMEOUT]
             refused = await self._borrow(owns, view.name, own, wanted)
@@ -142,19 +142,19 @@ class Boost:
     async def _borrow(
         self, owns: dict[str, Settings], name: str, own: Settings, wanted: Settings
     ) -> str | None:
-        """Set `wanted` on a node and note its `own` values in `owns`; returns what was refused, or None."""
-        # Noted before it is sent: the reply may be lost.
+        """Set `wanted` on a node and record its `own` values in `owns`; return the refusal, or None."""
+        # Record the values before sending, because the reply may be lost.
         owns[name] = own
         current, refused = await self._configure.put(name, wanted)
-        # If somebody has just set one of the values, the others are borrowed all the same.
+        # If another client has just changed one of the values, the rest are still borrowed.
         if refused is not None and borrowed.is_restored(own, current):
             del owns[name]
         return refused
 
     async def keep_up(self, answer_seconds: float, away: Iterable[str]) -> None:
-        """Raise the timeouts if nodes that need `answer_seconds` for an answer are too busy for them.
+        """Raise the timeouts if they are too low for nodes that take `answer_seconds` to answer.
 
-        Nodes that have missed a raise or the end of a nudge get it now, unless they are `away`.
+        Nodes that missed an earlier raise or the end of a nudge are updated now, unless they are `away`.
         """
         if not self._lowered:
             return
@@ -164,12 +164,12 @@ class Boost:
         await self._set_timeouts(self._too_low.intersection(self._lowered).difference(away), self.high)
 
     async def nudge(self, names: Collection[str]) -> float | None:
-        """Let nodes with the high timeout ping all others; returns how long that took, or None if none did.
+        """Make nodes with the high timeout ping all their peers; return how long it took (None: no pings).
 
-        A ping carries roles. A node pings each node that no other has vouched for during half its timeout
-        (clusterProcessGossipSection renews pong_received). With a constantly low timeout all vouch for all,
-        and a view can stay stale for minutes. A timeout that is lowered for a fraction of a second makes the
-        node ping.
+        Pings carry roles. A node pings every peer that no other node has vouched for within half its timeout
+        (clusterProcessGossipSection renews pong_received). If the timeout is always low, every node vouches
+        for every other, and a view can stay stale for minutes. Lowering the timeout for a fraction of a
+        second makes the node send pings.
         """
         names = [name for name in names if name in self._lowered]
         if not (names and self.high):
@@ -182,9 +182,9 @@ class Boost:
         return now() - start
 
     async def ease(self) -> float | None:
-        """Raise low timeouts fourfold: nodes without enough CPU lose their links.
+        """Quadruple low timeouts, because nodes that are short of CPU lose their links.
 
-        Returns the node timeout then in force, in seconds, or None if none was low.
+        Returns the resulting node timeout in seconds, or None if no timeout was low.
         """
         usual = int(self._low_values.get(TIMEOUT, "0"))
         timeout = borrowed.eased(usual)
@@ -196,27 +196,27 @@ class Boost:
         return max(in_force) / 1000
 
     async def _set_timeouts(self, names: Collection[str], timeout: int) -> list[int]:
-        """Do `_set_again` on several nodes; returns the results of those that have answered."""
+        """Call `_set_again` for several nodes; return the results from those that answered."""
         in_force = await asyncio.gather(*(self._set_again(name, timeout) for name in names))
         answered = {name: ms for name, ms in zip(names, in_force, strict=True) if ms is not None}
         self._too_low -= answered.keys()
         return [*answered.values()]
 
     async def lower_newcomers(self, views: Iterable[View]) -> list[str]:
-        """Lower all but the timeout of new primaries of a cluster that serves; returns which have taken it.
+        """Lower all timers but the timeout on a live cluster's new primaries; return those that accepted.
 
-        For `serve_now`; restored like what is held.
+        This prepares for `serve_now`. The settings are restored in the same way as held ones.
         """
         views, reason = tuple(views), self._reason
         if views and await self._start_helper() is None:
             await asyncio.gather(*(self._lower(view, self._held, inf) for view in views))
-        self._reason = reason  # why there is no boost, which this is not
+        self._reason = reason  # this is not a boost, so keep the reason why there is none
         return [view.name for view in views if view.name in self._held]
 
     async def serve_now(self, name: str) -> bool:
-        """Let a new primary answer clients: it looks every 100 ms whether it has waited for its timeout.
+        """Make a new primary serve clients now. It checks every 100 ms whether its timeout has elapsed.
 
-        Returns whether that is its own one again.
+        Returns whether the node is back on its original timeout.
         """
         own = number(self._held[name][TIMEOUT])
         lowered = await self._set_again(name, borrowed.REJOIN)
@@ -230,15 +230,15 @@ class Boost:
         return await self._set_again(name, own) == own and lowered != 0
 
     async def _set_again(self, name: str, timeout: int) -> int | None:
-        """Set another timeout and return it; 0 if it is refused or not changed, None without an answer.
+        """Set a new timeout and return it: 0 if it was refused or left unchanged, None if there is no reply.
 
-        It is changed only if a run has set it. Otherwise another run may have restored the node, which must
-        stay so.
+        The timeout is changed only if a run set the current one. Otherwise another run may have restored the
+        node, and that must not be undone.
         """
         own = self._lowered.get(name) or self._held[name]
         wanted = borrowed.to_lower(own, timeout, self.high)
         assert wanted is not None, "it was lowered before"
-        # It is low already, or somebody holds copies by now (`safety/held_copies`).
+        # The delay is already low, or an operator has since put full syncs on hold (`safety/held_copies`).
         wanted.pop(DELAY, None)
         with suppress(NodeFailed, TimeoutError):
             async with asyncio.timeout(_SET_AGAIN_SECONDS):
@@ -253,16 +253,16 @@ class Boost:
         return None
 
     async def skip(self, reason: str, views: Mapping[str, View]) -> float:
-        """Lower nothing, for `reason`; returns the node timeout now in force, in seconds.
+        """Skip the boost for `reason`; return the node timeout now in effect, in seconds.
 
-        If a node holds keys, the cluster is in use: what another run left lowered is restored now, not at the
-        end of this run.
+        If any node holds keys, the cluster is in use, so settings that another run left lowered are restored
+        now instead of at the end of this run.
         """
         self._reason = reason
         in_force = [view.node_timeout for view in views.values()]
         if self._left_lowered and any(view.keys for view in views.values()):
             restoring = self.restoring()
-            with suppress(TimeoutError):  # the end of the run tries again
+            with suppress(TimeoutError):  # retried at the end of the run
                 async with asyncio.timeout(_SKIPPED_SECONDS):
                     await restoring.run()
             self._note_restored(restoring)
@@ -279,19 +279,19 @@ class Boost:
         counting: str = "",
         job_log: bool = False,
     ) -> None:
-        """Switch elections or replica migration off on nodes that serve (`nodes.borrowed` says what for).
+        """Turn off elections or replica migration on live nodes (`nodes.borrowed` explains why).
 
-        Or let them count load: `counting` is the value for that, "yes" or "cpu". Or shorten their `job_log`.
+        `counting` ("yes" or "cpu") turns on per-slot load statistics, and `job_log` shortens the job log.
 
-        `release` or `restore` restores the settings. A node without the setting, or with it off, is skipped.
-        Where it cannot be held, `warnings` says why. Raises NodeFailed when a node does not answer.
+        `release` or `restore` undoes this. Nodes that lack the setting or already have it off are skipped. If
+        a setting cannot be held, `warnings` says why. Raises NodeFailed if a node does not answer.
         """
         names = tuple(names)
         if not names:
             return
         if why := await self._start_helper():
-            hint = f"should this run be killed, run '{UP}': it restores them"
-            message = f"settings of nodes are changed for a while without a helper: {why}."
+            hint = f"if this run is killed, run '{UP}' to restore the settings"
+            message = f"this run temporarily changes node settings without a safeguard: {why}."
             self.warnings.append(warning("no-helper", message, hint=hint))
         asked = {"elections": elections, "migration": migration, "job_log": job_log}
         await asyncio.gather(*(self._hold(name, counting, asked) for name in names))
@@ -305,7 +305,7 @@ class Boost:
         if not current:
             refused: str | None = "it does not answer CONFIG GET"
         elif wanted is None:
-            refused = f"it has {BARRIER} {own[BARRIER]}, which a mark cannot keep"
+            refused = f"it has {BARRIER} {own[BARRIER]}, which is too high to save and restore"
         else:
             before = self._held.get(name)
             refused = await self._borrow(self._held, name, own, wanted)
@@ -314,24 +314,24 @@ class Boost:
         if refused is not None:
             what = "elections" if asked["elections"] else "replica migration"
             what = (
-                "count load" if counting else f"lower {JOB_LOG}" if asked["job_log"] else f"switch {what} off"
+                "track load" if counting else f"lower {JOB_LOG}" if asked["job_log"] else f"turn off {what}"
             )
-            message = f"{name} cannot {what} for a while: {refused}."
+            message = f"could not temporarily {what} on {name}: {refused}."
             self.warnings.append(warning("not-held", message, name))
 
     async def release(self, names: Iterable[str]) -> None:
-        """Restore the nodes of `names` that are held; elections when their node is in sync.
+        """Restore the held nodes among `names`. A node's elections are restored once it is in sync.
 
-        Raises NodeFailed when a node does not take its own values again.
+        Raises NodeFailed if a node does not accept its original values.
         """
         if held := {name: self._held[name] for name in names if name in self._held}:
             await self._restore(Restoring(self._fleet, held, held))
 
     async def restore(self) -> bool:
-        """Restore everything, and wait for nodes that do not answer, without a limit of its own.
+        """Restore everything, waiting for nodes that do not answer. The caller sets the time limit.
 
-        Returns whether all was calm: if not, the cluster may not be Ready any more. Raises NodeFailed when a
-        node refuses and so keeps lowered settings.
+        Returns whether the cluster stayed calm; if not, it may no longer be Ready. Raises NodeFailed if a
+        node refuses and therefore keeps its lowered settings.
         """
         restoring = self.restoring()
         await self._restore(restoring, linger=inf)
@@ -344,12 +344,12 @@ class Boost:
             raise NodeFailed(self.not_restored)
 
     def restoring(self) -> Restoring:
-        """Return what restores all nodes that may need it, also members that are not in the topology."""
+        """Return a `Restoring` for all nodes that may need it, including members not in the topology."""
         everyone = dict.fromkeys((*self._names, *self._held, *self._left_lowered))
         return Restoring(self._fleet, everyone, {**self._lowered, **self._held})
 
     def conclude(self, restoring: Restoring) -> None:
-        """Note which nodes are restored and which are not; once all are, dismiss the helper."""
+        """Record which nodes are restored and which are not; dismiss the helper once all are."""
         self._note_restored(restoring)
         if restoring.not_restored:
             self.not_restored = self._problem(restoring.not_restored)
@@ -364,8 +364,8 @@ class Boost:
         ours = {*self._lowered, *self._held, *self._given_back}
         others = [name for name in restoring.restored if name in self._left_lowered and name not in ours]
         if others:
-            message = f"{count(len(others), 'node')} had settings of another run, active or interrupted; "
-            message += f"they are restored on {shortened(others)}."
+            message = f"{count(len(others), 'node')} had temporary settings from another run (active or "
+            message += f"interrupted). Restored the original values on {shortened(others)}."
             problem = warning("lowered-timers-found", message, others[0], kind=Kind.SETTINGS_LOWERED)
             self.warnings.append(problem)
         self._restored |= set(restoring.restored)
@@ -378,18 +378,18 @@ class Boost:
             self.high = 0
 
     def _problem(self, reasons: Mapping[str, str]) -> Problem:
-        """Return the problem that nodes are not restored, for `reasons`."""
+        """Return the problem for nodes that were not restored; `reasons` says why, by node."""
         name, self._reason = next(iter(reasons.items()))
-        hint = f"run '{UP}', which restores them"
+        hint = f"run '{UP}' to restore the settings"
         if self._helper is not None and (self._lowered or self._held):
-            wait = f"wait for a helper process that still tries; if '{STATUS}' shows them then"
+            wait = f"wait while a helper process retries; if '{STATUS}' still reports the problem afterward"
             hint = f"{wait}, {hint}"
         what = borrowed.what_is_borrowed(self._held.get(name, {TIMEOUT: ""}))
         message = f"{shortened(list(reasons))} may still have {what}: {self._reason}."
         return node_problem("not-given-back", message, name, hint=hint, kind=Kind.NOT_RESTORED)
 
     def report(self) -> BoostReport:
-        """Return what was lowered and restored so far."""
+        """Return a report of what has been lowered and restored so far."""
         lowered = {**self._given_back, **self._lowered}
         nodes = set(lowered or self._left_lowered)
         settings = {}

@@ -1,4 +1,4 @@
-"""The grace period of a run that ends early: it restores what it has borrowed, and reports what it cannot."""
+"""The grace period in which a run that stops early restores borrowed settings and reports any it cannot."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from clusterboot.errors import Exit, Interrupted
 from clusterboot.settings.boost import Boost
 from clusterboot.wire.ask import finish
 
-# Max seconds for restoring when a run ends early; after that the helper continues.
+# Max seconds for restoring settings when a run stops early. After that, the helper takes over.
 GRACE = 1.6
 _CALM_IN_GRACE = 1.0
 
@@ -21,10 +21,10 @@ async def borrowing(
     why_ended: Callable[[BaseException], Awaitable[BaseException]],
     find_lowered: Callable[[], Awaitable[None]] | None = None,
 ) -> AsyncIterator[None]:
-    """If the block fails or is cancelled, restore everything that `boost` knows within GRACE seconds.
+    """If the block fails or is canceled, restore all settings that `boost` knows of within GRACE seconds.
 
-    Before that, `find_lowered` tells it what a killed run has left lowered. At the same time, `why_ended`
-    finds out what to raise instead of the error that has ended the block.
+    `find_lowered` runs first, to tell `boost` which nodes a killed run left lowered. Concurrently,
+    `why_ended` determines what to raise in place of the block's own error.
     """
 
     async def restore() -> None:
@@ -42,16 +42,16 @@ async def borrowing(
         try:
             ended = await why_ended(error)
         except asyncio.CancelledError as signalled:
-            ended = signalled  # restoring continues to its end
+            ended = signalled  # restoring still runs to completion
         try:
             await restoring
         except (asyncio.CancelledError, Interrupted) as signalled:
-            ended = signalled  # by now, all that could be restored is restored
+            ended = signalled  # by now, everything that could be restored has been
         raise to_raise(boost, ended) from error.__cause__
 
 
 async def restore_within_grace(boost: Boost) -> None:
-    """Restore what can be restored within GRACE seconds, also when cancelled; `not_restored` has the rest."""
+    """Restore as much as possible within GRACE seconds, even if canceled; `not_restored` reports the rest."""
     if boost.not_restored is not None or not boost.must_restore:
         return
     restoring = boost.restoring()
@@ -62,7 +62,7 @@ async def restore_within_grace(boost: Boost) -> None:
 
 
 def to_raise(boost: Boost, ended: BaseException) -> BaseException:
-    """Return what a run that ended with `ended` is to raise, so that it always reports `not_restored`."""
+    """Return the exception to raise for `ended`, making sure that `not_restored` is always reported."""
     if (problem := boost.not_restored) is None or problem in getattr(ended, "problems", ()):
         return ended
     if isinstance(ended, asyncio.CancelledError):

@@ -1,9 +1,9 @@
-"""The helper process: restores lowered settings if clusterboot dies before it has done so.
+"""The helper process, which restores lowered settings if clusterboot dies first.
 
-`helper_client` starts it in a new session before anything is lowered. It acts when its standard input ends,
-or after `seconds` without a BEAT: a stopped clusterboot counts as gone. The original values are in the nodes.
-In its first second it imports next to nothing, because it competes with clusterboot for the processor. Input:
-marshalled (sys.path, seconds, pickled (topology, credentials, tap)). Output: one byte when ready.
+`helper_client` starts it in a new session before anything is lowered. It acts when its standard input closes,
+or after `seconds` without a BEAT, so a suspended clusterboot counts as dead. The nodes store the original
+values. During its first second the helper imports almost nothing, because it competes with clusterboot for
+CPU. Input: marshaled (sys.path, seconds, pickled (topology, credentials, tap)). Output: one byte when ready.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from contextlib import suppress
 
 READY = b"r"
 BEAT = b"."
-# Seconds for which it retries nodes that do not answer.
+# Seconds to keep retrying nodes that do not answer.
 _LINGER_SECONDS = 60.0
-# After so many seconds of a run it imports and reads what restoring needs: the folder in which clusterboot is
-# installed may be removed with clusterboot (`uvx`, a temporary folder), and certificates too.
+# Once a run has lasted this many seconds, the helper imports and reads everything it needs. The installation
+# directory (`uvx`, a temporary directory) and the certificates may be removed when clusterboot exits.
 _SHORT_RUN = 1.0
-_MAX_WAIT = 1e8  # that select takes on every platform
-# Ctrl-C, a closed terminal and SIGTERM are for clusterboot.
+_MAX_WAIT = 1e8  # a timeout that select accepts on every platform
+# Ctrl-C, a closed terminal and SIGTERM are meant for clusterboot, not for the helper.
 _IGNORED = (
     *(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGPIPE),
     *(signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGTSTP),
@@ -32,24 +32,24 @@ _IGNORED = (
 
 
 def main() -> None:
-    """Wait for the end of clusterboot, and restore what it has left lowered."""
+    """Wait for clusterboot to exit, then restore any settings that it left lowered."""
     for number in _IGNORED:
         signal.signal(number, signal.SIG_IGN)
     os.write(1, READY)
     try:
         sys.path[:], seconds, rest = marshal.load(sys.stdin.buffer)  # noqa: S302 (from our own parent)
     except EOFError:
-        return  # clusterboot was gone before it lowered anything
+        return  # clusterboot exited before it lowered anything
     restore = None
     if not _input_ends(_SHORT_RUN):
-        with suppress(Exception):  # below, it is tried again
+        with suppress(Exception):  # retried below
             restore = _prepare(rest)
         _input_ends(min(seconds, _MAX_WAIT))
     (restore or _prepare(rest))()
 
 
 def _input_ends(seconds: float) -> bool:
-    """Wait for the end of clusterboot, until it has sent no BEAT for `seconds`."""
+    """Return True when clusterboot exits, or False after `seconds` without a BEAT."""
     while select.select([0], [], [], seconds)[0]:
         if not os.read(0, len(BEAT)):
             return True
@@ -57,7 +57,7 @@ def _input_ends(seconds: float) -> bool:
 
 
 def _prepare(given: bytes) -> Callable[[], None]:
-    """Import and read all that restoring needs; returns what restores."""
+    """Import and read everything needed to restore settings; return the function that restores them."""
     import asyncio
     import pickle
 

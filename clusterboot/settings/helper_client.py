@@ -1,4 +1,4 @@
-"""The client of the helper process (`helper`): starts it, and ends it when all is restored."""
+"""Starts the helper process (`helper`), and stops it once all settings are restored."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ if TYPE_CHECKING:
     from clusterboot.wire.traffic import OnExchange
 
 
-# Max seconds until the helper is ready on a busy machine.
+# Max seconds to wait for the helper to be ready, allowing for a busy machine.
 _START_SECONDS = 10.0
-# Between two signs of life, in seconds.
+# Seconds between heartbeats.
 _BEAT_SECONDS = 5.0
 
 
 class HelperClient:
-    """A helper process that restores what this process leaves lowered if this process dies."""
+    """Controls a helper process that restores lowered settings if this process dies."""
 
     def __init__(
         self,
@@ -38,12 +38,12 @@ class HelperClient:
         beats: bool = False,
         tap: OnExchange | None = None,
     ) -> None:
-        """Take what the helper needs to reach the nodes; after `seconds` this process counts as gone.
+        """Store what the helper needs to reach the nodes. After `seconds`, it treats this process as dead.
 
-        The helper passes the commands that it sends to `tap`, which must be possible to pickle.
+        The helper passes the commands that it sends to `tap`, which must be picklable.
 
-        With `beats` this process counts as gone only after `seconds` in which its event loop did not run: so
-        a run may take any time, and the helper still notices when it is stopped.
+        With `beats`, this process counts as dead only once its event loop has not run for `seconds`. A run
+        can then take any amount of time, and the helper still notices if it is suspended.
         """
         self._given = (topology, dict(credentials), tap)
         self._seconds = seconds
@@ -53,21 +53,21 @@ class HelperClient:
         self._launched: subprocess.Popen[bytes] | None = None
 
     def launch(self) -> None:
-        """Let the helper get ready while this process still loads modules.
+        """Launch the helper early, so that it gets ready while this process is still loading modules.
 
-        An error is reported by `start`, which tries again.
+        Errors are ignored here: `start` tries again and reports them.
         """
         with suppress(OSError):
             self._launched = _popen()
 
     def call_off(self) -> None:
-        """Kill the helper if it was only launched."""
+        """Kill the helper if it was launched but `start` was never called."""
         launched, self._launched = self._launched, None
         if launched is not None:
             _kill(launched)
 
     async def start(self) -> None:
-        """Start the helper, once, and wait until it is ready. Raises OSError when it cannot be started."""
+        """Start the helper if necessary, and wait until it is ready. Raises OSError if it cannot start."""
         if self._process is not None:
             return
         process, self._launched = self._launched or _popen(), None
@@ -77,8 +77,8 @@ class HelperClient:
             with process.stdout as ready:
                 await _readable(ready.fileno())
                 if ready.read(1) != READY:
-                    raise OSError("it did not start")
-            # Passwords go through the pipe alone: other users can read arguments and the environment.
+                    raise OSError("it never became ready")
+            # Send passwords only through the pipe, because other users can read arguments and environment.
             marshal.dump((sys.path, self._seconds, pickle.dumps(self._given)), process.stdin)
             process.stdin.flush()
         except BaseException:
@@ -90,14 +90,14 @@ class HelperClient:
             self._beating = asyncio.create_task(self._beat(process.stdin.fileno()))
 
     async def _beat(self, number: int) -> None:
-        """Tell the helper again and again that this process is at work, until the helper has gone."""
+        """Send heartbeats to the helper until it exits."""
         with suppress(OSError):
             while True:
                 await asyncio.sleep(min(_BEAT_SECONDS, self._seconds / 4))
                 os.write(number, BEAT)
 
     def dismiss(self) -> None:
-        """Kill the helper, because all is restored: a busy machine may let it react only after seconds."""
+        """Kill the helper once all is restored; on a busy machine it could take seconds to exit."""
         if self._beating is not None:
             self._beating.cancel()
         process, self._process = self._process, None
@@ -111,26 +111,26 @@ def _kill(process: subprocess.Popen[bytes]) -> None:
 
 
 def _popen() -> subprocess.Popen[bytes]:
-    """Start the helper. Not in a thread: none can start where processes are at their limit."""
+    """Start the helper. This uses no thread, because threads cannot start at the process limit."""
     words, env = python_command("clusterboot.settings.helper.main")
     pipe = subprocess.PIPE
-    # It stays in our working folder: paths of certificates may be relative to it.
+    # The helper keeps our working directory, because certificate paths may be relative to it.
     return subprocess.Popen(
         words, env=env, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, start_new_session=True
     )
 
 
 async def _readable(number: int) -> None:
-    """Wait until there is something to read from a descriptor, or its other end is closed."""
-    # select takes no descriptor above 1,023, and there is one for each node.
+    """Wait until a descriptor is readable or its other end is closed."""
+    # select cannot handle descriptors above 1,023, and every node uses a descriptor.
     loop = asyncio.get_running_loop()
     readable = asyncio.Event()
     loop.add_reader(number, readable.set)
     try:
-        # Not wait_for, which may lose a signal to the run before Python 3.12.
+        # Avoid wait_for: before Python 3.12 it can swallow the cancellation that a signal causes.
         async with asyncio.timeout(_START_SECONDS):
             await readable.wait()
     except TimeoutError:
-        raise OSError("it did not start") from None
+        raise OSError("it never became ready") from None
     finally:
         loop.remove_reader(number)

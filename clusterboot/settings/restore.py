@@ -1,10 +1,11 @@
-"""Restoring what a boost has lowered, from the marks in the nodes alone: after a run, and after a killed one.
+"""Restores lowered settings from the nodes' marks alone, both after a normal run and after a killed one.
 
-With a low timeout a replica that may be elected replaces a slow primary. So restoring waits briefly for calm,
-then restores the timeouts, then the rest of each node in one step; for a replica, once no node finds its
-primary failing. A primary still failing after twice its timeout is dead, and a failover is right.
+With a low timeout, a replica that is allowed to fail over would replace a primary that is merely slow. So the
+restore waits briefly until the cluster is calm (no slots are failing), restores the timeouts, and then
+restores each node's other settings in one step. A replica gets that last step only when no node reports its
+primary as failing. A primary that is still failing after twice its timeout is dead, and should fail over.
 
-Elections that were held (`nodes.borrowed`) wait for the sync of their node too, for as long at most.
+Held elections (`nodes.borrowed`) also wait for their node to finish its sync, up to the same time limit.
 """
 
 from __future__ import annotations
@@ -22,26 +23,26 @@ from clusterboot.wire.ask import CLUSTER_INFO, CLUSTER_NODES, REPLICATION, Asker
 from clusterboot.wire.replies import Command, Rejected, Reply, items
 from clusterboot.wire.replies import settings as settings_in
 
-# In the error reply of all servers that take one setting in a command.
+# Appears in the error reply of every server that accepts only one setting per command.
 _TOO_MANY = "number of arguments"
 
 
 class Configurator:
-    """Reads and sets the settings in `borrowed.SETTINGS` of a node in one step: all of them, or none.
+    """Reads and sets a node's `borrowed.SETTINGS` in one step, all or nothing.
 
-    Redis 7.0 and later take several settings in one CONFIG GET or CONFIG SET. Older servers take one per
-    command, so MULTI and EXEC keep other clients out. If they refuse one setting, they still set the others,
-    which are then restored here. Where a user may not run MULTI, the commands run one by one.
+    Redis 7.0 and later accept several settings in one CONFIG GET or CONFIG SET. Older servers accept one per
+    command, so MULTI and EXEC keep other clients out. If such a server rejects one setting, it still applies
+    the rest, which this class then rolls back. If the user may not run MULTI, the commands run one by one.
     """
 
     def __init__(self, fleet: Asker) -> None:
         self._fleet = fleet
-        self._old: set[str] = set()  # nodes that take one setting in a command
+        self._old: set[str] = set()  # nodes that accept only one setting per command
 
     async def read(
         self, name: str, *more: Command, ahead: Sequence[Command] = ()
     ) -> tuple[dict[str, str], list[Reply]]:
-        """Return the settings, and the replies to `ahead` (sent before) and `more`; raises as `Asker.ask`."""
+        """Return the settings and the replies to `ahead` (sent first) and `more`; raises like `Asker.ask`."""
         gets: Sequence[Command] = [("CONFIG", "GET", *borrowed.SETTINGS)]
         one_each = name in self._old
         if one_each:
@@ -55,9 +56,9 @@ class Configurator:
         return _pairs(replies[begin:end]), replies[:begin] + replies[end:]
 
     async def put(self, name: str, settings: Mapping[str, str]) -> tuple[dict[str, str], str | None]:
-        """Set `settings`; returns the values of all settings then, and why these are not set, or None.
+        """Set `settings`; return all current values, and the reason if the change failed (otherwise None).
 
-        A node that was never read counts as Redis 7.0 or later. Raises as `Asker.ask` does.
+        A node that has never been read is assumed to run Redis 7.0 or later. Raises like `Asker.ask`.
         """
         before: Mapping[str, str] = {}
         sets: Sequence[Command] = [("CONFIG", "SET", *(word for pair in settings.items() for word in pair))]
@@ -68,12 +69,12 @@ class Configurator:
         wrong = next((key for key, value in settings.items() if current.get(key) != value), None)
         if wrong is None:
             return current, None
-        # A value that was set by hand at this moment stays.
+        # Leave alone any value that was set by hand at the same moment.
         taken = [
             key for key, value in settings.items() if current.get(key) == value != before.get(key, value)
         ]
         if taken:
-            # An older server took a part: it is restored in reverse order, so that the mark goes last.
+            # An older server applied some settings. Roll them back in reverse, so that the mark goes last.
             changed = {key: before[key] for key in reversed(taken)}
             current, _ = await self.read(name, ahead=_sets(changed))
         refused = next((reply for reply in replies if isinstance(reply, Rejected)), None)
@@ -89,25 +90,25 @@ def _together(commands: Sequence[Command]) -> tuple[Command, ...]:
 
 
 def _pairs(replies: Sequence[Reply]) -> dict[str, str]:
-    """Return the settings in replies to CONFIG GET, also those that EXEC has put into one reply."""
+    """Return the settings in CONFIG GET replies, including replies nested in an EXEC reply."""
     answers = [answer for reply in replies for answer in (reply, *items(reply))]
     return {key: value for key, value in settings_in(*answers).items() if key in borrowed.SETTINGS}
 
 
-# Max seconds of waiting for calm while timers are low.
+# Max seconds to wait for the cluster to be calm while timers are low.
 CALM_SECONDS = 1.5
 _MIN_PAUSE, _MAX_PAUSE = 0.1, 1.0
-# Max seconds for an answer, and for that of a node that did not answer the last time.
+# Max seconds to wait for a reply: normally, and from a node that did not answer last time.
 _ANSWER_SECONDS, _SILENT_SECONDS = 1.0, 0.3
-# How many nodes answer in a second on a busy machine, and the pause after each round for as many.
+# How many nodes answer per second on a busy machine, and how many add a second to the pause between rounds.
 _ANSWERS_PER_SECOND, _NODES_PER_PAUSE = 200, 500
 _FAILING = frozenset({"fail", "fail?"})
 
 
 class _State(NamedTuple):
-    """What a node said: its settings, whether no slots fail by its view, and its peers if asked for.
+    """A node's reply: its settings, whether it sees no failing slots (`calm`), and its peers if requested.
 
-    `synced`: its link to its primary is up, or it is a primary, or it does not say.
+    `synced` is true if the link to its primary is up, if it is a primary, or if it does not report the link.
     """
 
     settings: Settings
@@ -125,16 +126,17 @@ class _State(NamedTuple):
 
 
 class Restoring:
-    """One attempt to restore all nodes of a fleet that are marked.
+    """One attempt to restore all marked nodes in a fleet.
 
-    `restored` are the nodes that have their own values again, `left` the others, with the reason; both hold
-    at any time, also after `run` was cancelled. `waited` says that not all was calm.
+    `restored` lists the nodes that have their original values again, and `not_restored` the rest, with the
+    reason. Both are valid at any time, even after `run` is canceled. `waited` means that the cluster was not
+    calm throughout.
     """
 
     def __init__(
         self, fleet: Asker, names: Iterable[str], lowered: Mapping[str, Settings] | None = None
     ) -> None:
-        """Take the own values of the nodes that this run has `lowered`, whose marks may be gone by now."""
+        """`lowered` has the original values of the nodes that this run lowered; their marks may be gone."""
         self._lowered = dict(lowered or {})
         self._configure = Configurator(fleet)
         self.names = tuple(names)
@@ -150,16 +152,16 @@ class Restoring:
     @property
     def not_restored(self) -> dict[str, str]:
         """The nodes that are not known to be restored, with the reason."""
-        why = "a primary is failing or was failing just before" if self._looked else "there was no time"
-        unsynced = {name: f"the sync of {name} is not done" for name in self._unsynced()}
+        why = "a primary is failing or was failing a moment ago" if self._looked else "time ran out"
+        unsynced = {name: f"{name} has not finished its sync" for name in self._unsynced()}
         owed = {name: self._refused.get(name, unsynced.get(name, why)) for name in self._owed()}
         return {**owed, **(self._silent if self._looked else dict.fromkeys(self.names, why))}
 
     async def run(self, *, calm: float = CALM_SECONDS, linger: float = 0.0) -> None:
-        """Restore all marked nodes; returns when none is left, or when more waiting would not help.
+        """Restore all marked nodes; return when none are left or when waiting longer would not help.
 
-        Waits up to `calm` seconds for calm before it restores timeouts. Tries again after a failure for twice
-        the longest timeout, and nodes that do not answer for at least `linger` seconds. Raises nothing.
+        Waits up to `calm` seconds for a calm cluster before restoring timeouts. Failures are retried for
+        twice the longest timeout, and nodes that do not answer for at least `linger` seconds. Never raises.
         """
         start = now()
         await self._ask(self.names)
@@ -170,7 +172,7 @@ class Restoring:
         dead_at, pause = None, self._pause
         while self._owed() or self._silent:
             await self._restore(self.names, borrowed.timeout_to_restore)
-            # Servers clear the fail flag of a primary after twice the timeout (clearNodeFailureIfNeeded).
+            # Servers clear a primary's fail flag after twice the timeout (clearNodeFailureIfNeeded).
             dead_at = dead_at or now() + 2 * self._longest_timeout() + 1.0
             if self._owed():
                 await self._ask(self.names, views=not self._calm())
@@ -180,7 +182,7 @@ class Restoring:
                 return
             if self._owed() or self._silent:
                 self.waited = True
-                # Once only silent nodes are left, only these are asked, less and less often.
+                # Once only silent nodes are left, query only those, at growing intervals.
                 pause = self._pause if self._owed() else min(1.5 * pause, _MAX_PAUSE)
                 await asyncio.sleep(pause)
                 await self._ask(self.names if self._owed() else tuple(self._silent))
@@ -190,7 +192,7 @@ class Restoring:
         return [name for name, state in self._states.items() if state.own is not None or name in lowered]
 
     def _longest_timeout(self) -> float:
-        """The longest own timeout of a marked node, in seconds."""
+        """The longest original timeout of any marked node, in seconds."""
         owns = [{**state.settings, **state.own} for state in self._states.values() if state.own is not None]
         return max([number(own.get(TIMEOUT, "")) / 1000 for own in owns], default=0.0)
 
@@ -198,7 +200,7 @@ class Restoring:
         return not self._silent and all(state.calm for state in self._states.values())
 
     def _unthreatened(self) -> Collection[str]:
-        """The nodes whose elections may be restored: those with their data, and without a failing primary."""
+        """The nodes whose elections can be restored: they have their data, and no failing primary."""
         unsynced = self._unsynced()
         if all(state.calm for state in self._states.values()):
             return [name for name in self.names if name not in unsynced]
@@ -212,7 +214,7 @@ class Restoring:
         ]
 
     def _unsynced(self) -> set[str]:
-        """The nodes whose elections are held, and that do not have the data of their shard yet."""
+        """The nodes whose elections are held and that do not have their shard's data yet."""
         return {
             name
             for name, state in self._states.items()
@@ -220,7 +222,7 @@ class Restoring:
         }
 
     async def _ask(self, names: Iterable[str], *, views: bool = False) -> None:
-        """Ask nodes for their settings and whether anything fails; `views` asks for CLUSTER NODES too."""
+        """Query the nodes' settings and whether anything is failing; `views` adds CLUSTER NODES."""
         more: tuple[Command, ...] = (REPLICATION, CLUSTER_INFO, *((CLUSTER_NODES,) if views else ()))
 
         async def ask(name: str) -> None:
@@ -241,7 +243,7 @@ class Restoring:
         unmarked = {name: self._lowered[name] for name in lowered if self._states[name].own is None}
         marks = {name: renewed_mark(own, self._states[name].settings) for name, own in unmarked.items()}
         await self._put(marks)
-        # Nodes without any lowered value, as after a restart, need nothing.
+        # A node with no lowered values, for example after a restart, needs no change.
         for name, own in unmarked.items():
             if name not in self.restored and borrowed.is_restored(own, self._states[name].settings):
                 self.restored.append(name)
@@ -275,7 +277,7 @@ def _synced(reply: Reply) -> bool:
 
 
 def _health(replies: list[Reply]) -> tuple[bool, tuple[Peer, ...]]:
-    """Return whether no slots fail by the view of a node, and its view; an unknown state is not calm."""
+    """Return whether a node sees no failing slots, and its peers. An unknown state does not count as calm."""
     fields = parse_fields(text(replies[0]))
     calm = "cluster_state" in fields and all(
         fields.get(f"cluster_slots_{what}", "0") == "0" for what in ("pfail", "fail")
