@@ -1,4 +1,4 @@
-"""One run: look at the nodes, compare, act, follow, end. `clusterboot.bootstrap` puts the parts together.
+"""The parts of a run: look at the nodes, compare, act, follow, finish. `clusterboot.bootstrap` combines them.
 
-The nodes are behind a protocol (`wire/ask.Asker`).
+All access to the nodes goes through a protocol (`wire/ask.Asker`).
 """

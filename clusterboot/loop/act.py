@@ -1,7 +1,7 @@
-"""Sending steps as commands, pipelined per node, all nodes at once.
+"""Sends steps as commands, pipelined per node and to all nodes concurrently.
 
-A node that does not answer is not an error here: the next look shows what it has done. An error reply ends
-the run unless it is transient.
+A node that does not answer is not an error here, because the next look shows what it has done. An error reply
+stops the run unless it is transient.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from clusterboot.slots import Slots
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.replies import Command, Rejected, explain
 
-# Max commands per pipeline: a hub of 1,000 nodes gets its MEETs in ten of them.
+# Max commands per pipeline. The hub of a 1,000-node cluster gets its MEETs in ten pipelines.
 _MAX_PIPELINED = 100
-# FLUSHALL keeps functions. CLUSTER RESET deletes those of a replica, which refuses this command.
+# FLUSHALL keeps function libraries. A replica rejects this command, but CLUSTER RESET deletes its libraries.
 FLUSH_FUNCTIONS: Command = ("FUNCTION", "FLUSH")
 _WITHOUT_ARGUMENTS = {steps.BumpEpoch: "BUMPEPOCH", steps.Failover: "FAILOVER", steps.Reset: "RESET HARD"}
 
 
 def command(step: steps.OneCommand, views: Mapping[str, View]) -> Command:
-    """Return the command of a step; `views` give ids and versions."""
+    """Return the command for a step; `views` provide IDs and versions."""
     match step:
         case steps.SetEpoch(_, epoch):
             words = ["SET-CONFIG-EPOCH", str(epoch)]
@@ -40,7 +40,7 @@ def command(step: steps.OneCommand, views: Mapping[str, View]) -> Command:
         case steps.Detach(_, _, by):
             words = by.split()
         case steps.TakeOver():
-            # FORCE needs the votes of a majority, so it cannot split the cluster in two.
+            # FORCE needs a majority vote, so it cannot split the cluster in two.
             words = ["FAILOVER", "FORCE" if step.votes else "TAKEOVER"]
         case steps.Forget(_, _, node_id):
             words = ["FORGET", node_id]
@@ -56,10 +56,10 @@ def _add_slots(slots: Slots, view: View) -> list[str]:
 
 
 class Actor:
-    """Sends steps. `done` has those that succeeded, in order.
+    """Sends steps. `done` lists the successful ones, in order.
 
-    `failures` has the nodes that did not answer the last time, `refusals` the steps that were last refused
-    for a transient reason.
+    `failures` has the nodes that did not answer last time, and `refusals` the steps whose last attempt was
+    rejected for a transient reason.
     """
 
     def __init__(self, fleet: Asker, report: Reporter) -> None:
@@ -77,10 +77,11 @@ class Actor:
         again: bool = False,
         extra: bool = False,
     ) -> set[steps.OneCommand]:
-        """Send the steps of a plan; returns those that were refused for a transient reason.
+        """Send a plan's steps; return those that were rejected for a transient reason.
 
-        `again` and `extra` mark them in the record; a missing permission is transient for them, because it
-        was not probed. Raises NodeFailed with every other error reply. Nodes that do not answer are skipped.
+        `again` and `extra` label the steps in `done`. For such steps, a missing permission counts as
+        transient, because it was not probed. Any other error reply raises NodeFailed. Nodes that do not
+        answer are skipped.
         """
         by_node = grouped((step.node, step) for step in plan)
         refused: set[steps.OneCommand] = set()

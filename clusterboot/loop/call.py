@@ -1,4 +1,4 @@
-"""One command of the user for many nodes at once."""
+"""Sends a user's command to many nodes concurrently."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from clusterboot.wire.node_commands import name_of, only_reads
 from clusterboot.wire.replies import CHECK_PROCESS, Command, Rejected, Reply, explain, harmless, items
 from clusterboot.wording import agree, shortened
 
-# The server sends more than one answer to these, or none.
+# These commands get either no reply or more than one.
 UNANSWERED = (
     *("MONITOR", "SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE", "SYNC", "PSYNC", "HELLO", "CLUSTER SYNCSLOTS"),
     *("CLIENT REPLY OFF", "CLIENT REPLY SKIP", "REPLCONF ACK", "REPLCONF GETACK"),
 )
-# A server that does what these say closes the connection instead of answering.
+# When a server carries out these commands, it closes the connection instead of replying.
 ENDING = (
     "SHUTDOWN",
     *(f"DEBUG {crash}" for crash in ("SEGFAULT", "PANIC", "ASSERT", "OOM", "RESTART", "CRASH-AND-RECOVER")),
@@ -24,7 +24,7 @@ ENDING = (
 
 
 def begins(command: Sequence[str], names: Iterable[str]) -> str | None:
-    """Return which of `names` a command begins with, or None."""
+    """Return the entry in `names` that the command starts with, or None."""
     words = f"{' '.join(command)} ".upper()
     return next((name for name in names if words.startswith(f"{name} ")), None)
 
@@ -41,13 +41,13 @@ def _refused(nodes: Sequence[str], command: Command, reply: Rejected) -> Iterabl
     explained = [explain(reply, node) for node in nodes]
     if reply.needs_login or reply.denied:
         return explained
-    message = f"{shortened(nodes)} {agree('refuses', nodes)} {name_of(command)}: {harmless(reply)}"
+    message = f"{shortened(nodes)} {agree('rejects', nodes)} {name_of(command)}: {harmless(reply)}"
     remedy = explained[0].remedy if explained[0].cause is Cause.BUSY else {}
     return [node_problem("call-refused", message, nodes[0], **remedy)]
 
 
 async def _ask(fleet: Asker, name: str, command: Command, seconds: float) -> Reply:
-    """Return the answer of a node; None if the command has stopped it."""
+    """Return a node's reply, or None if the command stopped the node."""
     ending = begins(command, ENDING) is not None
     if ending:  # make sure that the port does not close every connection anyway
         await fleet.ask(name, ("PING",), timeout=seconds)
@@ -58,14 +58,14 @@ async def _ask(fleet: Asker, name: str, command: Command, seconds: float) -> Rep
         if ending and problem.cause is Cause.HUNG_UP:
             return None
         if problem.cause is Cause.SILENT:
-            hint = f"{name_of(command)} may take longer: allow more time with --timeout; or {CHECK_PROCESS}"
+            hint = f"if {name_of(command)} needs more time, raise --timeout; otherwise {CHECK_PROCESS}"
             raise NodeFailed(problem.with_hint(hint)) from failed
         raise
     return reply
 
 
 async def call(fleet: Asker, names: Sequence[str], command: Command, seconds: float) -> CallResult:
-    """Send a command to nodes and return their answers; nodes with equal answers or errors are grouped."""
+    """Send a command to nodes and return their replies, grouping nodes with the same reply or error."""
     replies, silent = await ask_all(names, lambda name: _ask(fleet, name, command, seconds))
     problems = [*silent.values()]
     answers: list[Answer] = []
@@ -77,6 +77,6 @@ async def call(fleet: Asker, names: Sequence[str], command: Command, seconds: fl
         else:
             answers.append(Answer(tuple(nodes), first))
         replies = {name: reply for name, reply in replies.items() if name not in nodes}
-    # A node that has not answered may have run the command all the same.
+    # A node that did not answer may still have run the command.
     ran = bool(answers) or any(problem.cause in Cause.SILENT | Cause.HUNG_UP for problem in silent.values())
     return CallResult(tuple(answers), tuple(problems), changed=ran and not only_reads(command))

@@ -1,7 +1,7 @@
-"""Finding clones: servers outside of the cluster with the id of one of its nodes. Changes nothing.
+"""Finds clones: servers outside the cluster that have the same ID as one of its nodes. Changes nothing.
 
-In a healthy cluster a few nodes are asked once. If a link to a node is young, or a node is listed at another
-address, they are asked again for up to a second: after a restart or a MEET the doubt clears in that time.
+In a healthy cluster, a few nodes are queried once. If a link to a node is new, or a node is listed at another
+address, they are polled for up to a second. After a restart or a MEET, those signs disappear in that time.
 """
 
 from __future__ import annotations
@@ -21,25 +21,25 @@ from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import CLUSTER_LINKS, CLUSTER_NODES, Asker, now, text, until
 from clusterboot.wire.replies import Command
 
-# How many nodes are asked, and how many if some list others at strange addresses. Two nodes that both have
-# clones may each stay connected to one of the servers with the other's id: only a third node shows it then.
+# How many nodes to query: normally, and if some list peers at unexpected addresses. If two nodes both have
+# clones, each may stay connected to one of the servers with the other's ID, so only a third node reveals it.
 _OBSERVERS, _MORE_OBSERVERS = 3, 8
 _LINKS: tuple[Command, ...] = (CLUSTER_LINKS, ("INFO", "server"))
 _SECONDS = 1.0
-# Seconds between two looks. Node and clone both connect every 100 ms. If one always follows right after the
-# other, its address is listed only for a few ms: a slower look, or one in step with them, may never see it.
+# Seconds between looks. A node and its clone both connect every 100 ms. If one always connects right after
+# the other, an address is listed for only a few ms, and slower or synchronized polling may never see it.
 _PAUSE = 0.007
-# Max addresses that are asked: after a restart of all nodes each has a former one.
+# Max addresses to query. After a restart of all nodes, every node has a former address.
 _MAX_ASKED = 32
 # Causes that prove that no cluster node answers at an address.
 _NOBODY = Cause.NOT_LISTENING | Cause.NO_CLUSTER_NODE | Cause.NO_SERVER
 
 
 async def find_clones(fleet: Asker, topology: Topology, views: Views) -> tuple[Problem, ...]:
-    """Return a problem for each node of `views` whose id another server has too, at an address outside.
+    """Return a problem for each node in `views` whose ID is also used by a server outside the cluster.
 
-    The server there is a clone if it answers with the same id and another run_id or, if it cannot be reached,
-    if the cluster lists the node at both addresses in turn. Takes up to a second if there is any doubt.
+    That server is a clone if it answers with the same ID and a different run_id. If it is unreachable, it is
+    a clone if the cluster alternates between the two addresses. Takes up to a second if there is any doubt.
     """
     listed = (node.name for node in topology.nodes if node.name in views)
     members = Views({name: views[name] for name in listed if len(views[name].peers) > 1})
@@ -54,7 +54,7 @@ async def find_clones(fleet: Asker, topology: Topology, views: Views) -> tuple[P
 
 
 class _Search:
-    """The addresses that some nodes list for each id, and the servers that answer there."""
+    """Collects the addresses that a few nodes list for each ID, and the servers that answer at them."""
 
     def __init__(self, fleet: Asker, topology: Topology, views: Views) -> None:
         self._fleet = fleet
@@ -63,21 +63,21 @@ class _Search:
         nodes = {node.name: node for node in topology.nodes}
         self._logins = {name: node.auth for name, node in nodes.items()}
         self._own = {view.id: {*listed_addresses(nodes[name], view)} for name, view in views.items()}
-        # The cluster node at each address that was asked; None if there is none.
+        # The cluster node at each queried address, or None if there is none.
         self._answers: dict[Endpoint, View | None] = {
             Endpoint(view.ip, nodes[name].port): view for name, view in views.items()
         }
         self._asked: dict[Endpoint, asyncio.Task[None]] = {}
-        # The addresses that an observer has listed for an id, one after the other.
+        # The sequence of addresses that each observer has listed for each ID.
         self._listed: defaultdict[tuple[str, str], list[Endpoint]] = defaultdict(list)
         strange = {id(peer) for peer in views.lines if self._elsewhere(peer)}
         witnesses = [name for name, view in views.items() if strange and strange & {*map(id, view.peers)}]
         observers = [*dict.fromkeys((*witnesses, *views))]
         self._observers = observers[: _MORE_OBSERVERS if strange else _OBSERVERS]
-        self._read = {name: views[name].peers for name in self._observers}  # a moment ago
+        self._read = {name: views[name].peers for name in self._observers}  # read a moment ago
 
     def _elsewhere(self, line: Peer) -> bool:
-        """Whether a line has a node at an address that is not known to be its own."""
+        """Whether a line lists a node at an address that is not known to be its own."""
         return line.id in self._own and bool(line.ip) and _address(line) not in self._own[line.id]
 
     def _note(self, observer: str, lines: Iterable[Peer]) -> None:
@@ -107,7 +107,7 @@ class _Search:
         return bool(doubtful)
 
     def _doubtful(self, observer: str, line: Peer, linked: frozenset[str] | None) -> bool:
-        """Whether a node may have a clone, by one line; `linked`: the ids to which links last, if known."""
+        """Whether a line suggests that a node has a clone. `linked` has IDs with stable links, if known."""
         listed = self._listed.get((observer, line.id))
         if not listed:
             return False
@@ -121,7 +121,7 @@ class _Search:
         return bool(strange) and (link_back is None or not link_back.seen or self._elsewhere(link_back))
 
     def _is_other(self, at: Endpoint, id_: str) -> bool:
-        """Whether the address is known to have no cluster node, or one with another id."""
+        """Whether the address is known to have no cluster node, or a node with a different ID."""
         view = self._answers.get(at)
         return at in self._answers and (view is None or view.id != id_)
 
@@ -150,7 +150,7 @@ class _Search:
                 clones[view.id][at] = view
         hidden: defaultdict[str, set[Endpoint]] = defaultdict(set)
         for (_, id_), listed in self._listed.items():
-            # A node that has only moved is not listed at its former address again.
+            # A node that has merely moved is never listed at its former address again.
             if len(listed) > 2:
                 hidden[id_] |= {at for at in listed if at not in self._own[id_] and not self._answers.get(at)}
         names = [self._by_id[id_].name for id_ in self._by_id if clones[id_] or hidden[id_]]
@@ -164,7 +164,7 @@ class _Search:
         return tuple(problems)
 
     def stop(self) -> None:
-        """Cancel the questions that have no answer yet."""
+        """Cancel the queries that are still pending."""
         for task in self._asked.values():
             task.cancel()
 

@@ -1,4 +1,4 @@
-"""Examine a cluster at first: with the questions that a single look at its nodes leaves open."""
+"""The initial examination of a cluster, with follow-up queries for what a single look cannot settle."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from clusterboot.safety.held_copies import not_held
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import Asker
 
-# Seconds until the second look at what may only resemble a problem for a moment.
+# Seconds before rechecking something that may look like a problem only for a moment.
 RECHECK_SECONDS = 0.5
 
 
@@ -31,9 +31,9 @@ async def find_urgent(
     *,
     until: float,
 ) -> tuple[Problem, ...]:
-    """Return what comes before everything else: in seconds it may be too late to save keys.
+    """Return the problems that outrank all others, because keys may be lost within seconds.
 
-    `ids` are those of the nodes that are `away`, by name.
+    `ids` maps the names of the nodes that are `away` to their IDs.
     """
     return await _merged(fleet, topology, views, ids, until=until) or rescue.urgent_problems(views, ids, away)
 
@@ -47,9 +47,9 @@ async def examine_closely(
     *,
     until: float,
 ) -> Goal:
-    """Return what a first look tells, with the `clones` of nodes; looks again where that is in doubt.
+    """Return the goal from a first look, including any `clones`. Looks again if the result is in doubt.
 
-    `find` is `examine` for these nodes, `recorded` are those that an earlier version has left lowered.
+    `find` is `examine` bound to these nodes. `recorded` has the nodes that an earlier version left lowered.
     """
     goal = find(views)
     if clones := await find_clones(fleet, topology, views):
@@ -57,7 +57,7 @@ async def examine_closely(
     if goal.doubtful:
         await asyncio.sleep(RECHECK_SECONDS)
         again = await look_at(fleet, views, until=until)
-        # What a second look cannot refute stands.
+        # A refusal stands unless the second look disproves it.
         return find(views if again.away else with_marks(again.views, recorded), before=goal.doubtful)
     return goal
 
@@ -65,15 +65,15 @@ async def examine_closely(
 async def _merged(
     fleet: Asker, topology: Topology, views: Views, away: Mapping[str, str], *, until: float
 ) -> tuple[Problem, ...]:
-    """Return the problem that members which the topology does not list are of another cluster, or may be."""
+    """Return a problem if members that are not in the topology belong, or may belong, to another cluster."""
     auth, strangers, silent, asked = topology.nodes[0].auth, Views(), dict[str, Problem](), set[str]()
     copied = {view.me.primary for view in views.values() if view.keys and not view.in_sync}
 
     def apart(line: Peer) -> bool:
-        """Whether a node neither copies one of ours nor is copied."""
+        """Whether a node is neither a replica of one of our nodes nor the sync source of one."""
         return line.id not in copied and line.primary not in views.names
 
-    while len(asked) < SMALL:  # they may know more of them
+    while len(asked) < SMALL:  # unlisted nodes may know more unlisted nodes
         lines = [line for about in views.updated(strangers).outside.values() for line in about.values()]
         others = {line.address: line for line in lines if line.seen and line.address not in asked}
         if not others:

@@ -1,6 +1,6 @@
-"""Comparing the keys of waiting replicas with those of the servers that they will copy.
+"""Compares the keys of waiting replicas with those of the servers that they are about to sync from.
 
-Numbers of keys do not show which copy is newer: new writes hide lost keys, and changed values never show.
+Key counts do not show which data is newer: new writes hide lost keys, and changed values do not affect them.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from clusterboot.nodes.waiting_replicas import is_held, may_be_newer, newest, wa
 from clusterboot.slots import Slots
 from clusterboot.wire.ask import Asker, ask_or_raise, now
 
-# Max seconds for a comparison while the copy may begin at any moment.
+# Max seconds for a comparison if the full sync could start at any moment.
 _HURRIED_SECONDS = 1.0
-# The share of a time limit that a comparison may take.
+# The fraction of the time limit that a comparison may use.
 _SHARE = 0.6
 
 
 async def with_differences(fleet: Asker, views: Views, until: float) -> Views:
-    """Return the views with the `difference` of each replica that may have newer data than its source.
+    """Return the views with `difference` set for each replica that may have newer data than its source.
 
-    Where the copy is held, the comparison may take most of the time `until` the limit.
+    If the full sync is on hold, the comparison may use most of the time that is left before `until`.
     """
 
     async def compare_shard(source: View, replicas: list[View]) -> list[View]:
@@ -42,7 +42,7 @@ async def with_differences(fleet: Asker, views: Views, until: float) -> Views:
             covered = covered or (await _compare(fleet, replica, best, end)).harmless
             return replace(replica, difference=difference._replace(in_newest=covered))
 
-        # One at a time: a replica is compared with the source and with another replica.
+        # One at a time, because each replica is compared with both the source and another replica.
         return [await compare(replica) for replica in replicas]
 
     shards = [
@@ -56,7 +56,7 @@ async def with_differences(fleet: Asker, views: Views, until: float) -> Views:
 
 
 async def _compare(fleet: Asker, replica: View, other: View, end: float) -> Difference:
-    """Return what `replica` has in the slots of its shard and `other` lacks, as far as is known at `end`."""
+    """Return what `replica` has in its shard's slots that `other` lacks, as far as is known by `end`."""
     comparison = _Comparison(fleet, replica, other)
     try:
         with suppress(TimeoutError):
@@ -69,7 +69,7 @@ async def _compare(fleet: Asker, replica: View, other: View, end: float) -> Diff
 
 
 class _Comparison:
-    """One comparison; its `result` is kept up to date, because the time may end at any moment."""
+    """One comparison. `result` is always up to date, because time may run out at any moment."""
 
     def __init__(self, fleet: Asker, replica: View, other: View) -> None:
         self._fleet, self._replica, self._other = fleet, replica, other
@@ -78,7 +78,7 @@ class _Comparison:
     async def run(self) -> None:
         fleet, replica, other = self._fleet, self._replica, self._other
         primary = replica.knows(replica.me.primary or "")
-        # Its other keys do not count: it may just have come from another shard.
+        # Keys in other slots do not count, because the replica may have just come from another shard.
         slots = primary.slots if primary else Slots()
         counts = await by_database(fleet, replace(replica, peers=(replica.me._replace(slots=slots),)), slots)
         if any(counts.values()):
@@ -96,7 +96,7 @@ class _Comparison:
 
     async def _add(self, database: int, keys: list[str]) -> None:
         fleet, replica, other = self._fleet, self._replica, self._other
-        # A replica keeps expired keys until its primary deletes them, but answers that they do not exist.
+        # A replica keeps expired keys until its primary deletes them, but reports that they do not exist.
         here, there = [
             await ask_each(fleet, view.name, database, "EXISTS", keys) for view in (replica, other)
         ]

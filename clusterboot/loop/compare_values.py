@@ -1,4 +1,4 @@
-"""Comparing the values that a key has on both ends of a move."""
+"""Compares a key's value on the source and the target of a move."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from clusterboot.nodes.views import View
 from clusterboot.wire.ask import Asker, now, text
 from clusterboot.wire.replies import Command, Reply
 
-# Max bytes and elements that are compared at once: this bounds replies, and how long other clients wait.
+# Max bytes and elements compared per request. This limits reply size and how long other clients wait.
 _BYTES, _ELEMENTS = 2**20, 5000
-# Seconds for one comparison. A run without progress ends after 60.
+# Max seconds for one comparison. A run stops after 60 s without progress.
 _MAX_SECONDS = 30.0
-# Largest value that is compared in serialized form, as the server estimates its size.
+# The largest value that is compared in serialized form, by the server's estimate of its size.
 MAX_DUMPED = 4 * 2**20
-# Largest value that is compared together with others.
+# The largest value that is compared in a batch with other values.
 _SMALL = 4096
 _LENGTHS = {"string": "STRLEN", "list": "LLEN", "zset": "ZCARD", "hash": "HLEN", "set": "SCARD"}
 # The command that reads a range of a value, and its options.
@@ -31,9 +31,9 @@ _IN_ORDER: Mapping[str, tuple[str, tuple[str, ...]]] = {
 async def alike(
     fleet: Asker, source: View, target: View, database: int, keys: Sequence[str]
 ) -> frozenset[str]:
-    """Return those of `keys` whose values are small and the same on both ends, found all at once.
+    """Return the `keys` whose values are small and identical on both nodes, compared in one batch.
 
-    Others may be the same too: `same_value` tells.
+    Other keys may also be identical; use `same_value` to find out.
     """
     sizes = await ask_each(fleet, source.name, database, "MEMORY USAGE", keys)
     small = [key for key, size in zip(keys, sizes, strict=True) if isinstance(size, int) and size <= _SMALL]
@@ -43,17 +43,17 @@ async def alike(
 
 
 async def same_value(fleet: Asker, source: View, target: View, database: int, key: str) -> bool:
-    """Return whether `key` has one value on both ends, or is on one of them only by now; TTLs may differ.
+    """Return whether `key` has the same value on both nodes, or is now missing on either. TTLs may differ.
 
-    What cannot be compared counts as different: a stream, an array, or a value of a module, above 4 MB, and
-    what takes longer than 30 s. Raises NodeFailed when a node refuses.
+    Values that cannot be compared count as different: streams, arrays and module values above 4 MB, and any
+    value that takes longer than 30 s to compare. Raises NodeFailed if a node refuses.
     """
     return await _Comparison(fleet, source.name, target.name, database, key).same()
 
 
 @dataclass(frozen=True, slots=True)
 class _Comparison:
-    """The comparison of the values that one key has at two nodes."""
+    """Compares one key's value on two nodes."""
 
     fleet: Asker
     source: str
@@ -74,7 +74,7 @@ class _Comparison:
         lengths = await self._ask_both(_LENGTHS[kind])
         if not (_equal(lengths) and isinstance(lengths[0], int)):
             return False
-        size = max(sizes, default=1)  # a key may expire between two questions
+        size = max(sizes, default=1)  # the key may expire between two queries
         step = _BYTES if kind == "string" else max(1, min(_ELEMENTS, lengths[0] * _BYTES // size))
         compare = self._same_pieces if kind in _IN_ORDER else self._same_members
         async for same in compare(kind, lengths[0], step):
@@ -88,13 +88,13 @@ class _Comparison:
             yield _equal(await self._ask_both(read, str(start), str(start + step - 1), *options))
 
     async def _same_members(self, kind: str, length: int, step: int) -> AsyncIterator[bool]:
-        """Look up the members of the source at the target: their order is each server's own."""
+        """Look up the source's members on the target, because each server orders them differently."""
         scanning, lookup = ("HSCAN", "HGET") if kind == "hash" else ("SSCAN", "SISMEMBER")
         async for batch in scan(self.fleet, self.source, self.database, scanning, self.key, count=step):
             members = batch[::2] if kind == "hash" else batch
             expected: list[Reply] = [*batch[1::2]] if kind == "hash" else [1] * len(batch)
             length -= len(members)
-            # SMISMEMBER asks for many at once, but Redis before 6.2 does not have it.
+            # SMISMEMBER checks many members in one command, but it requires Redis 6.2.
             asked: list[Command] = [(lookup, self.key, member) for member in members]
             yield await ask_in(self.fleet, self.target, self.database, *asked, asking=True) == expected
         yield length <= 0

@@ -1,4 +1,4 @@
-"""Finding all members of a running cluster from one of them. Nothing is changed."""
+"""Discovers all members of a running cluster, starting from one node. Changes nothing."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from clusterboot.wire.ask import Asker, now
 
 
 async def discover(seed: Node, fleet: Asker, within: float, *, wait: float = 0.0) -> Answers:
-    """Return the members that answer `within` seconds; `fleet` has the node `seed`, which may `wait`.
+    """Return the members that answer `within` seconds, waiting up to `wait` seconds for `seed` to be usable.
 
-    Raises NodeFailed if `seed` cannot be used.
+    `fleet` must already contain `seed`. Raises NodeFailed if `seed` is not usable.
     """
     until = now() + within
     first = (await look_at(fleet, [seed.name], until=until, wait=wait)).all[seed.name]
     if len(first.peers) == 1 and not first.me.slots:
-        message = f"{seed.name} is in no cluster: it knows no other node and has no slots."
-        hint = f"'clusterboot init {seed.address}' writes a file, with which '{UP}' forms one"
+        message = f"{seed.name} is not part of a cluster: it knows no other nodes and has no slots."
+        hint = f"to form one, write a topology file with 'clusterboot init {seed.address}', then run '{UP}'"
         raise NodeFailed.of("no-cluster", message, node=seed.name, hint=hint)
     answers, _ = await reach_members(fleet, seed.host, [first], until=until)
-    # The seed may answer only where it was dialled.
+    # The seed may be reachable only at the address that was given.
     return {first.id: (Endpoint(seed.host, seed.port), first), **answers}
 
 
@@ -37,12 +37,12 @@ async def reach_members(
     skipped: Container[str] = (),
     until: float | None = None,
 ) -> tuple[Answers, dict[str, Problem]]:
-    """Ask the members that `views` list, except the ids in `skipped`; the first view is of a node at `host`.
+    """Query the members that `views` list, except the IDs in `skipped`. The first view's node is on `host`.
 
-    Returns those that answer, and by id why the others do not. Each member is asked where the others know it,
-    then at its host name. Where the first node is behind NAT, or has the same address, `host` comes last,
-    with the member's port. Other hosts are not tried: only its id proves that it is the same node, and by
-    then it has the password.
+    Returns the members that answer and, by ID, why the rest do not. Each member is tried at the address that
+    its peers list, then at its hostname. If the first node is behind NAT or has the same IP address, `host`
+    is tried last, with the member's port. No other hosts are tried: only the node ID proves that a server is
+    the right one, and by the time it reports its ID, it has received the password.
     """
     first = views[0]
     answers: dict[str, tuple[Endpoint, View]] = {}
@@ -74,13 +74,13 @@ async def reach_members(
 
 
 def _known_members(views: Iterable[View]) -> dict[str, Peer]:
-    """Return a line of each member by id, with an address if one of `views` has it."""
+    """Return a CLUSTER NODES line for each member, by ID, preferring lines that have an address."""
     lines = [peer for view in views for peer in view.peers if not peer.handshake]
     return {peer.id: peer for peer in sorted(lines, key=lambda peer: bool(peer.ip))}
 
 
 def _places(peer: Peer, shared: str, asked: set[Endpoint]) -> Iterator[Endpoint]:
-    """Yield where a member may answer and was not asked yet, the best place first."""
+    """Yield the addresses not yet tried at which a member may answer, best first."""
     for host in (peer.ip, peer.hostname, shared):
         place = Endpoint(host, peer.port)
         if host and peer.port and place not in asked:

@@ -1,12 +1,12 @@
-"""MEETs beyond the minimal plan, where gossip is slow or does not help. Pure.
+"""Extra MEETs beyond the minimal plan, for cases where gossip is slow or does not help. Pure.
 
-Newcomers: at the default cluster-node-timeout, gossip takes up to 30 s to bring a newcomer and its role to
-all nodes of a serving cluster. After a MEET both nodes exchange full headers at once.
-Moved nodes: gossip brings a new address only to nodes that already take the node for failing
-(cluster_legacy.c, clusterProcessGossipSection), after cluster-node-timeout. A MEET at the new address gives
-both nodes the other's address. The handshake then ends at once, in 'we already know this node'.
-One-sided pairs: a node ignores gossip about a node that it was told to forget, for 60 s (CLUSTER FORGET;
-clusterBlacklistExists), and all packets of an unknown node, but accepts a MEET from any node.
+Newcomers: with the default cluster-node-timeout, gossip takes up to 30 s to spread a newcomer and its role to
+all nodes of a live cluster. After a MEET, the two nodes exchange full headers immediately.
+Moved nodes: a node accepts a new address from gossip only once it considers that peer failing, which takes
+cluster-node-timeout (clusterProcessGossipSection in cluster_legacy.c). A MEET to the new address gives both
+nodes each other's address. The handshake then ends immediately, with 'we already know this node'.
+One-sided pairs: for 60 s after CLUSTER FORGET, a node ignores gossip about the forgotten node
+(clusterBlacklistExists). It also ignores all packets from unknown nodes, but it accepts a MEET from any node.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from clusterboot.topology import Node, Topology
 
 Pair = tuple[str, str]
 
-# Extra MEETs that one node sends in a round, and so how many links are down at once.
+# Max extra MEETs that a node sends per round, which also limits how many links are down at the same time.
 MAX_MEETS_PER_ROUND = 16
-# MEETs of a pair before its pause doubles, and how often it doubles at most.
+# How many MEETs a pair gets before its pause starts to double, and the max number of doublings.
 _MEETS_BEFORE_DOUBLING, _MAX_DOUBLINGS = 4, 5
 
 
 def newcomers(views: Views) -> frozenset[str]:
-    """Return the nodes that join a serving cluster: they know fewer nodes than the serving ones do.
+    """Return the nodes that are joining a live cluster: they know fewer nodes than its primaries do.
 
-    A run that was killed may have left them anywhere between the first MEET and the last link.
+    A killed run may have left them at any point between the first MEET and the last link.
     """
     serving = [len(view.peers) for view in views.values() if view.state_ok and view.me.slots]
     if not serving:
@@ -41,10 +41,10 @@ def newcomers(views: Views) -> frozenset[str]:
 
 
 def pause(seconds: float, count: int) -> float:
-    """Return the seconds before the next extra MEET of a pair that had `count` of them; `seconds` at first.
+    """Return the pause before a pair's next extra MEET, after `count` of them. It starts at `seconds`.
 
-    If a few MEETs did not help, slow gossip is not the reason, but for example a changed role. Each MEET cuts
-    the link of the pair, so they become rare.
+    If a few MEETs did not help, the cause is not slow gossip but something else, such as a changed role.
+    Every MEET drops the pair's link, so they are sent less and less often.
     """
     return seconds * float(2 ** max(0, min(count - _MEETS_BEFORE_DOUBLING, _MAX_DOUBLINGS)))
 
@@ -57,13 +57,13 @@ def newcomer_meets(
     attaching: Mapping[str, str] | None = None,
     resting: Container[Pair] = (),
 ) -> tuple[Meet, ...]:
-    """Return MEETs between the newcomers `joining` and other nodes, where one has outdated news of the other.
+    """Return MEETs between the newcomers in `joining` and other nodes, where either side is out of date.
 
-    Only the receiver learns from a MEET: the reply ends the handshake and is not read further
-    (clusterProcessPacket). So the peer sends it if only the newcomer is outdated, and a node that is not yet
-    as planned does not send one about itself. `attaching` maps newcomers that have yet to become replicas to
-    their primaries. They meet only these, because all other nodes would need the new role afterwards. Pairs
-    (sender, receiver) in `resting` are left out.
+    Only the receiver learns from a MEET, because the reply ends the handshake and the rest of it is ignored
+    (clusterProcessPacket). So the peer sends the MEET if only the newcomer is out of date, and a node that
+    does not match the plan yet sends no MEET to advertise itself. `attaching` maps newcomers that have yet to
+    become replicas to their primaries. They meet only their primaries, because all other nodes would have to
+    learn the new role afterward. (sender, receiver) pairs in `resting` are skipped.
     """
     attaching = attaching or {}
     differing = {name for name, health in verdict.nodes.items() if name in health.stale}
@@ -89,7 +89,7 @@ def newcomer_meets(
 
 
 def moved_meets(nodes: Mapping[str, Node], views: Views) -> tuple[Meet, ...]:
-    """Return a MEET for every pair without a link in either direction, if one lists an old address."""
+    """Return a MEET for every pair with no link in either direction, if one side lists an old address."""
     points = {name: meeting_point(nodes[name], view) for name, view in views.items()}
     lost = {
         (name, views.names[peer.id]): peer
@@ -101,7 +101,7 @@ def moved_meets(nodes: Mapping[str, Node], views: Views) -> tuple[Meet, ...]:
     meets: dict[Pair, Meet] = {}
     sent_by: Counter[str] = Counter()
     for (name, other), peer in lost.items():
-        host = views[other].config.get("cluster-announce-ip")  # a name is looked up for each link
+        host = views[other].config.get("cluster-announce-ip")  # a hostname is resolved for each link
         stale = peer.port != points[other][1] or peer.ip not in (points[other][0], host)
         needed = stale and (other, name) in lost and (other, name) not in meets
         if needed and sent_by[name] < MAX_MEETS_PER_ROUND:
@@ -111,9 +111,9 @@ def moved_meets(nodes: Mapping[str, Node], views: Views) -> tuple[Meet, ...]:
 
 
 def one_sided_meets(topology: Topology, views: Views, unlisted: Iterable[Pair]) -> tuple[Meet, ...]:
-    """Return for every node that does not list another a MEET from one such other.
+    """Return one MEET for each node with missing peers, sent by one of those peers. Gossip does the rest.
 
-    In each pair of `unlisted` the first does not list the second, which sees the first. Gossip does the rest.
+    In each pair in `unlisted`, the second node sees the first, but the first does not list the second.
     """
     nodes = {node.name: node for node in topology.nodes}
     senders: dict[str, str] = {}

@@ -1,4 +1,4 @@
-"""The result of a run, or the error that ends it, with every reason and the steps that were done."""
+"""Builds the result of a run, or its final error, with all reasons and the completed steps."""
 
 from __future__ import annotations
 
@@ -35,16 +35,16 @@ from clusterboot.settings.restore import Configurator
 from clusterboot.wire.ask import Asker, ask_or_raise, now, text
 from clusterboot.wording import count, duration, shortened
 
-# Max seconds for the last look, before the nodes are asked for the reasons.
+# Max seconds for the last look, before the reasons are investigated.
 _LOOK_SECONDS = 0.5
-# Max seconds for the answers of nodes that an earlier version left lowered.
+# Max seconds to wait for nodes that an earlier version left lowered.
 _RECORDED_SECONDS = 5.0
-# Max seconds for the numbers of keys and memory in a result.
+# Max seconds for refreshing the key counts and memory use in a result.
 _NUMBERS_SECONDS = 5.0
 
 
 def preview(run: Run, goal: Goal) -> UpResult:
-    """Return what `up` would do to get to the goal."""
+    """Return what `up` would do to reach the goal."""
     run.warn(lowered_by_other_runs(goal.views))
     reason = no_boost(run, goal)
     lowers = reason is None and bool(goal.plan.steps)
@@ -67,18 +67,18 @@ def preview(run: Run, goal: Goal) -> UpResult:
 
 
 async def final_result(run: Run, goal: Goal) -> UpResult:
-    """Return what `up` did once nothing is left to do; it is not Ready if the memory of a node is full."""
+    """Return the result of `up` once nothing is left to do. A node with full memory makes it Not Ready."""
     # Slots may have moved for hours since the first look.
     if run.rebalance.moved.slots and (clones := await find_clones(run.fleet, run.topology, goal.views)):
         raise from_problems(problem._replace(exit=Exit.NODE) for problem in clones)
     result = outcome(run, run.missing)
     if full := [view.name for view in goal.views.values() if is_full(view)]:
-        # They may have been looked at long ago.
+        # The views of these nodes may be old.
         views = goal.views.updated((await look_at(run.fleet, full)).views)
         result = result._replace(verdict=with_full_nodes(result.verdict, goal.judge, views))
-    # Replicas may have synced since their INFO was read. An empty cluster is spared the round trip.
+    # Replicas may have synced since their INFO was read. Skip the round trip if the cluster is empty.
     if any(view.keys for view in goal.views.values()):
-        # Half of the time that is left: a node that stalls now must not make a Ready run fail.
+        # Use only half the remaining time, so that a node that stalls now cannot make a Ready run fail.
         until = now() + min(_NUMBERS_SECONDS, run.deadline.left() / 2)
         rows = (
             _with_current_numbers(run.fleet, row, goal.views.get(row.name), until) for row in result.nodes
@@ -88,7 +88,7 @@ async def final_result(run: Run, goal: Goal) -> UpResult:
 
 
 async def _with_current_numbers(fleet: Asker, row: NodeRow, view: View | None, until: float) -> NodeRow:
-    """Return the row with the current keys and memory of its node; unknown if the node does not answer."""
+    """Return the row with the node's current key count and memory use, or None for each if it is silent."""
     if view is None or view.hides_info:
         return row
     try:
@@ -103,23 +103,23 @@ async def _with_current_numbers(fleet: Asker, row: NodeRow, view: View | None, u
 
 
 async def why_ended(run: Run, ended: BaseException) -> BaseException:
-    """Return the error that ends a run, with every reason if it is out of time.
+    """Return the run's final error. If the run timed out, the error includes all reasons.
 
-    The settings are restored at the same time.
+    This runs while the settings are being restored.
     """
     if run.dry_run:
         run.warn(lowered_by_other_runs(run.views))
     if isinstance(ended, TimeoutError):
         ended = await _out_of_time(run)
     if run.rebalance.moved.slots and run.goal is not None:
-        # The last look was before this move, which has finished its open windows since.
+        # The last look predates this move, which has since finished its open windows.
         look = await look_at(run.fleet, run.names, until=now() + _LOOK_SECONDS)
         run.follow(run.goal._replace(views=run.goal.views.updated(look.views)))
     return ended
 
 
 def with_outcome(run: Run, ended: BaseException) -> BaseException:
-    """Return the error of a run, with its warnings and its outcome, once settings are restored."""
+    """Return the run's error with its warnings and outcome attached. Call after settings are restored."""
     if isinstance(ended, asyncio.CancelledError):
         ended = Interrupted()
     if isinstance(ended, Interrupted):
@@ -136,41 +136,41 @@ def with_outcome(run: Run, ended: BaseException) -> BaseException:
 
 
 def _waiting(run: Run) -> str:
-    """Return what the run was waiting for when it was stopped, by its last look: no node is asked."""
+    """Return what the run was waiting for when it was stopped. Uses the last look and queries no node."""
     verdict, goal = run.verdict, run.goal
     if isinstance(run.last, Note):
         return run.last.text
     if isinstance(run.last, Looked) and run.last.away:
-        return f"waiting for an answer of {shortened(run.last.away)}"
+        return f"waiting for {shortened(run.last.away)} to answer"
     if verdict is None or goal is None:
-        return f"waiting for the first answer of {count(len(run.names), 'node')}"
+        return f"waiting for the first reply from {count(len(run.names), 'node')}"
     missed = Counter(peer for name, health in verdict.nodes.items() for peer in health.unseen if peer != name)
     if missed:
         most = max(missed.values())
         names = [name for name in run.names if missed[name] == most]
-        return f"waiting for links to {shortened(names)}: {verdict.links} of {verdict.total} are there"
+        return f"waiting for links to {shortened(names)} ({verdict.links} of {verdict.total} established)"
     reasons = with_reasons(verdict, goal.judge, run.views, run.away).reasons
     return f"waiting: {reasons[0].message.removesuffix('.')}" if reasons else ""
 
 
 async def _out_of_time(run: Run) -> OutOfTime:
-    """Return the error for a deadline that came first, with every reason why the cluster is not Ready."""
+    """Return the error for an expired deadline, with every reason why the cluster is not Ready."""
     if run.verdict is None:
         return OutOfTime(late(run), *run.away.values())
     if (unfinished := run.rebalance.unfinished) is not None:
-        # The cluster was formed, and only the stages are not finished.
+        # The cluster has formed; only the stages are unfinished.
         away = await find_away(run.fleet, run.names, _LOOK_SECONDS)
         stages = () if away and run.rebalance.all_moved else (unfinished,)
         return OutOfTime(late(run), *stages, *(problem._replace(exit=Exit.NOT_READY) for problem in away))
     await _judge_again(run)
     if run.verdict.ready and run.goal is not None and not run.goal.stages:
-        message = f"Ready only after the limit of {duration(run.deadline.seconds)}."
-        return OutOfTime.of("out-of-time", message, hint="--timeout sets a longer limit")
+        message = f"the cluster became Ready, but only after the {duration(run.deadline.seconds)} timeout."
+        return OutOfTime.of("out-of-time", message, hint="allow more time with --timeout")
     return out_of_time(run, await reasons(run, max(0.2, min(1.0, run.deadline.end + GRACE - now()))))
 
 
 async def _judge_again(run: Run) -> None:
-    """Look again for the verdict, unless the cluster is large: the last look may have waited for a node."""
+    """Refresh the verdict, unless the cluster is large. The last look may have been stuck on one node."""
     if run.goal is None or len(run.names) > SMALL:
         return
     look = await look_at(run.fleet, run.names, until=now() + _LOOK_SECONDS)
@@ -180,9 +180,9 @@ async def _judge_again(run: Run) -> None:
 
 
 async def set_marks(fleet: Asker, recorded: Mapping[str, Settings]) -> list[str]:
-    """Set the marks of nodes that an earlier version left lowered, so that any run restores them.
+    """Set marks on nodes that an earlier version left lowered, so that any run can restore them.
 
-    Returns the nodes whose record is not needed any more.
+    Returns the nodes whose records are no longer needed.
     """
     views = (await look_at(fleet, recorded, until=now() + _RECORDED_SECONDS)).views
     configure = Configurator(fleet)
@@ -193,7 +193,7 @@ async def set_marks(fleet: Asker, recorded: Mapping[str, Settings]) -> list[str]
         if change is None:
             return
         with suppress(NodeFailed):  # the next run tries again
-            await configure.read(name)  # shows how the server takes settings
+            await configure.read(name)  # detects whether the server accepts several settings per command
             if not change or (await configure.put(name, change))[1] is None:
                 marked.append(name)
 

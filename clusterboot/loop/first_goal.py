@@ -1,4 +1,4 @@
-"""How a run begins: look at every node once all are there, and refuse what is unsafe."""
+"""The start of a run: wait for all nodes, look at them, and refuse anything unsafe."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ from clusterboot.topology import Topology
 from clusterboot.wire.resolve import resolve_announced
 from clusterboot.wording import count, shortened
 
-# Seconds after the deadline in which the first look names the nodes that did not answer.
+# Extra seconds after the deadline, so that the first look can name the nodes that did not answer.
 _LATE_SECONDS = 0.4
 
 
 async def first_goal(run: Run) -> Goal:
-    """Look at every node once all are there, and return what is missing; raises what forbids it."""
+    """Look at all nodes once they answer, and return what is missing. Raises problems that block the run."""
     run.report(Phase("look", count(len(run.names), "node")))
     with run.deadline.extended(2 * _LATE_SECONDS):  # to name the nodes that did not answer
         if (goal := await run.rebalance.take_over_goal()) is not None:
@@ -45,21 +45,21 @@ async def first_goal(run: Run) -> Goal:
             raise
         goal = assess(run, goal)
     await refuse(run, goal)
-    if not run.rebalance.has_work(goal):  # it looks for them once it holds the cluster
+    if not run.rebalance.has_work(goal):  # a rebalance does this itself once it holds the lock
         await find_lowered(run, None)
     return goal
 
 
 async def _examine_all(run: Run) -> Goal:
-    """Look at every node, with `wait` once all can be used, and in any case once none is loading its data.
+    """Look at all nodes and return the goal. Always waits for loading nodes; with `wait`, for unusable ones.
 
-    Returns what that tells. Raises NodeFailed with every node that cannot be used, everything that is urgent,
-    and TimeoutError if a node still loads at the deadline.
+    Raises NodeFailed for all unusable nodes, raises any urgent problems, and raises TimeoutError if a node is
+    still loading at the deadline.
     """
-    # Later than the limits of connections and answers, whose errors say more about a node.
+    # Let the connection and reply timeouts expire first, because their errors say more about a node.
     until = run.deadline.end + _LATE_SECONDS
     own, asked, fleet = run.members.own, run.request, run.fleet
-    # Without extra MEETs, or in a dry run, the others are left as they are.
+    # In a dry run, or without extra MEETs, leave the nodes that answer as they are.
     meanwhile = partial(_rejoin, run) if own.extra_meets and not run.dry_run else None
     names = [node.name for node in own.nodes]
     look = await look_at(fleet, names, until=until, wait=asked.wait, report=run.report, meanwhile=meanwhile)
@@ -71,7 +71,7 @@ async def _examine_all(run: Run) -> Goal:
                 await asyncio.sleep(RETRY_SECONDS)
                 look = await look_at(fleet, names)
                 _check_away(run, look)
-    # After the nodes: in a container network a name resolves only once its node runs.
+    # Resolve after the look, because in a container network a hostname resolves only once its node runs.
     own = await _resolved(run, own, look.views)
     members, views = await find_members(fleet, own, look.views, gone=run.rebalance.gone, until=until)
     run.members = members
@@ -90,7 +90,7 @@ async def _examine_all(run: Run) -> Goal:
 
 
 def _check_away(run: Run, look: Look) -> None:
-    """Keep a look in `run`; raises NodeFailed unless all nodes that are away are loading."""
+    """Store a look in `run`. Raises NodeFailed if a node is away for any reason other than loading."""
     run.looked(look.views, look.away)
     if any(problem.cause is not Cause.LOADING for problem in look.away.values()):
         ids = ids_of_away(run.members.own, look.views, look.away, run.fleet.ip)
@@ -99,9 +99,9 @@ def _check_away(run: Run, look: Look) -> None:
 
 
 async def _rejoin(run: Run, views: Views) -> None:
-    """Let members that are there find each other again, so that their cluster serves without the others.
+    """Reconnect the members that answer, so that the cluster can serve clients without the missing ones.
 
-    Only where no other node can come in with them: gossip brings all nodes that one of them knows.
+    This is done only if no outside node can join with them: gossip adds every node that any of them knows.
     """
     own = run.members.own
     there = own._replace(nodes=tuple(node for node in own.nodes if node.name in views))
@@ -109,25 +109,25 @@ async def _rejoin(run: Run, views: Views) -> None:
     nodes = {node.name: node for node in there.nodes}
     if not know_only_members(views, ids) or preflight.node_refusals(there, views, views.outside):
         return
-    # Where two servers have one id, the first look says so once the others are there.
+    # If two servers share an ID, the first look reports it once the missing nodes answer.
     if not moved_meets(nodes, views) or await find_clones(run.fleet, there, views):
         return
     try:
         there = await _resolved(run, there, views)
     except NodeFailed:
-        # The name may resolve later.
+        # The hostname may resolve later.
         return
     lost = run.meets.rested(moved_meets({node.name: node for node in there.nodes}, views))
     run.meets.note_extra(lost)
     await run.actor.send(lost, views, extra=True)
     if lost:
         names = shortened(list(dict.fromkeys(meet.node for meet in lost)))
-        text = f"{names} had lost nodes that have new addresses: clusterboot has told them where these are."
+        text = f"{names} had lost contact with nodes that changed address. The new addresses were sent."
         run.warn([warning("rejoined", text)])
 
 
 async def _resolved(run: Run, topology: Topology, views: Views) -> Topology:
-    """Return the topology with an address for each node that is announced under a name."""
+    """Return the topology with an IP address for each node that is announced by hostname."""
     hosts = {
         node.name: (meeting_point(node, views[node.name])[0], views[node.name].ip) for node in topology.nodes
     }

@@ -1,4 +1,4 @@
-"""Following a plan: look again and again until it has worked, and help the nodes after each look."""
+"""Follows a plan: polls until it has taken effect, and helps the nodes along after each look."""
 
 from __future__ import annotations
 
@@ -21,32 +21,32 @@ from clusterboot.nodes.views import Views, handshake_addresses
 from clusterboot.plan.steps import Meet, Replicate, connected_groups
 from clusterboot.wire.ask import ANSWER_SECONDS, now
 
-# The pause between two rounds: as long as the round itself took, on large clusters twice as long, so that
-# the nodes have the time that looking would take; within these bounds in seconds.
+# Bounds, in seconds, for the pause between rounds. The pause is as long as the round took, or twice as long
+# in a large cluster, so that the nodes get time for their own work instead of answering polls.
 _MIN_PAUSE, _MAX_PAUSE = 0.02, 0.5
-# Seconds between two extra MEETs of a pair with old addresses in a large cluster: views are old there, and
-# the pair is most likely connected by now.
+# Seconds between extra MEETs for a pair with old addresses in a large cluster. Views of a large cluster are
+# stale, and the pair has most likely connected in the meantime.
 _LARGE_PAIR_SECONDS = 60.0
-# Nodes of a large cluster that are read in full in each round while a node joins it.
+# How many nodes of a large cluster are read in full per round while a node is joining.
 _SAMPLE = 32
 
 Followed = Literal["ready", "stuck", "changed"]
-"""Why following ended: Ready, or no progress any more, or a node is back or has another role."""
+"""Why `follow` returned: the cluster is Ready, progress stalled, or a node is back or has changed role."""
 
 
 async def follow(
     run: Run, goal: Goal, patience: float, joining: Newcomers, standstill: Standstill
 ) -> Followed:
-    """Look again and again, with a turn of each helper after each look, until one look shows a Ready cluster.
+    """Poll until a look shows a Ready cluster, giving each helper a turn after each look.
 
-    Ends early if nothing has changed for `patience` seconds, if a node that was away is back, or if a serving
-    node takes another role than planned. `run.views` and `run.verdict` are of the last look.
+    Returns early if nothing has changed for `patience` seconds, if a node that was away is back, or if a live
+    node takes an unplanned role. `run.views` and `run.verdict` come from the last look.
     """
     watch = Watch(run.fleet, goal.views, goal.judge)
     serving = _serving(watch)
     attaching = Attaching(run, goal)
     helpers: list[Helper] = [attaching, joining]
-    # Fresh nodes have no old addresses, and no cluster that newcomers could join.
+    # Fresh nodes have no old addresses, and no existing cluster for newcomers to join.
     if run.topology.extra_meets and not goal.views.fresh:
         helpers.append(ExtraMeets(run, attaching, watch))
     helpers.append(Nudges(run.boost))
@@ -54,7 +54,7 @@ async def follow(
     phases: set[PhaseName] = set()
     while True:
         away = set(watch.away)
-        # While hundreds of nodes on one machine make their links, an answer can take ten seconds.
+        # While hundreds of nodes on one host are establishing links, a reply can take ten seconds.
         watch.timeout = max(ANSWER_SECONDS, run.boost.high / 2000)
         await watch.look(may_end=not attaching.pending)
         _report(run, watch, phases, attaching=bool(attaching.pending))
@@ -76,7 +76,7 @@ async def follow(
 
 
 def _report(run: Run, watch: Watch, phases: set[PhaseName], *, attaching: bool) -> None:
-    """Keep the last look in `run`, and tell the user how far the nodes are."""
+    """Store the last look in `run`, and report the nodes' progress to the user."""
     verdict = watch.verdict
     run.looked(watch.views, watch.away, verdict)
     links = verdict.links
@@ -85,7 +85,7 @@ def _report(run: Run, watch: Watch, phases: set[PhaseName], *, attaching: bool) 
             if health.handshakes:
                 run.handshakes[name] |= handshake_addresses(watch.views[name].peers)
     else:
-        # Not every node was read whole by now, but each reported how many it knows.
+        # Not every node has been read in full yet, but each has reported how many nodes it knows.
         links = max(links, watch.known - len(watch.views))
     run.report(Looked(verdict._replace(links=min(links, verdict.total)), tuple(watch.away)))
     phase: PhaseName = "mesh" if not verdict.mesh else "replicate" if attaching else "ready"
@@ -95,7 +95,7 @@ def _report(run: Run, watch: Watch, phases: set[PhaseName], *, attaching: bool) 
 
 
 def _serving(watch: Watch) -> dict[str, bool]:
-    """Return which nodes of a serving cluster are as planned, and whether each is a replica."""
+    """Return the nodes of a live cluster that match the plan, and whether each is a replica."""
     return {
         name: watch.views[name].me.replica
         for name, health in watch.verdict.nodes.items()
@@ -104,10 +104,10 @@ def _serving(watch: Watch) -> dict[str, bool]:
 
 
 def _role_changed(serving: Mapping[str, bool], watch: Watch) -> bool:
-    """Whether a node that was as planned reports another role, and its failover is over.
+    """Whether a node that matched the plan reports a different role, and its failover has finished.
 
-    Its planned steps would be refused. While two nodes claim the same slots no plan is possible; slots that
-    are moved need no new plan.
+    Its planned steps would be rejected. No plan is possible while two nodes claim the same slots. Slots that
+    have merely moved do not need a new plan.
     """
     verdict, views = watch.verdict, watch.views
     stale = (name for name in serving if (health := verdict.nodes.get(name)) and name in health.stale)
@@ -117,28 +117,28 @@ def _role_changed(serving: Mapping[str, bool], watch: Watch) -> bool:
 
 
 class Helper(Protocol):
-    """Makes nodes find each other sooner than by gossip alone."""
+    """Helps nodes find each other faster than by gossip alone."""
 
     async def after_look(self, watch: Watch) -> bool:
-        """Help if it is time to; returns whether the next look may show the effect at once."""
+        """Help if it is time to; return whether an immediate next look may show the effect."""
 
 
 class Attaching:
-    """Sends REPLICATE to each replica once it is likely to know its primary; `pending` has the rest."""
+    """Sends REPLICATE to each replica once it probably knows its primary. `pending` has the unsent steps."""
 
     def __init__(self, run: Run, goal: Goal) -> None:
-        """Begin with the steps of the goal."""
+        """Start with the goal's steps."""
         self._run = run
         self._target, self._ids = goal.target, goal.judge.ids
         self._planned = {step for step in goal.plan.steps if isinstance(step, Replicate)}
         self.pending = set(self._planned)
-        self._unknown: dict[str, int] = {}  # how many nodes each did not know when it was last tried
+        self._unknown: dict[str, int] = {}  # how many nodes each replica did not know at the last attempt
 
     async def after_look(self, watch: Watch) -> bool:
-        """Send the steps that are likely to succeed by now; returns whether a node has taken one."""
+        """Send the steps that are now likely to succeed; return whether any node accepted one."""
         actor = self._run.actor
         if watch.small and not self._run.mesh_only:
-            # Only once for each replica. In a large cluster the next plan has these steps.
+            # Only once per replica. In a large cluster, the next plan includes these steps.
             moved = {*self._dialling_old_addresses(watch.views)} - self._planned
             self._planned |= moved
             self.pending |= moved
@@ -151,23 +151,23 @@ class Attaching:
         return bool(attached)
 
     def _dialling_old_addresses(self, views: Views) -> Iterator[Replicate]:
-        """Yield the steps that give replicas the new addresses of their primaries."""
+        """Yield the steps that point replicas to their primaries' new addresses."""
         for name, primary in self._target.primary_of.items():
             if dials_old_address(views[name], views[primary]):
                 yield Replicate(name, primary)
 
     def _knows_primary(self, step: Replicate, watch: Watch) -> bool:
-        """Return whether a replica knows its primary by now, and so can replicate it.
+        """Return whether a replica knows its primary yet, and can therefore replicate it.
 
-        In a small cluster the views say it. In a large one it is guessed from the number of nodes that a
-        replica knows, and the server replies 'Unknown node' if the guess comes too early. The earlier the
-        better: a new link carries the role of a node at once, an old one with the next ping.
+        In a small cluster, the views show this. In a large cluster, it is guessed from how many nodes the
+        replica knows, and the server replies 'Unknown node' if the guess is too early. Earlier is better: a
+        new link carries a node's role immediately, but an existing link only with the next ping.
         """
         view = watch.views[step.node]
         if watch.small:
             peer = view.knows(self._ids[step.primary])
             return peer is not None and not peer.handshake
-        # The next try is due when it knows a quarter of the nodes that it did not know last time.
+        # Retry once the replica has learned a quarter of the nodes that it did not know last time.
         unknown = len(self._ids) - view.known
         if unknown > 0.75 * self._unknown.get(step.node, len(self._ids)) and unknown > 0:
             return False
@@ -183,12 +183,12 @@ class ExtraMeets:
         self._sent = sent = run.meets
         self._actor = run.actor
         self._attaching = attaching
-        # Nodes that joined before the last plan may not be known to all others yet.
+        # Nodes that joined before the last plan may not be known to all their peers yet.
         self._joining = sent.joining = sent.joining | newcomers(watch.views)
         self._moved = bool(moved_meets(self._nodes, watch.views))
         self._connected = False
         if self._joining:
-            # No other links are being made: read more nodes, to find those that do not know a newcomer.
+            # No other links are forming, so read more nodes to find those that do not know a newcomer.
             watch.sample_at_least(_SAMPLE)
 
     async def after_look(self, watch: Watch) -> bool:
@@ -199,7 +199,7 @@ class ExtraMeets:
         return False
 
     def _for_moved(self, watch: Watch) -> list[Meet]:
-        # In a large cluster this costs too much in each round: the next plan finds links that are lost later.
+        # In a large cluster this is too expensive for every round. The next plan finds links lost later.
         lost = moved_meets(self._nodes, watch.views) if self._moved or watch.small else ()
         self._moved = bool(lost)
         return self._sent.rested(lost, PAIR_SECONDS if watch.small else _LARGE_PAIR_SECONDS) if lost else []
@@ -210,14 +210,14 @@ class ExtraMeets:
         views, verdict = watch.views, watch.verdict
         if not self._connected:
             self._connected = len(connected_groups(views)) == 1
-            # The planned MEETs are still making links, and extra ones would cut off their handshakes.
+            # The planned MEETs are still forming links, and extra MEETs would abort their handshakes.
             self._sent.let_rest((peer, name) for name in self._joining for peer in views if peer != name)
-        # Extra MEETs bring newcomers the slots sooner. Valkey is fast without them, and would cut links.
+        # Extra MEETs teach newcomers the slots sooner. Valkey is fast without them, and would drop links.
         if self._connected or all(view.kind == "redis" for view in views.values()):
             resting = self._sent.resting()
             attaching = {step.node: step.primary for step in self._attaching.pending}
             for meet in newcomer_meets(self._nodes, self._joining, verdict, views, attaching, resting):
                 health, receiver = verdict.nodes[meet.peer], views[meet.peer]
-                # In a large cluster the view of a peer may be old, but the number of nodes it knows is new.
+                # In a large cluster, a peer's view may be stale, but its count of known nodes is current.
                 if watch.small or meet.node not in health.unseen or receiver.known < len(self._nodes):
                     yield meet

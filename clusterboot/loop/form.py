@@ -1,4 +1,4 @@
-"""Forming a cluster: send the plan and follow it until Ready; if there is no progress any more, plan again.
+"""Forms a cluster: sends the plan, follows it until the cluster is Ready, and replans if progress stalls.
 
 The caller sets the time limit.
 """
@@ -24,7 +24,7 @@ from clusterboot.wording import count
 async def form(run: Run, goal: Goal) -> Goal:
     """Send the missing steps and follow them until the goal is reached.
 
-    Raises the problems that forbid to continue, and OutOfTime once only the user can correct what is left.
+    Raises the problems that block the run, or OutOfTime once only the user can fix the remaining problems.
     """
     boost, skipped = run.boost, no_boost(run, goal)
     if skipped is None:
@@ -48,15 +48,15 @@ async def form(run: Run, goal: Goal) -> Goal:
             await run.actor.send(meets, views, again=again)
         # Sends REPLICATE to each replica as soon as it knows its primary.
         followed = await follow(run, goal, wait, newcomers, standstill)
-        # A member may have got a clone since the first look. New nodes have young links, and no clones.
+        # A clone of a member may have appeared since the first look. New nodes have new links and no clones.
         doubtful = members and followed != "changed"
         if doubtful and (clones := await find_clones(run.fleet, run.topology, run.views.only(members))):
             raise from_problems(during_run({}, views, clones, acted=bool(run.actor.done)))
         if followed == "ready":
             run.follow(goal._replace(views=run.views))
             return goal._replace(views=run.views, plan=Plan((), goal.plan.groups))
-        # Steps without effect after the lifetime of a handshake were lost. Or roles have changed, or a node
-        # is back and may have been replaced. In each case, look at everything again.
+        # Steps that have had no effect within a handshake's lifetime were lost. Otherwise, roles have changed
+        # or a node is back and may have been replaced. In all cases, do another full look.
         stuck = followed == "stuck"
         if not stuck:
             standstill = Standstill(run, wait)
@@ -64,14 +64,14 @@ async def form(run: Run, goal: Goal) -> Goal:
         restarted = restarted_since(views, goal.views)
         run.meets.forget(restarted)
         await boost.lower_again(restarted.values())
-        # Maybe links are made too slowly, or nodes have just started and take no writes for two seconds.
+        # Links may be forming too slowly, or nodes may have just started and reject writes for two seconds.
         assert run.verdict is not None, "assess has judged"
         eased = await boost.ease() if stuck and not run.verdict.mesh else None
         wait = wait if eased is None else handshake_seconds(eased)
 
 
 def no_boost(run: Run, goal: Goal) -> str | None:
-    """Return why timers may not be lowered, or None if they may be."""
+    """Return why timers must not be lowered, or None if they may be."""
     replicas = not run.mesh_only and any(spot.primary is not None for spot in goal.target.spots.values())
     return why_no_boost(run.topology, goal.views, wanted=run.request.boost, replicas=replicas)
 

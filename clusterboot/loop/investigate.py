@@ -1,10 +1,12 @@
-"""What nodes are asked once more to find out why a cluster is not Ready, mostly within a second.
+"""Extra queries that find out why a cluster is not Ready, usually within a second.
 
-- CLUSTER LINKS: whether a node ever made a connection to a bus port. A TCP connection from here: whether the
-  port takes connections from this machine. tls-cluster: whether the bus of a node speaks TLS.
-- errorstats and commandstats of a primary: whether it refuses replicas. INFO replication: what they wait for.
-- stats and client-output-buffer-limit of a primary: whether syncs start over, and whether that limit is why.
-- commandstats: whether a node has run CLUSTER FORGET or CLUSTER MEET.
+- CLUSTER LINKS shows whether a node ever connected to a bus port. A TCP probe shows whether the port accepts
+  connections from this machine. tls-cluster shows whether a node's bus uses TLS.
+- A primary's errorstats and commandstats show whether it rejects replicas. INFO replication shows what the
+  replicas are waiting for.
+- A primary's stats and client-output-buffer-limit show whether syncs keep restarting, and whether that limit
+  is the cause.
+- commandstats shows whether a node has run CLUSTER FORGET or CLUSTER MEET.
 """
 
 from __future__ import annotations
@@ -45,20 +47,20 @@ from clusterboot.wire.resolve import probe
 T = TypeVar("T")
 
 SECONDS = 1.0
-# Max ports probed and nodes asked: a cluster that lost its network has one cause.
+# Max ports to probe and nodes to query. A sample is enough, because a network outage has a single cause.
 MAX_ASKED = 32
-# Max nodes asked whether they still answer.
+# Max nodes to check for whether they still answer.
 _MAX_SILENT = 500
-# A link is made within two ticks of the servers' own 100 ms cron, a handshake within three.
+# A link is established within two ticks of the server's 100 ms cron, and a handshake within three.
 _LINK_SECONDS = 0.15
-# Full syncs, refused commands and their errors, all since the server has started.
+# Full syncs, rejected commands and their errors, all counted since the server started.
 _COUNTERS = (("INFO", "stats"), ("INFO", "commandstats"), ("INFO", "errorstats"))
-# A replica tries to reach its primary once a second (replicationCron), on a busy machine less often.
+# A replica tries to reach its primary once a second (replicationCron), or less often on a busy host.
 _RETRY_SECONDS = 1.3
-# So much longer than all other answers that of a primary may take which refuses replicas.
+# Extra seconds allowed for checking a primary that rejects replicas.
 _REPLICA_SECONDS = 0.5
-# Looks at what each node lists, and the pause between them as a share of the time: a forgotten node comes and
-# goes about once a second.
+# How many times to read each node's peer list, and the pause between reads as a fraction of the time limit.
+# A forgotten node appears and disappears about once a second.
 _LOOKS, _PAUSE = 4, 0.29
 
 
@@ -72,11 +74,11 @@ async def why(
     seconds: float = SECONDS,
     in_run: bool = False,
 ) -> tuple[Problem, ...]:
-    """Return every reason why the cluster is not Ready, the causes first.
+    """Return every reason why the cluster is not Ready, causes first.
 
-    Takes `seconds` at most, and up to half a second more where a primary has refused replicas. `met` are the
-    pairs for which a MEET was accepted in this run, `handshakes` those that it has seen. `in_run`: they are
-    reasons of `up`, whose last look may be old. Changes nothing and raises nothing.
+    Takes at most `seconds`, plus up to half a second if a primary has rejected replicas. `met` has the pairs
+    whose MEET was accepted in this run, and `handshakes` the handshakes that the run has seen. `in_run` means
+    that the caller is `up`, whose last look may be stale. Changes nothing and never raises.
     """
     end = now() + seconds
     if in_run:
@@ -89,9 +91,9 @@ async def why(
     unsynced = [name for name, _ in findings.out_of_sync()]
     nodes = findings.verdict.nodes.items()
     lacking = {name for name, health in nodes if health.unseen or health.stale or health.handshakes}
-    # The others come last: servers tell each other which nodes were forgotten.
+    # Check the remaining nodes too, but last: servers tell each other which nodes were forgotten.
     doubtful = sorted(here, key=lambda name: name not in lacking) if lacking & here.keys() else []
-    # Another `status` repairs nothing: nodes that have lost each other need a MEET.
+    # Rerunning `status` would repair nothing, because nodes that have lost each other need a MEET.
     evidence = Evidence() if in_run else Evidence(rerun=f"then run '{UP}'")
     inquiry = _Inquiry(fleet, bus, evidence, max(0.1, end - now()))
     for name, view in here.items():
@@ -104,7 +106,7 @@ async def why(
 
 
 async def find_away(fleet: Asker, names: Iterable[str], seconds: float) -> list[Problem]:
-    """Return a problem for each of the first 500 nodes that does not answer any more or is loading data."""
+    """Check the first 500 nodes; return a problem for each that no longer answers or is loading data."""
 
     async def ask(name: str) -> Problem | None:
         try:
@@ -123,13 +125,13 @@ async def find_away(fleet: Asker, names: Iterable[str], seconds: float) -> list[
 
 
 async def replica_buffer(fleet: Asker, primary: str) -> Buffer:
-    """Return what a primary says now about the buffers for its replicas; raises NodeFailed."""
+    """Return the current state of a primary's output buffers for replicas. Raises NodeFailed."""
     limit, stats = await fleet.ask(primary, ("CONFIG", "GET", LIMIT), ("INFO", "stats"))
     return Buffer.of(primary, _fields([stats]), settings(limit).get(LIMIT, ""))
 
 
 class _Inquiry:
-    """Collects `evidence`: about the gaps of `bus`, about replicas, about forgotten nodes."""
+    """Collects `evidence` about the gaps in `bus`, about replicas, and about forgotten nodes."""
 
     def __init__(self, fleet: Asker, bus: BusView, evidence: Evidence, seconds: float) -> None:
         self._fleet = fleet
@@ -140,7 +142,7 @@ class _Inquiry:
         self.evidence = evidence
 
     def questions(self, unsynced: Iterable[str], doubtful: Sequence[str]) -> Iterator[Awaitable[None]]:
-        """Yield what is to be asked, all at the same time; none of it raises NodeFailed."""
+        """Yield the queries, to be run concurrently. None of them raises NodeFailed."""
         gaps = tuple(self._bus.gaps.values())
         ends = [gap.at for gap in gaps] + [self._bus.endpoint(peer) for _, peer in self._bus.unlisted()]
         ends += [*bus_ends(self._bus), *possible_bus_ends(self._bus)]
@@ -156,12 +158,12 @@ class _Inquiry:
         self.evidence.ports[end] = await probe(*end, self.seconds * 0.8)
 
     async def _wait_for_links(self, name: str) -> None:
-        """Ask a node until all its gaps are closed or have lasted: a link may just be in the making."""
+        """Poll a node until its gaps close or prove persistent, because a link may still be connecting."""
         gaps = [gap for gap in self._bus.gaps.values() if gap.node == name]
 
         async def missing() -> bool:
             await self._links(name)
-            # A port that refuses us or does not answer us will not answer other nodes soon either.
+            # A port that refuses or ignores our connection is not about to answer other nodes either.
             left = [gap for gap in gaps if self.evidence.ports.get(gap.at, "open") == "open"]
             return any((gap.node, gap.peer) not in self.evidence.closed for gap in left)
 
@@ -172,7 +174,7 @@ class _Inquiry:
             info, nodes, links, tls = await self._fleet.ask(
                 name, CLUSTER_INFO, CLUSTER_NODES, CLUSTER_LINKS, ("CONFIG", "GET", "tls-cluster")
             )
-            # A server that was built without TLS has no such setting, and replies with an empty list.
+            # A server built without TLS has no such setting and replies with an empty list.
             if isinstance(tls, list):
                 self.evidence.tls[name] = len(tls) == 2 and tls[1] == "yes"
             lines = parse_nodes(text(nodes))
@@ -193,7 +195,7 @@ class _Inquiry:
             self.evidence.links[name] = made
 
     async def _replica(self, name: str, primary: str | None) -> None:
-        """Ask a replica and its primary until it syncs or waits for that: it may be about to ask for it."""
+        """Poll a replica and its primary until a sync is running or queued; it may be about to start."""
         replication = self.evidence.replication
 
         async def idle() -> bool:
@@ -211,7 +213,7 @@ class _Inquiry:
             await until(idle, _RETRY_SECONDS, _LINK_SECONDS)
 
     async def _primary(self, name: str) -> None:
-        """Ask a primary about its replicas, and what it refuses them and which syncs begin meanwhile."""
+        """Watch a primary to see which requests from replicas it rejects and how many syncs start."""
         with suppress(NodeFailed):
             until = now() + _RETRY_SECONDS
             delay, saves, *counters = await self._fleet.ask(
@@ -225,21 +227,21 @@ class _Inquiry:
             before = _fields(counters)
             await self._watch_syncs(name, until)
             later = _fields(await self._fleet.ask(name, *_COUNTERS))
-            # What was refused before may be corrected by now.
+            # The cause of earlier rejections may have been fixed, so wait for a new one.
             while now() < until and any(0 != of(before) == of(later) for of in (_refused, _rejected)):
                 await asyncio.sleep(0.1)
                 later = _fields(await self._fleet.ask(name, *_COUNTERS))
             if _rejected(later) > _rejected(before):
                 self.evidence.rejecting.add(name)
             if _refused(later) > _refused(before):
-                # Where CONFIG is refused to clusterboot, NOPERM counts that.
+                # If clusterboot may not run CONFIG, its own attempts increase NOPERM.
                 kinds = ("WRONGPASS", *(["NOPERM"] if isinstance(delay, list) else []), "NOAUTH")
                 errors = {kind: f"errorstat_{kind}" for kind in kinds}
                 grown = (kind for kind, error in errors.items() if before.get(error) != later.get(error))
                 self.evidence.denied[name] = next(grown, "")
 
     async def _watch_syncs(self, name: str, end: float) -> None:
-        """Count the syncs that begin at a primary; until `end` if a buffer there has ever overflowed."""
+        """Count the syncs that start on a primary. If a buffer has ever overflowed, watch until `end`."""
         first, pause = await replica_buffer(self._fleet, name), self.seconds * 0.7
         while True:
             await asyncio.sleep(pause)
@@ -250,7 +252,7 @@ class _Inquiry:
                 return
 
     async def _find_forgotten(self, names: Sequence[str]) -> None:
-        """Find out which nodes have run a CLUSTER FORGET, and if any, which are listed and dropped again."""
+        """Find the nodes that have run CLUSTER FORGET and, if any, the peers that are being dropped."""
         await asyncio.gather(*map(self._forgot, names))
         if not self.evidence.forgot:
             return
@@ -261,7 +263,7 @@ class _Inquiry:
 
     async def _forgot(self, name: str) -> None:
         view = self._views[name]
-        # Redis 6.2 does not count subcommands, but it sends a MEET only when it is told to.
+        # Redis 6.2 does not count subcommands, but it sends a MEET only on command.
         if view.version.major == 6 and "cluster_stats_messages_meet_sent" in view.cluster:
             self.evidence.met.add(name)
         with suppress(NodeFailed):
@@ -273,7 +275,7 @@ class _Inquiry:
                     nodes.add(name)
 
     async def _dropped(self, name: str, listed: set[str]) -> None:
-        """Note which nodes a node has dropped since the last look; `listed` becomes what it lists now."""
+        """Record the peers that a node has dropped since the last look, and update `listed`."""
         with suppress(NodeFailed, ValueError):
             (nodes,) = await self._fleet.ask(name, CLUSTER_NODES)
             current = {line.id for line in parse_nodes(text(nodes))}
@@ -288,19 +290,19 @@ def _first(values: Iterable[T]) -> list[T]:
 
 
 def _fields(replies: Iterable[Reply]) -> dict[str, str]:
-    """Return the fields of several sections of INFO."""
+    """Return the fields of several INFO sections."""
     return parse_fields("\n".join(map(text, replies)))
 
 
 def _rejected(counters: Mapping[str, str]) -> int:
-    """Return how many connections a primary has rejected, because of maxclients or protected-mode."""
+    """Return how many connections a primary has rejected because of maxclients or protected-mode."""
     return number(counters.get("rejected_connections", ""))
 
 
 def _refused(counters: Mapping[str, str]) -> int:
-    """Return how many commands of replicas a primary has refused.
+    """Return how many commands from replicas a primary has rejected.
 
-    Errors alone do not tell: each replica sends PING before it logs in, which counts as NOAUTH.
+    Error counts alone are misleading: every replica sends PING before it logs in, which counts as NOAUTH.
     """
     calls = (counters.get(f"cmdstat_{command}", "") for command in ("replconf", "psync"))
     return sum(number(line.partition("rejected_calls=")[2].partition(",")[0]) for line in calls)

@@ -1,4 +1,4 @@
-"""Which nodes have which keys: replicas that have lost their primary, and two copies of one shard."""
+"""Finds out which nodes have which keys, for replicas that lost their primary and for duplicated shards."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from clusterboot.nodes.waiting_replicas import ran_on
 from clusterboot.wire.ask import Asker, ask_or_raise
 from clusterboot.wire.replies import Command, words
 
-# How many replicas are compared at once. After a restart of a large cluster, many are out of sync.
+# Max replicas compared concurrently. After a large cluster restarts, many are out of sync.
 _COMPARED_AT_ONCE = 64
-# A node that got the slots of a replica without the keys has at most this share of them.
+# A node that took over a replica's slots without the data has at most this fraction of the replica's keys.
 _FEW = 0.1
-# Max slots whose keys are counted, slots whose keys are compared (those with the fewest), and keys of each.
+# Max slots to count keys in, max slots to compare (those with the fewest keys), and max keys per slot.
 _MAX_SLOTS, _SAMPLE, _MAX_KEYS = 2000, 8, 5000
-# Two nodes are copies if one has at least this share of the other's keys: clients may have added some since.
+# Two nodes are copies if one has at least this fraction of the other's keys. Clients may have added more.
 _MOST = 0.6
 
 
 async def with_shard_keys(fleet: Asker, views: Views) -> Views:
-    """Return the views with `shard_keys`: how many keys a replica has of its shard that its primary lacks.
+    """Return the views with `shard_keys` set: how many of the shard's keys a replica has but not its primary.
 
-    Its other keys do not count: the replica may just have come from another shard.
+    Keys in other slots do not count, because the replica may have just come from another shard.
     """
     gate = asyncio.Semaphore(_COMPARED_AT_ONCE)
 
@@ -43,14 +43,14 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
             except NodeFailed as failed:
                 if source is not None:
                     return replace(view, unchecked=failed.problems[0].message)
-                return replace(view, shard_keys=view.keys)  # all of them count, since none may be given up
+                return replace(view, shard_keys=view.keys)  # count all keys, because none may be lost
 
     doubtful = []
     for view in views.values():
         primary = view.knows(view.me.primary or "")
         if primary is None or not view.keys:
             continue
-        # Another node may answer at the address of its primary. The replica copies that one as well.
+        # A different node may answer at the primary's address. The replica would sync from that node as well.
         dialled = (other for other in views.values() if dials(view, other))
         source = views.get(views.names.get(primary.id, "")) or next(dialled, None)
         if source is None:
@@ -63,9 +63,9 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
 
 
 async def _compared(fleet: Asker, view: View, source: View, slots: list[int]) -> View:
-    """Return the view of a replica with the number of its keys that `source`, which it copies, lacks.
+    """Return a replica's view with the number of its keys that are missing on `source`, its sync source.
 
-    Raises NodeFailed when either node does not answer or refuses.
+    Raises NodeFailed if either node does not answer or refuses.
     """
     counts = await key_counts(fleet, view, slots)
     if not any(counts):
@@ -81,12 +81,12 @@ async def _compared(fleet: Asker, view: View, source: View, slots: list[int]) ->
         return replace(view, given_away=missing)
     volatile = view.info.get("db0", "").partition("expires=")[2].partition(",")[0]
     if source.keys and missing <= number(volatile):
-        missing = 0  # a server does not load expired keys, and a replica keeps them
+        missing = 0  # a server skips expired keys when it loads its data, but a replica keeps them
     return replace(view, shard_keys=missing)
 
 
 async def key_counts(fleet: Asker, view: View, slots: Iterable[int]) -> list[int]:
-    """Return the number of keys in each of `slots`; NodeFailed when the node does not answer or refuses."""
+    """Return the number of keys in each of `slots`. Raises NodeFailed if the node is silent or refuses."""
     counts = [*map(_count, slots)]
     keys = [0] * len(counts)
     for database in (database for database, size in view.databases.items() if size):
@@ -96,24 +96,24 @@ async def key_counts(fleet: Asker, view: View, slots: Iterable[int]) -> list[int
 
 
 def in_database(database: int, *commands: Command) -> tuple[Command, ...]:
-    """Return `commands` so that they run in one database; afterwards the connection uses 0 again."""
+    """Wrap `commands` so that they run in `database` and leave the connection in database 0."""
     return (("SELECT", str(database)), *commands, ("SELECT", "0")) if database else commands
 
 
 async def with_copies(fleet: Asker, views: Views) -> Views:
-    """Return the views with `copy_of` for nodes that know no other node, and have the same keys as another.
+    """Return the views with `copy_of` set for isolated nodes that have the same keys as another node.
 
-    That happens when nodes have lost their nodes.conf: each claims the slots of its keys, replicas too. The
-    original is the node with more keys, or a node that serves in a cluster.
+    This happens when nodes lose their nodes.conf: every node, even a replica, then claims the slots of its
+    keys. The original is the node that is part of a cluster, or else the node with more keys.
     """
     compared = dict(views)
 
     async def compare(view: View, other: View) -> None:
-        with suppress(NodeFailed):  # then both keep these slots, and are not joined
+        with suppress(NodeFailed):  # on failure, both nodes keep these slots and are not joined
             if await _alike(fleet, view, other, view.me.slots & other.me.slots):
                 compared[view.name] = replace(view, copy_of=other.name)
 
-    # The first of these that has slots of another one is the original.
+    # Among nodes with overlapping slots, the first in this order is the original.
     primaries = [view for view in views.primaries if view.keys]
     primaries.sort(key=lambda view: (len(view.peers) > 1, view.keys), reverse=True)
     pairs = []
@@ -126,9 +126,9 @@ async def with_copies(fleet: Asker, views: Views) -> Views:
 
 
 async def _alike(fleet: Asker, view: View, other: View, slots: Iterable[int]) -> bool | None:
-    """Return whether either node has most keys of the other, by a sample; None if `view` has no keys.
+    """Return whether either node has most of the other's keys, based on a sample; None if `view` has none.
 
-    Raises NodeFailed when either node does not answer or refuses.
+    Raises NodeFailed if either node does not answer or refuses.
     """
     slots = [*slots]
     share, share_of_other = [await _share(fleet, *pair, slots) for pair in ((view, other), (other, view))]
@@ -138,7 +138,7 @@ async def _alike(fleet: Asker, view: View, other: View, slots: Iterable[int]) ->
 
 
 async def _share(fleet: Asker, view: View, other: View, slots: list[int]) -> float | None:
-    """Return the share of the keys of `view` that `other` has too; None without keys. Raises as `_alike`."""
+    """Return the fraction of `view`'s keys that `other` also has (None: no keys). Raises like `_alike`."""
     counted = slots[:: max(1, len(slots) // _MAX_SLOTS)]
     counts = zip(counted, await ask_or_raise(fleet, view.name, *map(_count, counted)), strict=True)
     sample = sorted((keys, slot) for slot, keys in counts if isinstance(keys, int) and keys)[:_SAMPLE]
@@ -146,15 +146,15 @@ async def _share(fleet: Asker, view: View, other: View, slots: list[int]) -> flo
     total, same = 0, 0.0
     for (_, keys), (size, other_keys) in zip(*listed, strict=True):
         total += len(keys)
-        # Servers list keys in any order. Of more than _MAX_KEYS, a node lists only a part: scale it up.
+        # Servers list keys in arbitrary order. Above _MAX_KEYS the list is partial, so scale up the overlap.
         same += min(len(keys), len(keys & other_keys) * max(1, size / (len(other_keys) or 1)))
     return same / total if total else None
 
 
 async def _keys(fleet: Asker, view: View, slots: Iterable[int]) -> list[tuple[int, set[str]]]:
-    """Return for each of `slots` how many keys a node has there, and at most _MAX_KEYS of them."""
+    """Return a node's key count and up to _MAX_KEYS keys for each of `slots`."""
     listed = []
-    for slot in slots:  # one after the other, since the replies to one request may not exceed MAX_BYTES
+    for slot in slots:  # one at a time, because the replies to one request must not exceed MAX_BYTES
         listing = ("CLUSTER", "GETKEYSINSLOT", str(slot), str(_MAX_KEYS))
         size, keys = await ask_or_raise(fleet, view.name, _count(slot), listing)
         listed.append((number(str(size)), set(words(keys))))
@@ -166,10 +166,10 @@ def _count(slot: int) -> Command:
 
 
 async def home_shards(fleet: Asker, views: Views) -> dict[str, str]:
-    """Return, for replicas that follow another shard than that of their keys, the id of the right primary.
+    """Return the ID of the right primary for each replica that follows one shard but has another's keys.
 
-    A replica migrates to a primary that has lost its own, and keeps its keys while the copy is held. Raises
-    NodeFailed when a node does not answer or refuses.
+    A replica migrates to a primary that has lost its replicas, and keeps its keys while the sync is on hold.
+    Raises NodeFailed if a node does not answer or refuses.
     """
     homes = {}
     for view in (view for view in views.values() if view.me.replica and view.keys and not view.in_sync):
@@ -180,10 +180,10 @@ async def home_shards(fleet: Asker, views: Views) -> dict[str, str]:
 
 
 async def losing(fleet: Asker, members: Views, strangers: Views) -> tuple[str, ...]:
-    """Return the nodes that lose their keys to the other cluster, after a CLUSTER MEET between two clusters.
+    """Return the nodes that will lose their keys after a CLUSTER MEET has merged two clusters.
 
-    Such a node copies a node of the other cluster, or has the same slots as one, and their keys differ.
-    Raises NodeFailed if none is found, and a node does not answer or refuses.
+    Such a node syncs from a node of the other cluster, or has the same slots as one, and their keys differ.
+    Raises NodeFailed if no such node is found and a node does not answer or refuses.
     """
     pairs = []
     for side, opposite in ((members, strangers), (strangers, members)):

@@ -1,14 +1,14 @@
-"""At most one run moves slots or restarts nodes of a cluster at a time, without writing anything.
+"""A lock that lets only one run at a time move slots or restart nodes in a cluster. It writes no data.
 
-Runs see each other by the names of their connections: each run sets its own with CLIENT SETNAME, and CLIENT
-LIST shows those of all runs. A run says that it wants to move slots, looks at the list, says that it moves
-them, and looks again. It continues only if no other run comes first. Of two runs, the one that connected
-first sets its second name after the other one has looked, and so sees that the other one moves. A name lasts
-as long as its connection, so a killed run leaves none.
+Runs detect each other through connection names: each run sets its name with CLIENT SETNAME, and CLIENT LIST
+shows the names of all runs. A run announces that it wants to move slots, checks the list, announces that it
+is moving them, and checks again. It continues only if no other run has priority. If the run that connected
+first sets its second name after the other run's check, it sees that the other run is moving slots. A name
+lasts only as long as its connection, so a killed run leaves nothing behind.
 
-A server closes connections that are idle for its `timeout`, and forgets all names when it restarts. So a run
-checks its name all the time and sets it again where it is missing. Its name on a single node is enough to
-exclude all other runs.
+A server closes connections that are idle for longer than its `timeout`, and forgets all names on restart. So
+a run keeps checking its name, and sets it again wherever it is missing. Holding the name on a single node
+excludes all other runs.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from clusterboot.wire.ask import Asker, ask_or_raise, text
 from clusterboot.wire.replies import Command, Filtered
 from clusterboot.wording import join_words
 
-# The members with the lowest ids decide: more than one, since one may restart or leave in the middle.
+# The members with the lowest IDs arbitrate. Several are used, because one may restart or leave mid-run.
 _ARBITERS = 3
-# How often a run looks again while it sees another one, which may be giving up, and the seconds in between.
+# How many times a run checks while it sees a rival, which may be backing off, and the seconds between checks.
 _LOOKS, _PAUSE = 3, 0.1
-# Seconds between two questions for the name. Servers count idle time in whole seconds, from 1 on.
+# Seconds between checks of the name. Servers count idle time in whole seconds, so `timeout` is at least 1.
 _BEAT = 0.5
 
 _PREFIX = "clusterboot"
@@ -40,7 +40,7 @@ Warn = Callable[[Iterable[Problem]], None]
 
 
 class Client(NamedTuple):
-    """A connection of a run, with the `state` and `token` in its name; `age` and `idle` are in seconds."""
+    """A run's connection, with the `state` and `token` from its name; `age` and `idle` are in seconds."""
 
     id: int
     address: str
@@ -51,7 +51,7 @@ class Client(NamedTuple):
 
 
 def parse_clients(reply: str) -> tuple[Client, ...]:
-    """Return the connections of runs of clusterboot among those of CLIENT LIST."""
+    """Return the connections in a CLIENT LIST reply that belong to clusterboot runs."""
     clients = []
     for line in reply.splitlines():
         fields = dict(field.split("=", 1) for field in line.split(" ") if "=" in field)
@@ -62,9 +62,9 @@ def parse_clients(reply: str) -> tuple[Client, ...]:
 
 
 def rivals(clients: Sequence[Client], token: str, state: State) -> list[Client]:
-    """Return the clients that come first: those that connected earlier, and in `wants` all that move slots.
+    """Return the clients with priority: those that connected earlier and, in `wants`, any that move slots.
 
-    Ids grow with every connection, so two runs never give way to each other in the same look.
+    Client IDs increase with every connection, so two runs never yield to each other in the same check.
     """
     first = min((client.id for client in clients if client.token == token), default=0)
     others = [client for client in clients if client.token != token]
@@ -72,7 +72,7 @@ def rivals(clients: Sequence[Client], token: str, state: State) -> list[Client]:
 
 
 class Lock:
-    """Excludes other runs. `waited`: it had to wait for another run, which may have moved slots."""
+    """Excludes other runs. `waited` means that it had to wait for another run, which may have moved slots."""
 
     def __init__(self, fleet: Asker, views: Views, warn: Warn, leaving: Collection[str] = ()) -> None:
         self._fleet = fleet
@@ -83,39 +83,39 @@ class Lock:
         self.waited = False
 
     async def acquire(self) -> None:
-        """Exclude other runs; raises Refused if one is at work, NodeFailed when a node is away."""
+        """Take the lock. Raises Refused if another run is active, and NodeFailed if a node is away."""
         for node in self.nodes:
             if not await self._acquire(node):
-                # The nodes before it have the name: other runs see this one, if not the other way round.
+                # The earlier nodes have the name, so other runs see this run even if it cannot see them.
                 self.nodes = self.nodes[: self.nodes.index(node)]
                 break
-        # While the name was missing on one node and set again, it may have been lost on the others.
+        # While the name was being set again on one node, it may have been lost on the other nodes.
         if (running := await _who_moves(self._fleet, self.nodes, self.token)) is not None:
             raise Refused(running)
 
     async def keep(self) -> None:
-        """Set the name again where it is missing; raises Refused if another run is at work by now."""
+        """Set the name again wherever it is missing. Raises Refused if another run has become active."""
         async with self._taking:
             nodes = self.nodes
             named = dict(zip(nodes, await asyncio.gather(*map(self._is_named, nodes)), strict=True))
             if not any(named.values()):
                 await self.acquire()
                 return
-            # Another run that has started in the meantime is refused by the nodes that still have the name.
+            # A run that started in the meantime is refused because some nodes still have the name.
             for node in (node for node, is_named in named.items() if not is_named):
                 with suppress(NodeFailed):  # it may be restarting
                     await self._fleet.ask(node, self._name("moves"))
 
     def descriptors(self) -> list[int]:
-        """Return those of the named connections: a name lasts while any process has its connection open."""
+        """Return the named connections' file descriptors. A name lasts while any process keeps one open."""
         return self._fleet.descriptors()
 
     async def beat(self, node: str) -> None:
-        """Keep the name on a node until cancelled; raises Refused if another run is at work by now."""
+        """Keep the name on a node until canceled. Raises Refused if another run has become active."""
         while True:
             await asyncio.sleep(_BEAT)
             if not await self._is_named(node):
-                with suppress(NodeFailed):  # no node can tell at this moment
+                with suppress(NodeFailed):  # the nodes cannot be checked right now
                     await self.keep()
 
     async def _is_named(self, node: str) -> bool:
@@ -126,7 +126,7 @@ class Lock:
         return name == self._name("moves")[-1]
 
     async def _acquire(self, node: str) -> bool:
-        """Set the name on one node; returns False, after a warning, if its user may not list connections."""
+        """Set the name on one node. If the user may not list connections, warn and return False."""
         for state in ("wants", "moves"):
             for look in range(_LOOKS):
                 clients = await self._set_name(node, state)
@@ -142,7 +142,7 @@ class Lock:
         return True
 
     async def _running(self, node: str, rival: Client) -> Problem:
-        """Return the refusal for the run of `rival`, which mostly has connections to all these nodes."""
+        """Return the refusal for the run behind `rival`, which is usually connected to all these nodes."""
         clients = {node: rival}
         with suppress(NodeFailed):
             for name, client in await _connected(self._fleet, self.nodes):
@@ -151,16 +151,14 @@ class Lock:
         return _refusal(clients)
 
     async def _set_name(self, node: str, state: State) -> tuple[Client, ...] | None:
-        """Set the name on a node; returns the clients of all runs there, None after a warning if hidden."""
+        """Set the name on a node and return all runs' clients. If that is forbidden, warn and return None."""
         try:
             _, listed = await ask_or_raise(self._fleet, node, self._name(state), _LIST)
         except NodeFailed as failed:
             [problem] = failed.problems
             if problem.cause not in Cause.FORBIDDEN:
                 raise
-            message = (
-                f"another 'clusterboot up --rebalance' on this cluster would not be seen: {problem.message}"
-            )
+            message = f"cannot detect another 'clusterboot up --rebalance' on this cluster: {problem.message}"
             self._warn([warning("rebalance-unseen", message, problem.node, **problem.remedy)])
             return None
         return parse_clients(text(listed))
@@ -173,13 +171,13 @@ class Lock:
 async def hold(
     fleet: Asker, views: Views, warn: Warn = lambda problems: None, leaving: Collection[str] = ()
 ) -> AsyncIterator[Lock]:
-    """Exclude other runs that move slots or restart nodes of the cluster within the block.
+    """Prevent other runs from moving slots or restarting nodes in the cluster while the block runs.
 
-    `leaving` are the names of the members that this run retires. Raises Refused (`rebalance-running`) if
-    another run is at work; if one appears later, the block is cancelled too. Where a user may not list
-    connections, the run continues after a warning.
+    `leaving` names the members that this run retires. Raises Refused (`rebalance-running`) if another run is
+    active. If one appears later, the block is canceled with the same error. If the user may not list
+    connections, the run continues with a warning.
     """
-    # Separate connections: one that is given up in the middle of an answer is closed, and loses its name.
+    # Use separate connections, because a connection that is abandoned mid-reply is closed and loses its name.
     with fleet.apart() as apart:
         lock = Lock(apart, views, warn, leaving)
         await lock.acquire()
@@ -189,7 +187,7 @@ async def hold(
 
 @asynccontextmanager
 async def _beating(lock: Lock) -> AsyncIterator[None]:
-    """Keep the name on all nodes within the block, which is cancelled when another run has taken over."""
+    """Keep the name on all nodes while the block runs, and cancel the block if another run takes over."""
     block = asyncio.current_task()
     lost: list[Refused] = []
     assert block is not None, "this is part of a task"
@@ -206,7 +204,7 @@ async def _beating(lock: Lock) -> AsyncIterator[None]:
     try:
         yield
     except BaseException as ended:
-        # A signal may have come as well: then the block was cancelled twice.
+        # If a signal also arrived, the block was canceled twice.
         if lost and not block.uncancel():
             # The block may have left settings that it could not restore.
             raise Refused(*lost[0].problems, *getattr(ended, "problems", ())) from None
@@ -217,33 +215,33 @@ async def _beating(lock: Lock) -> AsyncIterator[None]:
 
 
 async def find_other_run(fleet: Asker, views: Views, own: Lock | None = None) -> Problem | None:
-    """Return the refusal if a run other than `own` moves slots or restarts nodes; None if none is seen.
+    """Return the refusal if a run other than `own` is moving slots or restarting nodes, otherwise None.
 
-    The settings that such a run holds, and its jobs, are not leftovers.
+    Such a run's held settings and jobs are not leftovers.
     """
     return await _who_moves(fleet, _arbiters(views), "" if own is None else own.token)
 
 
 async def _who_moves(fleet: Asker, nodes: Sequence[str], token: str) -> Problem | None:
-    """Return the refusal if any of `nodes` lists a run that moves, other than the one of `token`."""
+    """Return the refusal if any of `nodes` lists a run in state `moves` whose token is not `token`."""
     others = [(name, client) for name, client in await _connected(fleet, nodes) if client.token != token]
     moving = next((client.token for _, client in others if client.state == "moves"), None)
     return _refusal({name: client for name, client in others if client.token == moving}) if moving else None
 
 
 async def _connected(fleet: Asker, nodes: Sequence[str]) -> list[tuple[str, Client]]:
-    """Return the connections of all runs to `nodes`, each with the name of its node."""
+    """Return all runs' connections to `nodes`, each with the name of its node."""
     replies = await asyncio.gather(*(fleet.ask(name, _LIST) for name in nodes))
     lists = zip(nodes, replies, strict=True)
     return [(name, client) for name, [reply] in lists for client in parse_clients(text(reply))]
 
 
 def _arbiters(views: Views, leaving: Collection[str] = ()) -> list[str]:
-    """Return the nodes on which runs exclude each other, in the order in which every run takes them.
+    """Return the nodes that hold the lock, in the order in which every run acquires them.
 
-    Some of the lowest ids may belong to new nodes, which other runs know only once they have joined, or to
-    leaving ones, which other runs do not know once they are forgotten. So the lowest ids of the members and
-    of the staying nodes count too.
+    The lowest IDs may belong to new nodes, which other runs do not know until they have joined, or to
+    retiring nodes, which other runs no longer know once they are forgotten. So the lowest IDs among the
+    members, and among the nodes that stay, are included as well.
     """
     nodes = sorted(views, key=lambda name: views[name].id)
     members = [name for name in nodes if len(views[name].peers) > 1]
@@ -253,10 +251,10 @@ def _arbiters(views: Views, leaving: Collection[str] = ()) -> list[str]:
 
 
 def _refusal(clients: Mapping[str, Client]) -> Problem:
-    """Return the refusal for another run at work, by its connection to each node."""
+    """Return the refusal for another active run, given its connection to each node."""
     node, client = next(iter(clients.items()))
     kill = join_words([f"'CLIENT KILL ID {rival.id}' on {name}" for name, rival in clients.items()])
-    seen = f"from {client.address}, connected to {node} for {client.age} s, last heard of {client.idle} s ago"
-    message = f"another 'clusterboot up --rebalance' or 'roll' is at work: {seen}."
-    hint = f"let it end first; if its machine is gone, run {kill}"
+    seen = f"from {client.address} (connected to {node} for {client.age} s, idle for {client.idle} s)"
+    message = f"another 'clusterboot up --rebalance' or 'roll' is running {seen}."
+    hint = f"wait for it to finish; if its machine is gone, run {kill}"
     return refusal("rebalance-running", message, node, hint=hint)

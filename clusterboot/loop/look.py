@@ -1,6 +1,6 @@
-"""Looking at nodes, and waiting for those that cannot be used yet.
+"""Polls the nodes, and waits for those that are not usable yet.
 
-Everything looks at nodes with `look_at`, except for a cluster that is forming: see `watch`.
+All polling goes through `look_at`, except while a cluster is forming (see `watch`).
 """
 
 from __future__ import annotations
@@ -23,37 +23,37 @@ from clusterboot.wire.ask import CLUSTER_NODES, GREETING, Asker, ask_all, now, t
 from clusterboot.wire.replies import Rejected, no_permission, slow
 from clusterboot.wording import duration, shortened
 
-# Max full replies under way at once, which bounds memory: a reply of 1,000 lines is 110 kB.
+# Max full replies in flight. This limits memory use: a reply of 1,000 lines is 110 kB.
 MAX_FULL_REPLIES = 32
 _MAX_FIRST_REPLIES = 512
-# Max seconds for asking which nodes do not answer the pings of others.
+# Max seconds to find out which nodes do not answer their peers' pings.
 _PINGS_SECONDS = 0.3
 
-# What the progress says of each cause in Cause.MAY_PASS.
+# The progress text for each cause in Cause.MAY_PASS.
 _WAITING_BECAUSE = {
-    Cause.UNRESOLVED: "name does not resolve",
+    Cause.UNRESOLVED: "hostname does not resolve",
     Cause.NOT_LISTENING: "connection refused",
     Cause.TIMED_OUT: "no answer",
     Cause.NO_ROUTE: "unreachable",
     Cause.SILENT: "no answer",
-    Cause.HUNG_UP: "closes connections",  # a proxy without a server behind it
-    Cause.NO_TLS: "no TLS handshake",  # a process that is stopped does not answer it either
+    Cause.HUNG_UP: "connection closed",  # a proxy with no server behind it
+    Cause.NO_TLS: "no TLS handshake",  # a suspended process does not answer the handshake either
     Cause.TOO_MANY_CLIENTS: "too many clients",
-    Cause.BUSY: "runs a script",
+    Cause.BUSY: "running a script",
     Cause.LOADING: "loading data",
 }
-# The pause before a node is asked again, in seconds, and how often all together are asked.
+# Min seconds before a node is retried, and max retries per second across all nodes.
 _MIN_PAUSE, _MAX_ASKS_PER_SECOND = 0.25, 100
-# The progress changes at most this often, in seconds.
+# Min seconds between progress updates.
 _PROGRESS_SECONDS = 1.0
-# The share of the time limit that waiting leaves for the last look, up to this many seconds.
+# The fraction of the time limit that is reserved for the last look, and its maximum in seconds.
 _LOOK_SHARE, _MAX_LOOK_SECONDS = 0.2, 5.0
 
 
 class Look(NamedTuple):
-    """One look at all nodes: a view of each that answered, the problem of each that did not.
+    """One poll of all nodes: a view for each node that answered, and a problem for each that did not.
 
-    `seconds` is how long each node took for all its answers, including connecting.
+    `seconds` is how long each node took to send all its replies, including the time to connect.
     """
 
     views: Views
@@ -62,14 +62,14 @@ class Look(NamedTuple):
 
     @property
     def all(self) -> Views:
-        """The views; NodeFailed with every node that is away."""
+        """The views. Raises NodeFailed, with a problem per node, if any node is away."""
         if self.away:
             raise NodeFailed(*self.away.values())
         return self.views
 
 
 def end_of_waiting(wait: float, until: float) -> float:
-    """Return when waiting ends: after `wait` seconds, or earlier to leave time for a look before `until`."""
+    """Return when to stop waiting: after `wait` seconds, or sooner to fit in a look before `until`."""
     start = now()
     return min(start + wait, until - min(_LOOK_SHARE * (until - start), _MAX_LOOK_SECONDS))
 
@@ -83,20 +83,20 @@ async def look_at(
     report: Reporter = lambda event: None,
     meanwhile: Callable[[Views], Awaitable[None]] | None = None,
 ) -> Look:
-    """Look at all nodes at once; with `wait`, first wait up to that many seconds until all can be used.
+    """Poll all nodes concurrently. With `wait`, first wait up to that many seconds for all to be usable.
 
-    A node that fails, is loading its data or has not answered everything by `until` (loop time) is `away`.
+    A node is `away` if it fails, is loading its data, or has not sent all replies by `until` (loop time).
 
-    While it waits, only the nodes that are away are asked again, each on its own, so that a slow one does not
-    delay the others. Waiting stops at once when a problem does not clear on its own or keys are being lost,
-    and shortly before `until`. `meanwhile` is called with the views of the nodes that answer, and again
-    whenever there are more.
+    During the wait, only nodes that are away are retried, independently, so that a slow node does not delay
+    the rest. The wait ends shortly before `until`, or immediately if a problem is not temporary or keys are
+    being lost. `meanwhile` is called with the views of the nodes that answer, and again whenever more nodes
+    answer.
     """
     names, start = tuple(names), now()
     end = end_of_waiting(wait, inf if until is None else until)
     away: dict[str, Problem] = {}
     while True:
-        # Nodes that answered before are asked again too: waiting may have taken minutes.
+        # Poll the nodes that answered earlier as well, because the wait may have lasted minutes.
         look = await _look_once(fleet, [name for name in names if name not in away], until)
         away |= look.away
         if meanwhile and away and _passing(away):
@@ -118,7 +118,7 @@ async def look_at(
 async def _wait(
     fleet: Asker, away: Mapping[str, Problem], report: Reporter, end: float
 ) -> dict[str, Problem]:
-    """Wait until more nodes can be used, one has a problem that does not pass, or `end`.
+    """Wait until another node is usable, a node has a persistent problem, or `end` is reached.
 
     Returns the problems of the nodes that are still away.
     """
@@ -153,7 +153,7 @@ def _passing(away: Mapping[str, Problem]) -> bool:
 
 
 def waiting_for(away: Mapping[str, Problem]) -> Note:
-    """Return what the progress says: "waiting for a and b: connection refused; c: loading data"."""
+    """Return the progress note, such as "waiting for a and b: connection refused; c: loading data"."""
     by_reason = grouped((_WAITING_BECAUSE[problem.cause], name) for name, problem in away.items())
     return Note("waiting for " + "; ".join(f"{shortened(names)}: {why}" for why, names in by_reason.items()))
 
@@ -174,7 +174,7 @@ async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) ->
         except NodeFailed as failed:
             if failed.problems[0].cause is not Cause.NO_PERMISSION:
                 raise
-            # Name every permission that looking needs, not only the first one.
+            # Report every permission that a look needs, not just the first missing one.
             looks = await fleet.ask(name, *GREETING, CLUSTER_NODES)
             denied = [reply for reply in looks if isinstance(reply, Rejected) and reply.denied]
             raise NodeFailed(no_permission(name, denied) if denied else failed.problems[0]) from failed
@@ -190,9 +190,9 @@ async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) ->
 
 
 async def _without_unanswered(fleet: Asker, views: Views) -> Views:
-    """Return the views without links to nodes that answer neither clusterboot nor the pings of other nodes.
+    """Return the views without links to nodes that answer neither clusterboot nor their peers' pings.
 
-    Those nodes keep such a link for up to cluster-node-timeout.
+    The peers keep listing such a link for up to cluster-node-timeout.
     """
 
     async def ask(name: str) -> set[str]:
@@ -207,9 +207,9 @@ async def _without_unanswered(fleet: Asker, views: Views) -> Views:
 
 
 async def _with_default_users(fleet: Asker, views: Views, until: float | None) -> Views:
-    """Return the views with `requirepass` as the ACLs have it, if a node without masterauth may need it.
+    """Return the views with `requirepass` corrected from the ACLs, if a node without masterauth may need it.
 
-    ACL SETUSER may have changed the default user, which the setting does not show.
+    ACL SETUSER may have changed the default user, and the setting does not reflect that.
     """
     settings = [(view.config.get("masterauth"), view.config.get("requirepass")) for view in views.values()]
     if not (any(auth == "" for auth, _ in settings) and any("set" in passwords for passwords in settings)):
@@ -231,12 +231,12 @@ async def _with_default_users(fleet: Asker, views: Views, until: float | None) -
 
 
 async def look_with(names: Iterable[str], ask: Callable[[str], Awaitable[View]]) -> Look:
-    """Look at all nodes at once, and return the views with the problems of the others."""
+    """Call `ask` for all nodes concurrently; return the views, and the problems of the nodes that failed."""
     views, away = await ask_all(names, ask)
     return Look(Views(views), away)
 
 
 def restarted_since(before: Views, after: Views) -> Views:
-    """Return the views of `after` whose node is another process than in `before`."""
+    """Return the views in `after` of the nodes that have restarted since `before`."""
     restarted = {name for name, view in before.items() if name in after and after[name].run_id != view.run_id}
     return after.only(restarted)

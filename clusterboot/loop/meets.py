@@ -1,4 +1,4 @@
-"""When each pair of nodes was last sent a MEET."""
+"""Tracks when each pair of nodes was last sent a MEET."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from clusterboot.loop.extra_meets import Pair, pause
 from clusterboot.plan import steps
 from clusterboot.wire.ask import now
 
-# Pause between two extra MEETs of a pair: a handshake takes ~200 ms, and a second MEET would cut it off.
+# Seconds between a pair's extra MEETs. A handshake takes about 200 ms, and a second MEET would abort it.
 PAIR_SECONDS = 0.3
 
 
 class SentMeets:
-    """When each pair was last sent a MEET; `joining` has the nodes that join a serving cluster."""
+    """The time of each pair's last MEET. `joining` has the nodes that are joining a live cluster."""
 
     def __init__(self) -> None:
         self.joining: frozenset[str] = frozenset()
         self._planned: dict[Pair, float] = {}
-        # With the number of extra MEETs so far: they become rarer where they do not help.
+        # Also counts the extra MEETs so far, because they are sent less often if they do not help.
         self._extra: dict[Pair, tuple[float, int]] = {}
 
     def not_recently_sent(self, meets: Iterable[steps.Meet], seconds: float) -> list[steps.Meet]:
-        """Return the planned MEETs of pairs without one in the last `seconds`, and note them as sent.
+        """Return the planned MEETs whose pair has had none in the last `seconds`, and record them as sent.
 
-        Until then the handshake of the pair may still be alive. An extra MEET would cut it off too.
+        During that time the pair's handshake may still be in progress. An extra MEET would also abort it.
         """
         time = now()
         chosen = [meet for meet in meets if time - self._planned.get((meet.node, meet.peer), -inf) >= seconds]
@@ -34,16 +34,16 @@ class SentMeets:
         return chosen
 
     def forget(self, names: Container[str]) -> None:
-        """Forget the planned MEETs of nodes that have restarted, and so have lost their handshakes."""
+        """Forget the planned MEETs of nodes that have restarted and therefore lost their handshakes."""
         self._planned = {pair: time for pair, time in self._planned.items() if pair[0] not in names}
 
     def resting(self, seconds: float = PAIR_SECONDS) -> set[Pair]:
-        """Return the pairs whose pause since the last extra MEET, `seconds` at first, is not over."""
+        """Return the pairs that are still pausing after an extra MEET. The pause starts at `seconds`."""
         time = now()
         return {pair for pair, (last, sent) in self._extra.items() if time - last < pause(seconds, sent)}
 
     def let_rest(self, pairs: Iterable[Pair]) -> None:
-        """Start the pause of pairs for which planned MEETs are making links."""
+        """Start the pause for pairs that planned MEETs are already linking."""
         self._extra |= dict.fromkeys(pairs, (now(), 0))
 
     def rested(self, meets: Iterable[steps.Meet], seconds: float = PAIR_SECONDS) -> list[steps.Meet]:
@@ -52,7 +52,7 @@ class SentMeets:
         return [meet for meet in meets if (meet.node, meet.peer) not in resting]
 
     def note_extra(self, meets: Iterable[steps.Meet]) -> None:
-        """Note extra MEETs as sent. Either direction gives the pair a new link, so both have to wait."""
+        """Record extra MEETs as sent. A MEET in either direction creates a new link, so both must wait."""
         for meet in meets:
             for pair in ((meet.node, meet.peer), (meet.peer, meet.node)):
                 self._extra[pair] = now(), self._extra.get(pair, (0.0, 0))[1] + 1

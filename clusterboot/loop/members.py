@@ -1,4 +1,4 @@
-"""Who belongs to a cluster: the nodes of its topology, and members that are to leave."""
+"""Finds a cluster's members: the nodes in its topology, plus retiring nodes."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from clusterboot.wire.ask import Asker
 
 
 class Members(NamedTuple):
-    """The nodes of a cluster: those of the file in `own`, and in `topology` also the members that leave.
+    """A cluster's nodes. `own` has those in the topology file; `topology` adds the retiring members.
 
-    Leaving members take part until they have left. `away` has the entries under `retire` that do not answer.
+    Retiring members take part until they are removed. `away` has the `retire` entries that do not answer.
     """
 
     own: Topology
@@ -33,10 +33,10 @@ async def find_members(
     gone: Collection[str] = (),
     until: float | None = None,
 ) -> tuple[Members, Views]:
-    """Ask the entries under `retire` of `topology`, except those known to be `away`; returns all views.
+    """Query the topology's `retire` entries, except those known to be `away`; return members and all views.
 
-    `views` has the nodes of the topology, `gone` the ids of nodes that the user calls permanently lost.
-    Changes nothing and raises nothing.
+    `views` has the nodes in the topology, and `gone` the IDs of nodes that the user declared permanently
+    lost. Changes nothing and never raises.
     """
     if not topology.retire:
         return Members(topology, topology), views

@@ -1,11 +1,11 @@
-"""New primaries that will get slots: they answer clients one second after joining, instead of five.
+"""Lets new primaries that will receive slots serve clients one second after joining, instead of five.
 
-A node that was alone refuses clients for its cluster-node-timeout, at least 0.5 s and at most 5 s, once it
-knows the slots of a primary (clusterUpdateState). Only the timeout at the end of that time counts. The first
-replica of the node waits for its repl-diskless-sync-delay, 5 s since Redis 7.0.
+Once a previously isolated node learns a primary's slots, it rejects clients for its cluster-node-timeout,
+clamped to between 0.5 s and 5 s (clusterUpdateState). Only the timeout in effect at the end of that period
+matters. The node's first replica also waits for the node's repl-diskless-sync-delay, 5 s since Redis 7.0.
 
-So its own timers are low while it joins, the timeout only for the last 100 ms. The node has no keys and no
-slots, and its opinion alone is not a majority of three primaries: it cannot cause a failover.
+So the node's timers are lowered while it joins, and its timeout only for the last 100 ms. This cannot cause a
+failover: the node has no keys or slots, and its vote alone is not a majority among three primaries.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Newcomers:
     """The primaries that join in one stage."""
 
     def __init__(self, run: Run, goal: Goal) -> None:
-        """Find the new primaries; there are none if too few others serve, or timers may not be lowered."""
+        """Find the new primaries. None are used if too few primaries are live or timers must not change."""
         views = goal.views
         primaries = [
             views[name]
@@ -42,7 +42,7 @@ class Newcomers:
         self._since = dict.fromkeys(lowered, now())
 
     async def after_look(self, watch: Watch) -> bool:
-        """Let one new primary answer clients now, if it is time; returns whether there was one."""
+        """Make one new primary serve clients now, if it is due; return whether there was one."""
         if not self._since:
             return False
         views = watch.views
@@ -54,7 +54,7 @@ class Newcomers:
                 self._since[name] = watch.began
             elif now() - since > REJOIN_SECONDS and calm and not watch.verdict.nodes[name].unseen:
                 if not await self._boost.serve_now(name):
-                    self._since.clear()  # with two such timeouts a slow primary could fail over
+                    self._since.clear()  # two nodes with such a timeout could fail over a slow primary
                 elif name in self._since:
                     self._since[name] = now()
                 return True

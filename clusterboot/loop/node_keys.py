@@ -1,6 +1,6 @@
-"""Keys of a node, in each of its databases: asking about them, counting and listing.
+"""Queries, counts and lists a node's keys in each of its databases.
 
-Valkey 9 has several databases in a cluster, and all commands see the selected one only.
+Valkey 9 supports several databases in a cluster, and every command sees only the selected one.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _Item = TypeVar("_Item")
 
 
 async def databases(fleet: Asker, view: View) -> dict[int, int]:
-    """Return the number of keys by database of a node now; what `view` says where INFO is refused."""
+    """Return a node's current key count by database, or the counts in `view` if INFO is refused."""
     [reply] = await fleet.ask(view.name, _KEYSPACE)
     return dict(view.databases) if isinstance(reply, Rejected) else parse_info(text(reply))[1]
 
@@ -39,13 +39,13 @@ async def ask_in(
     timeout: float = _SECONDS,
     at_once: int | None = None,
 ) -> list[Reply]:
-    """Ask a node in one of its databases, and select 0 again; `at_once` as in `Asker.ask`.
+    """Run commands in one of a node's databases, then select 0 again. For `at_once`, see `Asker.ask`.
 
-    With `asking` it also answers for keys of slots that it imports. Raises NodeFailed when it refuses
-    anything but MIGRATE and RESTORE-ASKING. The reply for a key that has just left an open slot is None.
+    With `asking`, the node also answers for keys in slots that it is importing. Raises NodeFailed if it
+    rejects any command but MIGRATE or RESTORE-ASKING. A key that has just left an open slot yields None.
     """
     asked = [word for command in commands for word in (ASKING, command)] if asking else commands
-    # SELECT needs a permission that database 0 does not.
+    # Database 0 is used without SELECT, which needs an extra permission.
     replies = await fleet.ask(name, *in_database(database, *asked), timeout=timeout, at_once=at_once)
     for place, reply in enumerate(replies):
         if isinstance(reply, Rejected) and reply.command not in ("MIGRATE", "RESTORE-ASKING"):
@@ -60,24 +60,24 @@ async def ask_in(
 async def ask_each(
     fleet: Asker, name: str, database: int, command: str, keys: Iterable[str], *, asking: bool = True
 ) -> list[Reply]:
-    """Ask a node as `ask_in`, with a command such as "MEMORY USAGE" for each of `keys`."""
+    """Like `ask_in`, but run a command such as "MEMORY USAGE" for each of `keys`."""
     return await ask_in(fleet, name, database, *((*command.split(), key) for key in keys), asking=asking)
 
 
-# Keys per pipeline, which bounds replies and how long other clients wait.
+# Keys per pipeline. This limits the size of replies and how long other clients wait.
 _BATCH = 500
-# The keys of larger slots are found with SCAN, as GETKEYSINSLOT has no cursor.
+# Keys in larger slots are listed with SCAN, because GETKEYSINSLOT has no cursor.
 _MAX_LISTED = 20_000
 # Max slots per pipeline.
 _MAX_COUNTED = 500
 
 
 async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
-    """Return the number of keys in each of `slots` that has any, in the databases where `view` has keys.
+    """Return the number of keys in each non-empty slot of `slots`, in the databases where `view` has keys.
 
-    If a node hides the keys of slots that it does not serve, these slots are marked as importing while they
-    are counted: only a run that may change something asks for them. Raises NodeFailed when the node does not
-    answer or refuses.
+    If a node hides keys in slots that it does not own, those slots are set to importing while they are
+    counted. So only a run that is allowed to make changes asks about them. Raises NodeFailed if the node does
+    not answer or refuses.
     """
     totals: Counter[int] = Counter()
 
@@ -89,7 +89,7 @@ async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
     for database in used_databases(view):
         for batch in batches([*(slots - hidden)], _MAX_COUNTED):
             add(batch, await ask_in(fleet, view.name, database, *counts(batch)))
-    # A node that knows no other primary has none to import from, and no other node serves these slots.
+    # A node that knows no other primary has nothing to import from, and no other node owns these slots.
     others = [peer.id for peer in view.peers if not (peer.myself or peer.replica)]
     if view.keys and others:
         for batch in batches([*hidden], _MAX_COUNTED):
@@ -98,7 +98,7 @@ async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
 
 
 async def by_database(fleet: Asker, view: View, slots: Slots) -> dict[int, dict[int, int]]:
-    """Return the number of keys in each of `slots` that has any, database by database."""
+    """Return the number of keys in each non-empty slot of `slots`, by database."""
     return {
         database: await count_keys(fleet, replace(view, databases={database: number}), slots)
         for database, number in view.databases.items()
@@ -131,14 +131,14 @@ def setslot(slots: Iterable[int], *how: str) -> list[Command]:
 
 
 async def _count_hidden(fleet: Asker, name: str, slots: Iterable[int], other: str) -> list[Reply]:
-    """Count with marks, in one transaction: no mark can outlive it, even if a process dies.
+    """Open the slots, count their keys and close them in one transaction, so that a crash leaves none open.
 
-    A node with a forgotten mark refuses all its clients as soon as the owner of that slot fails over.
+    A node with a leftover open slot rejects all its clients as soon as that slot's owner fails over.
     """
     marks, clears = setslot(slots, "IMPORTING", other), setslot(slots, "STABLE")
     replies = await together(fleet, name, *marks, *counts(slots), *clears)
     for reply in replies:
-        # Keys that an atomic move has brought so far do not count yet: they are deleted if the move fails.
+        # Keys that an atomic move has delivered so far do not count, because they are deleted if it fails.
         if isinstance(reply, Rejected) and "atomic slot migration" not in reply:
             raise NodeFailed(explain(reply, name))
     return replies[len(marks) : -len(clears)]
@@ -160,7 +160,7 @@ async def scan(
 async def keys_in(
     fleet: Asker, name: str, database: int, slots: Slots, keys: Mapping[int, int]
 ) -> AsyncIterator[list[str]]:
-    """Yield the keys in `slots` of one database, some at a time; `keys` are how many each slot has."""
+    """Yield the keys in `slots` of one database, in batches; `keys` is the key count per slot."""
     crowded = {slot for slot in slots if keys.get(slot, 0) > _MAX_LISTED}
     batch: list[str] = []
     for slot in slots:
@@ -179,14 +179,14 @@ async def keys_in(
 async def restored(
     fleet: Asker, name: str, database: int, keys: Sequence[str], values: Sequence[Reply]
 ) -> frozenset[str]:
-    """Give a node `keys` that it lacks, and return which it has taken; it keeps its own values.
+    """Restore `keys` on a node without overwriting existing keys, and return those that it accepted.
 
-    `values` are the replies to PTTL and DUMP of each key. Raises NodeFailed when the node refuses.
+    `values` are the PTTL and DUMP replies for each key. Raises NodeFailed if the node refuses.
     """
     restoring = [
         ("RESTORE-ASKING", key, str(max(0, ttl) if isinstance(ttl, int) else 0), text(dump))
         for key, ttl, dump in zip(keys, values[::2], values[1::2], strict=True)
-        if dump is not None  # else the key has expired
+        if dump is not None  # otherwise the key has expired
     ]
     replies = await ask_in(fleet, name, database, *restoring)
     for reply in replies:

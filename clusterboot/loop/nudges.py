@@ -1,10 +1,10 @@
-"""Timers that follow how fast the nodes answer: a high timeout for busy nodes, and nudges in batches.
+"""Adapts timers to how fast the nodes answer: a high timeout for busy nodes, and nudges in batches.
 
-Roles and slots travel only in the headers of pings and pongs, so each pair of nodes has to exchange one after
-the last change. With a high timeout that can take minutes, so nodes are nudged: each then pings all others at
-once (`Boost.nudge`). If all nodes do that together on a machine with few cores, the pongs come after the low
-timeout: links are dropped and made again, which takes longer still. So the size of a batch depends on how
-fast the nodes answered during the last one.
+Roles and slots travel only in ping and pong headers, so every pair of nodes has to exchange one after the
+last change. With a high timeout that can take minutes. A nudge makes a node ping all its peers immediately
+(`Boost.nudge`). If all nodes do that together on a host with few cores, the pongs arrive after the low
+timeout, and links are dropped and reconnected, which takes even longer. So the size of each batch depends on
+how fast the nodes answered during the previous one.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from clusterboot.nodes.timeouts import NUDGE_SECONDS
 from clusterboot.settings.boost import Boost
 from clusterboot.wire.ask import now
 
-# Nudging starts once this share of all pairs know each other, or when the share has not grown for this many
-# seconds. Until then new links carry the news.
+# Nudging starts once this fraction of all pairs know each other, or when the fraction has not grown for this
+# many seconds. Until then, new links spread the changes.
 _KNOWN_FIRST, _STALLED = 0.9, 1.0
-# Pings in the first batch: two cores answer them in a fifth of a second.
+# Pings in the first batch. Two cores can answer them in a fifth of a second.
 _FIRST_PINGS = 2_000
-# Seconds by which answers may be slower than usual. The fastest of this many looks counts as usual.
+# How many seconds slower than usual replies may be. "Usual" is the fastest of the last _LOOKS looks.
 _MAX_DELAY, _LOOKS = 0.25, 5
-# Seconds between two nudges of a node: if they come sooner, other nodes vouch for those that it should ping.
+# Min seconds between nudges of one node. Any sooner, and other nodes vouch for the peers it should ping.
 _BETWEEN_NUDGES = 1.5
 
 
@@ -39,7 +39,7 @@ class Nudges:
         self._known, self._grew_at = 0, now()
 
     async def after_look(self, watch: Watch) -> bool:
-        """Nudge the next batch, unless the nodes are busy; returns whether there was one."""
+        """Nudge the next batch unless the nodes are busy; return whether any node was nudged."""
         await self._boost.keep_up(watch.answer_seconds, watch.away)
         self._answer_seconds.append(watch.answer_seconds)
         usual, count = min(self._answer_seconds), len(watch.views)
@@ -50,7 +50,7 @@ class Nudges:
         if seconds is None:
             return False
         self._nudged_at |= dict.fromkeys(batch, now())
-        allowed = NUDGE_SECONDS + _MAX_DELAY + 2 * min(usual, _MAX_DELAY)  # it ends with two round trips
+        allowed = NUDGE_SECONDS + _MAX_DELAY + 2 * min(usual, _MAX_DELAY)  # a nudge ends with two round trips
         if seconds > allowed or len(batch) * count >= self._pings / 2:
             self._pings *= allowed / seconds
         return True
@@ -62,9 +62,9 @@ class Nudges:
         return self._known < _KNOWN_FIRST * len(watch.views) ** 2 and now() < self._grew_at + _STALLED
 
     def _due(self, watch: Watch) -> list[str]:
-        """Return the nodes to nudge: first those that have waited longest, and replicas before primaries.
+        """Return the nodes to nudge, longest wait first, and replicas before primaries.
 
-        The roles of replicas are the latest news, so nudging them is often enough.
+        The replicas' roles are the most recent change, so nudging the replicas is often enough.
         """
         behind = [name for name, health in watch.verdict.nodes.items() if not health.ready]
         last = {name: self._nudged_at.get(name, -inf) for name in behind}

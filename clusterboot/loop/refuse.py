@@ -1,4 +1,4 @@
-"""The last check before the first change: refusals that depend on the plan, or need more questions."""
+"""The last checks before the first change: refusals that depend on the plan or need extra queries."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ _MAX_COUNTED = 1000
 async def missing_permissions(
     fleet: Asker, commands: Iterable[tuple[str, Command]], rights: Iterable[tuple[str, Command]] = ()
 ) -> list[Problem]:
-    """Return a problem for each node whose user may not run all of its commands; runs none of them.
+    """Return a problem for each node whose user may not run all its `commands`, without running them.
 
-    The commands in `rights` are harmless and run as they are; a node may lack them. Raises NodeFailed.
+    The commands in `rights` are harmless and are run as is; a node need not support them. Raises NodeFailed.
     """
-    probes: dict[str, dict[Command, bool]] = defaultdict(dict)  # with whether the node must have the command
+    probes: dict[str, dict[Command, bool]] = defaultdict(dict)  # True if the node must support the command
     for node, right in rights:
         probes[node][right] = False
     for node, planned in commands:
@@ -37,7 +37,7 @@ async def missing_permissions(
     answers = await asyncio.gather(*(fleet.ask(node, *needed) for node, needed in probes.items()))
     missing: list[Problem] = []
     denied: defaultdict[str, list[Rejected]] = defaultdict(list)
-    # By user, for all nodes together: next time a node may need the rights that another one needs now.
+    # Collect rules per user across all nodes: next time, a node may need permissions that another needs now.
     rules: defaultdict[str, dict[str, None]] = defaultdict(dict)
     for (node, needed), replies in zip(probes.items(), answers, strict=True):
         for must_exist, reply in zip(needed.values(), replies, strict=True):
@@ -53,10 +53,10 @@ async def missing_permissions(
 async def keys_elsewhere(
     fleet: Asker, steps: Iterable[Step], holders: Collection[str], lost: Mapping[str, int]
 ) -> list[Problem]:
-    """Return a problem for each of `holders` that has keys in a slot which another node would get.
+    """Return a problem for each of `holders` that has keys in a slot that another node would get.
 
-    That happens after a DELSLOTS on a node with keys. Clients would not find these keys any more. `lost` has
-    the numbers of keys that are `unserved`: a node may hide in which slots they are.
+    This happens after DELSLOTS on a node with keys. Clients would no longer find those keys. `lost` has the
+    counts of `unserved` keys, because a node may hide which slots they are in.
     """
     additions = [step for step in steps if isinstance(step, AddSlots)]
 
@@ -70,25 +70,25 @@ async def keys_elsewhere(
                 if isinstance(reply, Rejected):
                     return [explain(reply, node)]
                 if reply:
-                    keys = f"keys in slot {slot}, which no node serves and which {new_owner} would get"
-                    remedy = "the node with its keys gets the slot"
-                    return [_stranded(node, new_owner, keys, "would not find them any more", remedy)]
+                    keys = f"keys in slot {slot}, which is unassigned and would go to {new_owner}"
+                    remedy = "assign the slot to the node that has its keys"
+                    return [_stranded(node, new_owner, keys, "would no longer find them", remedy)]
         if not (foreign_slots and lost.get(node)):
             return []
         new_owner = foreign_slots[0][1]
-        keys = f"{count(lost[node], 'key')} in slots that it does not serve, and {new_owner} would get slots "
-        keys += "that no node serves"
-        remedy = "it finds their slots and keeps the keys"
-        return [_stranded(node, new_owner, keys, "might not find these keys any more", remedy)]
+        keys = f"{count(lost[node], 'key')} in slots that it does not own, and unassigned slots would go "
+        keys += f"to {new_owner}"
+        remedy = "find the keys' slots and preserve the keys"
+        return [_stranded(node, new_owner, keys, "might no longer find these keys", remedy)]
 
     return [problem for problems in await asyncio.gather(*map(ask, holders)) for problem in problems]
 
 
 def _stranded(node: str, new_owner: str, keys: str, consequence: str, remedy: str) -> Problem:
-    hint = f"run '{REBALANCE}' with this topology: {remedy}"
+    hint = f"run '{REBALANCE}' with this topology to {remedy}"
     return refusal(
         "keys-elsewhere",
-        f"{node} holds {keys}: clients {consequence}.",
+        f"{node} holds {keys}. Clients {consequence}.",
         node,
         new_owner,
         hint,
@@ -97,7 +97,7 @@ def _stranded(node: str, new_owner: str, keys: str, consequence: str, remedy: st
 
 
 async def refuse(run: Run, goal: Goal) -> None:
-    """Raise every problem that forbids the plan and for which nodes have to be asked; changes nothing."""
+    """Raise all problems that block the plan and can be found only by querying nodes. Changes nothing."""
     views, steps = goal.views, goal.everything.steps
     lost: Mapping[str, int] = {}
     unknown: Iterable[Problem] = ()
@@ -113,8 +113,8 @@ async def refuse(run: Run, goal: Goal) -> None:
     single = [(step.node, command(step, views)) for step in steps if not isinstance(step, MoveSlots)]
     lacking = await missing_permissions(run.fleet, single, run.rebalance.rights(goal))
     if run.dry_run and len(single) == len(steps):
-        # A user who may only look gets the plan too, except for moves, which have to be measured. One warning
-        # for each user is enough: its hint is for all nodes.
+        # A read-only user still gets the plan, unless it has moves, which have to be measured. One warning
+        # per user is enough, because its hint covers all nodes.
         by_advice = {problem.advice: problem._replace(exit=Exit.DONE) for problem in reversed(lacking)}
         run.warn(reversed(by_advice.values()))
     else:

@@ -1,4 +1,4 @@
-"""What a run of `up` is asked to do. Imports nothing heavy: commands create a Request before they connect."""
+"""The parameters of an `up` run. Has no heavy imports, because commands build a Request before connecting."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ if TYPE_CHECKING:
     from clusterboot.wire.ask import Asker
 
 Keep = Callable[[Mapping[str, object]], str]
-"""Writes a value into a file and returns its path; ClusterbootError when that is not possible."""
+"""Writes a value to a file and returns the path. Raises ClusterbootError on failure."""
 
 
 @dataclass(frozen=True)
 class Request:
-    """What a run of `up` is asked to do.
+    """The parameters of an `up` run.
 
-    The run waits up to `wait` seconds, but not beyond its `deadline`, for nodes that cannot be used yet. The
-    `helper` restores the settings that a killed run leaves lowered; without one the next run does.
+    The run waits up to `wait` seconds, but not past its `deadline`, for nodes that are not usable yet. The
+    `helper` restores settings that a killed run leaves lowered; without a helper, the next run does.
     `take_over` names nodes that are permanently lost. `warnings` are reported first. `keep` saves conflicting
-    values before they are deleted. A dry run warns of lowered nodes that an earlier version has `recorded`
-    (`borrowed.with_marks`). `lock` is given if the caller holds the lock of the cluster.
+    values before they are deleted. A dry run warns about lowered nodes that an earlier version `recorded`
+    (`borrowed.with_marks`). `lock` is set if the caller already holds the cluster's lock.
     """
 
     topology: Topology

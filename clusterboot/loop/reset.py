@@ -1,7 +1,7 @@
-"""Resetting live nodes to standalone nodes without slots: `down --reset`.
+"""`down --reset`: resets running nodes so that they have no peers and no slots.
 
-RESET HARD gives each node a new id; with SOFT, peers that still know the old one would undo the reset. The
-result is checked once every handshake that was under way has expired.
+RESET HARD gives each node a new ID. With SOFT, peers that still know the old ID would undo the reset. The
+result is checked once all pending handshakes have expired.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from clusterboot.wording import count, duration, join_words
 
 # Seconds after the deadline for finding out which nodes do not answer.
 _LATE_SECONDS = 0.5
-# Max seconds for one node: FLUSHALL takes long with many keys.
+# Max seconds per node. FLUSHALL is slow with many keys.
 _RESET_SECONDS = 30.0
 _WHOLE = (
-    "to let some members leave a cluster that goes on, list these under 'retire', all others under 'nodes', "
-    f"and run '{REBALANCE}'; to reset the whole cluster, list all members under 'nodes'"
+    "to remove some members and keep the cluster, list them under 'retire' and the rest under 'nodes', "
+    f"then run '{REBALANCE}'; to reset the whole cluster, list all members under 'nodes'"
 )
 
 
@@ -50,10 +50,10 @@ async def reset(
     timeout: float,
     sure: bool = True,
 ) -> tuple[str, ...]:
-    """Reset every node of the topology; returns their names. Unless `sure`, only check what forbids it.
+    """Reset every node in the topology and return their names. If `sure` is false, only run the checks.
 
-    Raises NodeFailed when a node is away, Refused when nodes know strangers, or hold keys and `flush` is not
-    given: nothing is changed then. Raises OutOfTime after `timeout` seconds.
+    Raises NodeFailed if a node is away. Raises Refused if nodes know unlisted nodes, or hold keys and `flush`
+    is false. In these cases nothing is changed. Raises OutOfTime after `timeout` seconds.
     """
     names = tuple(node.name for node in topology.nodes)
     boost = Boost(fleet, names, helper)
@@ -62,7 +62,7 @@ async def reset(
     async def why_ended(ended: BaseException) -> BaseException:
         if not isinstance(ended, TimeoutError):
             return ended
-        message = f"not all nodes were standalone and without slots within {duration(timeout)}."
+        message = f"not all nodes were reset (no peers, no slots) within {duration(timeout)}."
         timed_out = not_ready("out-of-time", message, hint="run the same command again")
         return OutOfTime(timed_out, *await find_away(fleet, names, _LATE_SECONDS))
 
@@ -72,7 +72,7 @@ async def reset(
             with deadline.extended(2 * _LATE_SECONDS):  # to name the nodes that did not answer
                 look = await look_at(fleet, names, until=deadline.end + _LATE_SECONDS)
                 running = await find_other_run(fleet, look.views)
-            if running is None:  # else the lowered settings are in use by that run
+            if running is None:  # otherwise that run is still using the lowered settings
                 boost.find_lowered(look.views)
             views = look.all
             await _refuse(topology, fleet, views, running, flush=flush)
@@ -91,14 +91,14 @@ async def reset(
 async def _refuse(
     topology: Topology, fleet: Asker, views: Views, running: Problem | None, *, flush: bool
 ) -> None:
-    """Raise everything that forbids a reset; `running` is the refusal for another run at work, if any."""
+    """Raise all problems that block a reset; `running` is the refusal for another active run, if any."""
     refusals = preflight.node_refusals(topology, views)
     problems = [problem.with_hint(_WHOLE) for problem in refusals if problem.kind is Kind.STRANGER]
     problems += [running] if running else []
-    # A clone would keep the data that clients wrote to it, and continue to look for the others.
+    # A clone would keep the data that clients wrote to it, and keep looking for its former peers.
     problems += await find_clones(fleet, topology, views)
     if not flush:
-        # Nodes that know others outside of the topology may be part of a serving cluster.
+        # Nodes with peers outside the topology may be part of a live cluster.
         groups = [] if problems else connected_groups(views, connected=False)
         empty = [name for names in groups if not any(views[node].keys for node in names) for name in names]
         problems += [_has_keys(name, view.keys, empty) for name, view in views.items() if view.keys]
@@ -110,16 +110,16 @@ async def _refuse(
 
 
 def _has_keys(node: str, keys: int, empty: Sequence[str]) -> Problem:
-    hint = "if anybody needs these keys, leave the nodes as they are: --flush deletes the keys for good"
+    hint = "if these keys are still needed, do not reset the nodes: --flush deletes the keys permanently"
     if empty:
-        hint += f"; to reset the others alone, run CLUSTER RESET HARD on {join_words(empty)}"
+        hint += f"; to reset only the other nodes, run CLUSTER RESET HARD on {join_words(empty)}"
     return Problem("has-keys", f"{node} holds {count(keys, 'key')}.", node, hint=hint, exit=Exit.REFUSED)
 
 
 async def _reset(fleet: Asker, views: Views, boost: Boost, *, flush: bool) -> None:
-    """Reset nodes again and again, until none has a peer or slots; the caller sets the time limit."""
+    """Keep resetting nodes until none has peers or slots. The caller sets the time limit."""
     await _empty(fleet, views.values(), flush=flush)
-    # The nodes serve no slots any more, so short timers are safe, and handshakes expire in one second.
+    # The nodes no longer own slots, so short timers are safe. Handshakes then expire in one second.
     wait = handshake_seconds(await boost.lower(views, linking=False))
     while True:
         await asyncio.sleep(wait)
@@ -131,9 +131,9 @@ async def _reset(fleet: Asker, views: Views, boost: Boost, *, flush: bool) -> No
 
 
 async def _empty(fleet: Asker, views: Iterable[View], *, flush: bool) -> None:
-    """Reset the nodes, all at once; raises NodeFailed with each failure once all have been tried.
+    """Reset the nodes concurrently. After trying all of them, raises NodeFailed with any failures.
 
-    `flush`: deletes their functions too, where the user may and the server has some.
+    `flush` also deletes function libraries, if there are any and the user is allowed to.
     """
 
     async def empty(view: View) -> list[Problem]:

@@ -1,4 +1,4 @@
-"""Measuring how long nodes take to answer, for `status`. `diagnosis/slow_nodes` judges the times."""
+"""Measures the nodes' response times for `status`. `diagnosis/slow_nodes` evaluates them."""
 
 from __future__ import annotations
 
@@ -16,29 +16,29 @@ from clusterboot.wire.replies import Command, Reply, items
 
 _SAMPLE = CLUSTER_INFO  # PING would need another ACL rule
 _SLOW_LOG: Command = ("SLOWLOG", "GET", "5")
-# Seconds between the first samples of two nodes, unless the reply comes sooner. If all were sent at once,
-# each reply would wait here for the others to be handled.
+# Seconds between the first samples of two nodes, unless the reply arrives sooner. If all were sent together,
+# each reply would have to wait while clusterboot handles the rest.
 _STAGGER = 0.001
-# Seconds between two samples of a suspect, and without a late reply until it is cleared.
+# Seconds between samples of a suspect node, and seconds without a late reply before it is cleared.
 _PAUSE, _CALM = 0.02, 1.5
-# While it waits for a reply, clusterboot checks this often that it is still running itself, in seconds.
+# While waiting for a reply, clusterboot checks at this interval (seconds) that it has not stalled itself.
 _TICK = 0.002
-# Seconds for measuring even if a silent node has used up the time limit.
+# Min seconds for measuring, even if a silent node has used up the time limit.
 _MIN_SECONDS = 0.3
-# Seconds for which a slow command counts as recent; the slow log has whole seconds.
+# Seconds for which a slow command counts as recent. Slow log timestamps are whole seconds.
 _RECENT = 3
 
 
 async def time_nodes(fleet: Asker, topology: Topology, look: Look, until: float) -> dict[str, Timing]:
-    """Return the timing of each node of a look that still answers by `until` (loop time)."""
+    """Return the timing of each node in `look` that still answers by `until` (loop time)."""
     zones = {node.name: node.zone for node in topology.nodes if node.name in look.views}
-    # In a large cluster, the time of a look is mostly spent in clusterboot's own queue.
+    # In a large cluster, a look spends most of its time in clusterboot's own queue.
     looks = look.seconds if len(zones) <= SMALL else {}
     timings: dict[str, Timing] = {}
 
     async def first_sample(name: str) -> None:
         with suppress(NodeFailed):
-            # This also connects again if necessary, which must not be part of a sample.
+            # This also reconnects if necessary, so that the sample does not include the time to connect.
             log, waited = await _timed(fleet, name, _SLOW_LOG)
             _, seconds = await _timed(fleet, name, _SAMPLE)
             slow_command = _has_slow_command(log, look.views[name])
@@ -63,9 +63,9 @@ async def time_nodes(fleet: Asker, topology: Topology, look: Look, until: float)
 
 
 async def _timed(fleet: Asker, name: str, command: Command) -> tuple[Reply, float]:
-    """Return a reply and the seconds that it took, without the time in which clusterboot did not run.
+    """Return a reply and the seconds it took, excluding any time in which clusterboot itself was stalled.
 
-    On a busy machine that time would look like a slow node.
+    On a busy machine, that time would make the node look slow.
     """
     lost = 0.0
     timer: asyncio.TimerHandle

@@ -1,4 +1,4 @@
-"""One run of `up`: what was asked, how far it got, and how a look at all nodes becomes the next goal."""
+"""One run of `up`: its request, its progress, and how a look at all nodes becomes the next goal."""
 
 from __future__ import annotations
 
@@ -34,27 +34,27 @@ from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.replies import Command
 
-# The pause before a node that is away is asked again, in seconds.
+# Seconds before retrying a node that is away.
 RETRY_SECONDS = 0.2
-# Max seconds for finding other runs when this one ends: before GRACE is over.
+# Max seconds to check for other runs when this run stops early; must fit within GRACE.
 _OTHERS_SECONDS = 0.25
 
 
 Work = Callable[[Goal], Awaitable[Goal]]
-"""Brings the cluster nearer to the topology; returns the goal after a new look."""
+"""Moves the cluster closer to the topology, and returns the goal from a new look."""
 
 
 class NoRebalance:
-    """What a run without --rebalance does to a cluster beside forming it: nothing. `Rebalance` extends this.
+    """The no-op behavior of a run without --rebalance, which only forms the cluster. `Rebalance` extends it.
 
-    `gone` are the ids of nodes that are off for good, as a person knows, and `taken_over` is how the cluster
-    stood once replicas had their places. `contents` are those of all slots, once they are known, `transfers`
-    the moves that were measured last. `unfinished` says what is left while a stage is taken; with
-    `all_moved`, only that all members agree. The nodes in `new_ids` are reset by this run, and join again.
+    `gone` has the IDs of nodes that the user declared permanently lost, and `taken_over` is the state of the
+    cluster after replicas replaced them. `contents` describes all slots, once known. `transfers` are the most
+    recently measured moves. During a stage, `unfinished` describes the remaining work; `all_moved` means that
+    all that remains is for the members to agree. `new_ids` are the nodes that this run resets and rejoins.
     """
 
     def __init__(self, run: Run) -> None:
-        """Begin with nothing done."""
+        """Start with nothing done."""
         self._run = run
         self.gone: frozenset[str] = frozenset()
         self.taken_over: UpResult | None = None
@@ -68,50 +68,50 @@ class NoRebalance:
         self.new_ids: set[str] = set()
 
     async def take_over_goal(self) -> Goal | None:
-        """Return the goal that replicas take the place of nodes that are gone, if any have to."""
+        """Return the goal of replacing lost nodes with their replicas, if that is needed."""
         return None
 
     async def finish_half_moved(self) -> None:
-        """Finish what is half done though members are away."""
+        """Finish interrupted moves even though some members are away."""
 
     async def unserved(self, goal: Goal) -> Mapping[str, int]:
-        """Return how many keys each primary has that no client finds, where the run has to know it."""
+        """Return the number of keys that clients cannot reach, for each primary where the run needs it."""
         deleting = (view for view in goal.views.primaries if view.deletes_keys and not view.copy_of)
         return await unserved(self._run.fleet, deleting)
 
     async def others_at_work(self, goal: Goal) -> list[Problem]:
-        """Return the refusals for others that do the same now."""
+        """Return refusals for other runs or jobs that are moving slots right now."""
         return []
 
     def rights(self, goal: Goal) -> Iterable[tuple[str, Command]]:
-        """Return what the users of all members have to be allowed, as harmless commands."""
+        """Return harmless commands that test the ACL permissions needed on each member."""
         return ()
 
     def has_work(self, goal: Goal) -> bool:
-        """Return whether there is anything to do but joining nodes."""
+        """Return whether there is any work besides joining nodes."""
         return False
 
     async def measure(self, goal: Goal) -> Goal:
-        """Find out what will be done; returns the goal then."""
+        """Measure the planned work, and return the updated goal."""
         return goal
 
     def before_forming(self, goal: Goal) -> Work | None:
-        """Return what has to be done before the cluster is formed."""
+        """Return the work to do before the cluster is formed."""
         return None
 
     def next_stage(self, goal: Goal) -> Work | None:
-        """Return what is to be done next once the cluster is formed."""
+        """Return the next piece of work once the cluster is formed."""
         return None
 
 
 class Run:
-    """How far a run has got: `views`, `away` and `verdict` are of the last look, `goal` of the last plan.
+    """The state of a run. `views`, `away` and `verdict` come from the last look, `goal` from the last plan.
 
-    `members` has the topology, with those that are to leave.
+    `members` holds the topology, including retiring members.
     """
 
     def __init__(self, request: Request, *, dry_run: bool = False) -> None:
-        """Begin with what was asked; a `dry_run` only looks."""
+        """Start a run for `request`; a `dry_run` changes nothing."""
         self.request = request
         self.dry_run = dry_run
         self.members = Members(request.topology, request.topology)
@@ -124,11 +124,11 @@ class Run:
         self.away: Mapping[str, Problem] = {}
         self.verdict: Verdict | None = None
         self.goal: Goal | None = None
-        self.missing = Plan((), 1)  # at first
+        self.missing = Plan((), 1)  # the steps that were missing at the start
         self.rebalance = NoRebalance(self)
-        self.lock = request.lock  # once this run, or its caller, holds the cluster
-        self.at_end = AsyncExitStack()  # what is given back once the settings are restored
-        self.last: Event | None = None  # that tells what the run does
+        self.lock = request.lock  # set once this run or its caller has locked the cluster
+        self.at_end = AsyncExitStack()  # resources to release after the settings are restored
+        self.last: Event | None = None  # the last event that shows what the run is doing
         self.warned: dict[Problem, None] = {}
         self.warn(request.warnings)
 
@@ -139,21 +139,21 @@ class Run:
 
     @property
     def topology(self) -> Topology:
-        """The nodes of the file, and the members that take part until they have left."""
+        """The nodes in the topology file, plus retiring members until they are removed."""
         return self.members.topology
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names of all nodes of the topology."""
+        """The names of all nodes in the topology."""
         return tuple(node.name for node in self.topology.nodes)
 
     @property
     def mesh_only(self) -> bool:
-        """Whether the nodes are only joined."""
+        """Whether the run only joins the nodes."""
         return self.request.mesh_only or self.request.topology.slots == "none"
 
     def report(self, event: Event) -> None:
-        """Report an event to the user; some show that the run has come nearer."""
+        """Report an event to the user. Some events also count as progress for the deadline."""
         if not isinstance(event, events.Done | events.Warned):
             self.last = event
         match event:
@@ -175,7 +175,7 @@ class Run:
                 self.report(events.Warned(problem))
 
     async def hold(self, views: Views) -> bool:
-        """Be the only run at work, unless the caller is; returns whether another one was until now."""
+        """Lock the cluster, unless it is already locked; return whether this had to wait for another run."""
         if self.lock is not None:
             return False
         leaving = views.keys() - {node.name for node in self.members.own.nodes}
@@ -183,18 +183,18 @@ class Run:
         return self.lock.waited
 
     def looked(self, views: Views, away: Mapping[str, Problem], verdict: Verdict | None = None) -> None:
-        """Keep what the last look has found."""
+        """Store the results of the last look."""
         self.views, self.away, self.verdict = views, away, verdict
 
     def follow(self, goal: Goal | None) -> None:
-        """Go on with this goal."""
+        """Make `goal` the current goal."""
         if self.goal is None and goal is not None:
             self.missing = goal.everything
         self.goal = goal
 
 
 async def look_again(run: Run) -> Views:
-    """Look until all nodes answer in one look, so wait for those that restart; the caller bounds it."""
+    """Poll until all nodes answer in the same look, which waits out restarts. The caller limits the time."""
     assert run.goal is not None, "there was a first look"
     while True:
         own = run.members.own
@@ -204,11 +204,11 @@ async def look_again(run: Run) -> Views:
             members, views = await find_members(
                 run.fleet, own, look.views, away=away, gone=run.rebalance.gone
             )
-            # A member that has just stopped answering is waited for, like the others.
+            # Wait for a retiring member that has just stopped answering, as for any other node.
             if not members.away - away:
                 run.members = members
                 return views
-        # The last views of nodes that are away are kept: without them the others would seem incomplete.
+        # Keep the last views of nodes that are away. Without them, the other nodes would seem incomplete.
         verdict = run.goal.judge.verdict(look.views, look.away)
         run.looked(run.views.updated(look.views), look.away, verdict)
         run.report(events.Looked(verdict, tuple(look.away)))
@@ -216,12 +216,12 @@ async def look_again(run: Run) -> Views:
 
 
 async def next_goal(run: Run, *, stuck: bool = False) -> Goal:
-    """Return the goal after a new look; raises as `assess`."""
+    """Return the goal from a new look. Raises like `assess`."""
     return assess(run, examined(run, await look_again(run)), stuck=stuck)
 
 
 def examined(run: Run, views: Views, before: Collection[Problem] = ()) -> Goal:
-    """Return what `views` tell this run; `before` are the doubtful refusals of the look before."""
+    """Return this run's goal for `views`; `before` has the doubtful refusals from the previous look."""
     rebalance, mesh_only = run.request.rebalance, run.mesh_only
     topology, leaving = run.topology, run.members.leaving
     known = run.rebalance.contents
@@ -229,15 +229,15 @@ def examined(run: Run, views: Views, before: Collection[Problem] = ()) -> Goal:
 
 
 def assess(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
-    """Take what a full look has found as the next goal, and return it.
+    """Adopt the result of a full look as the next goal, and return it.
 
-    `stuck`: nothing has changed for so long that gossip alone will not help. Raises everything that forbids
-    going on.
+    `stuck` means that nothing has changed for so long that gossip alone will not help. Raises all problems
+    that prevent the run from continuing.
     """
     views, leaving, first = goal.views, run.members.leaving, run.goal is None
     if first:
         run.warn((*changed_by_users(views), *leaving.warnings))
-        # Only once: how full a node is changes from look to look. With the flag it is about to change.
+        # Warn only once, because memory use changes from look to look. --rebalance is about to change it.
         run.warn(() if run.request.rebalance else uneven_memory(run.topology, views))
     ids = run.goal.judge.ids if run.goal is not None else {}
     ids = {name: node_id for name, node_id in ids.items() if name not in run.rebalance.new_ids}
@@ -248,7 +248,7 @@ def assess(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
     if leaving.leavers and not run.request.rebalance:
         run.warn(leaving.pending())
     if stuck and goal.plan.groups == 1:
-        # All nodes are connected, so the minimal plan has no MEET for nodes of which one knows the other.
+        # All nodes form one group, so the minimal plan has no MEET for pairs where only one knows the other.
         from clusterboot.diagnosis.bus import BusView
 
         unlisted = BusView(run.topology, views).unlisted()
@@ -264,10 +264,10 @@ def assess(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
 
 
 async def find_lowered(run: Run, seconds: float | None = _OTHERS_SECONDS) -> None:
-    """Note which nodes a killed run has left lowered, to restore them.
+    """Record the nodes that a killed run left lowered, so that this run restores them.
 
-    What a run at work has lowered or holds is not left over. Where that is not known within `seconds`, the
-    next run finds out.
+    Settings that an active run has lowered or is holding are not leftovers. If the check for active runs does
+    not finish within `seconds`, it is left to the next run.
     """
     if lowered_nodes(run.views) and not run.dry_run:
         with suppress(NodeFailed, TimeoutError):
@@ -277,9 +277,9 @@ async def find_lowered(run: Run, seconds: float | None = _OTHERS_SECONDS) -> Non
 
 
 def outcome(run: Run, plan: Plan | None = None) -> UpResult:
-    """Return what a run did and how the cluster stands, whether or not the goal is reached.
+    """Return what the run did and the state of the cluster, whether or not the goal was reached.
 
-    `plan` is what was missing at first; only after `assess` has set a goal.
+    `plan` has the steps that were missing at the start. Call this only after `assess` has set a goal.
     """
     goal, boost, rebalance = run.goal, run.boost.report(), run.rebalance
     assert goal is not None, "there is no outcome before the first look"

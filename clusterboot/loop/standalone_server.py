@@ -1,4 +1,4 @@
-"""A standalone server: what has to be done to make it a cluster node, and what changes then."""
+"""Examines a standalone server: what it needs to become a cluster node, and what would change."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker, ask_or_raise, text
 from clusterboot.wire.replies import items, settings
 
-_HELLO = "__sentinel__:hello"  # the channel on which Sentinels tell each other of the servers that they watch
-# Only servers since Redis 7.0 take several in one command.
+_HELLO = "__sentinel__:hello"  # the channel on which Sentinels announce the servers that they monitor
+# Read one by one, because only Redis 7.0 and later accept several settings in one command.
 _SETTINGS = ("save", "appendonly", "databases", BUS_MODE, "tls-cluster")
 
 
 async def examine_server(topology: Topology, fleet: Asker, *, login: str, ask_pass: bool) -> StandaloneResult:
-    """Return the report on the only node of `topology` (`standalone.report`); changes nothing.
+    """Return the report (`standalone.report`) for the only node in `topology`. Changes nothing.
 
-    Leaves out what its user may not read. Raises NodeFailed when it refuses INFO or does not answer.
+    Omits anything that the user may not read. Raises NodeFailed if the server refuses INFO or is silent.
     """
     name = topology.nodes[0].name
     [info] = await ask_or_raise(fleet, name, ("INFO", "everything"))

@@ -1,4 +1,4 @@
-"""Why a run of `up` is not Ready yet: every reason, and whether waiting helps."""
+"""Explains why an `up` run has not reached Ready yet, and decides whether waiting will help."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from clusterboot.wire.ask import now
 from clusterboot.wording import duration
 
 _MAX_REFUSALS_SHOWN = 5
-# Seconds without any change before the reasons are asked for, and how many times as long until the next time:
-# it takes a second, in which the run does nothing else.
+# Seconds without any change before the reasons are investigated, and the backoff factor for repeating that.
+# An investigation takes a second, during which the run does nothing else.
 _QUIET_SECONDS, _LONGER = 2.0, 1.5
 _MAX_BETWEEN = 10.0
 
 
 async def reasons(run: Run, seconds: float = SECONDS) -> tuple[Problem, ...]:
-    """Return every reason why a run that has had a verdict is not Ready."""
+    """Return every reason why the cluster is not Ready. The run must already have a verdict."""
     assert run.verdict is not None, "the first look ends with a verdict"
     if run.goal is None:  # replicas are taking over, and not all members agree yet
         answering = (name for name in run.views if name not in run.away)
@@ -36,7 +36,7 @@ async def reasons(run: Run, seconds: float = SECONDS) -> tuple[Problem, ...]:
 
 
 def out_of_time(run: Run, problems: Sequence[Problem]) -> OutOfTime:
-    """Return the error for a run that ends with these reasons, at its deadline or before."""
+    """Return the error for a run that stops for these reasons, at or before its deadline."""
     assert run.verdict is not None, "the first look ends with a verdict"
     ids = run.goal.judge.ids if run.goal is not None else {}
     away = [problem for problem in problems if problem.exit is Exit.NODE and problem.node in ids]
@@ -48,26 +48,26 @@ def out_of_time(run: Run, problems: Sequence[Problem]) -> OutOfTime:
 
 
 def late(run: Run, clients: str = "", *, lasts: bool = False) -> Problem:
-    """Return the first reason of a run that is not done; `clients` is what they get (`answers`).
+    """Return the headline problem of an unfinished run; `clients` says which slots are served (`answers`).
 
-    `lasts`: nothing will change until somebody corrects the other reasons.
+    `lasts` means that nothing will change until the user fixes the other problems.
     """
     goal = "a full mesh" if run.mesh_only else "done" if run.rebalance.unfinished else "Ready"
     limit = duration(run.deadline.seconds)
     also = "" if run.mesh_only else clients
     message = f"no progress for {limit}: not {goal}{also}."
     if lasts and not run.deadline.over:
-        message = f"not {goal} after {duration(run.deadline.spent)}{also}: this does not pass by itself."
+        message = f"not {goal} after {duration(run.deadline.spent)}{also}. This will not clear on its own."
     elif run.deadline.bounded:
         message = f"not {goal} within {limit}{also}."
-    hint = "run the same command again: it goes on from here; --timeout gives it longer"
+    hint = "run the same command again to resume; use --timeout to allow more time"
     if lasts:
-        hint = "correct the cause first; with --wait 300 clusterboot goes on meanwhile"
+        hint = "fix the cause first, or add --wait 300 to keep clusterboot running while you fix it"
     return not_ready("out-of-time", message, hint=hint)
 
 
 def failed_steps(run: Run) -> list[Problem]:
-    """Return why steps have failed that are still planned; `why` names nodes that load or do not listen."""
+    """Return the failures of steps that are still planned. `why` reports nodes that are loading or down."""
     planned = run.goal.plan.steps if run.goal is not None else ()
     refusals = [run.actor.refusals[step] for step in planned if step in run.actor.refusals]
     shown = [problem for problem in refusals if problem.cause is not Cause.LOADING][:_MAX_REFUSALS_SHOWN]
@@ -77,10 +77,10 @@ def failed_steps(run: Run) -> list[Problem]:
 
 
 class Standstill:
-    """Ends a run in which nothing changes any more, however often it has planned again meanwhile."""
+    """Stops a run that no longer makes progress, however often it has replanned."""
 
     def __init__(self, run: Run, handshake: float) -> None:
-        """Begin now; a lost MEET is sent again after `handshake` seconds at the earliest."""
+        """Start the clock. A lost MEET is resent after `handshake` seconds at the earliest."""
         self._run = run
         self._handshake = handshake
         self._deadline = Deadline(bounded=False, gap=GAP)
@@ -88,10 +88,10 @@ class Standstill:
         self._pause, self._ask_from = _QUIET_SECONDS, 0.0
 
     async def check(self, reached: tuple[float, ...]) -> None:
-        """Raise OutOfTime once somebody has to correct each reason that is left.
+        """Raise OutOfTime once all remaining problems need the user to fix them.
 
-        `reached` are numbers that grow with what is done. With --wait the run continues: somebody may be
-        correcting the cause.
+        `reached` has numbers that grow as the run progresses. With --wait the run continues, because the user
+        may be fixing the cause.
         """
         self._deadline.progress(*reached)
         quiet = self._deadline.idle
@@ -107,6 +107,6 @@ class Standstill:
         self._ask_after = min(certain, quiet * _LONGER)
         if certain == inf:
             self._deadline.progress()
-            # A long sync is not held up by questions.
+            # Back off, so that the queries do not hold up a long sync.
             self._pause = min(self._pause * _LONGER, _MAX_BETWEEN)
             self._ask_from = now() + self._pause

@@ -1,4 +1,4 @@
-"""How a cluster stands, no matter what formed it: one look, one verdict, every reason. Nothing is changed."""
+"""Reports the state of any cluster, however it was formed: a verdict and all reasons. Changes nothing."""
 
 from __future__ import annotations
 
@@ -54,13 +54,13 @@ async def status(
     recorded: Mapping[str, Settings] | None = None,
     timed: bool = False,
 ) -> StatusResult:
-    """Look at every node and judge the answers; changes nothing and raises nothing.
+    """Look at every node and judge the replies. Changes nothing and never raises.
 
-    With `wait` it looks for up to so many seconds until the cluster is Ready, or a reason why not is certain
-    to stay. A node that has not answered everything `within` seconds is away. The reasons take up to a second
-    and a half more, and a doubt whether a node has a clone a second. `recorded` is what an earlier version
-    has on record of lowered nodes (`borrowed.with_marks`). With `timed` it also measures response times,
-    which takes a few seconds more if a node seems slow.
+    With `wait`, polls for up to that many seconds until the cluster is Ready or a problem is certain to
+    persist. A node that has not sent all replies `within` seconds is away. Finding the reasons takes up to
+    another 1.5 s, and checking a suspected clone another second. `recorded` is an earlier version's record of
+    lowered nodes (`borrowed.with_marks`). With `timed`, it also measures response times, which takes a few
+    more seconds if a node seems slow.
     """
     until = now() + within
     end = end_of_waiting(wait, until)
@@ -85,7 +85,7 @@ async def status(
 async def _result_of_look(
     topology: Topology, fleet: Asker, until: float, look: Look, recorded: Mapping[str, Settings]
 ) -> tuple[StatusResult, Views]:
-    """Return what a look tells once all further questions are answered, and the views of all members."""
+    """Return the result of a look after all follow-up queries, and the views of all members."""
     members, views = await find_members(fleet, topology, look.views, until=until)
     away_ids = ids_of_away(topology, look.views, look.away, fleet.ip)
     topology, views = members.topology, with_marks(views, recorded)
@@ -93,7 +93,7 @@ async def _result_of_look(
     views = await with_differences(fleet, views, until)
     urgent = await find_urgent(fleet, topology, views, away_ids, look.away, until=until)
     if any(not problem.passes for problem in urgent):
-        # In seconds it may be too late, and the rest would only hide it.
+        # It may be too late within seconds, and other problems would only distract from this one.
         judge = Judge(place(topology), views.ids | away_ids, mesh_only=True, gone=topology.gone)
         verdict = judge.verdict(views)
         verdict = verdict._replace(mesh=False, served=served_slots(views, verdict.nodes, deaf))
@@ -139,7 +139,7 @@ def _result(topology: Topology, findings: Findings, problems: Iterable[Problem])
 
 
 async def _with_activity(result: StatusResult, fleet: Asker, look: Look, until: float) -> StatusResult:
-    """Return the result with how busy and how slow each node is, and a warning about slow nodes."""
+    """Return the result with each node's load and response time, and a warning about slow nodes."""
     # Advice that saves keys must not wait for measurements.
     urgent = any(reason.urgency is Urgency.KEYS_IN_DANGER for reason in result.verdict.reasons)
     timings = {} if urgent else await time_nodes(fleet, result.topology, look, until)
@@ -156,10 +156,10 @@ async def _with_activity(result: StatusResult, fleet: Asker, look: Look, until: 
 
 
 def _without_attached(refusals: Iterable[Problem], views: Views) -> Iterator[Problem]:
-    """Yield the refusals, but for replicas that follow their primary, or have tried.
+    """Yield the refusals, except that a replica cannot attach to a primary that it already follows.
 
-    One that is in sync cannot attach again after the next break of their link, which is a warning. If it is
-    not, `why` has found more about it.
+    If that replica is in sync, it will be unable to reattach the next time its link breaks, so the refusal
+    becomes a warning. If it is not in sync, `why` has found a more specific reason.
     """
     for refusal in refusals:
         replica, primary = views.get(refusal.node or ""), views.get(refusal.peer or "")
@@ -171,10 +171,10 @@ def _without_attached(refusals: Iterable[Problem], views: Views) -> Iterator[Pro
 
 
 async def _stranded_keys(fleet: Asker, goal: Goal) -> Iterable[Problem]:
-    """Return why `up` would refuse to assign the slots that no node serves: another node has their keys."""
+    """Return why `up` would refuse to assign the unassigned slots: another node has their keys."""
     if any(isinstance(step, AddSlots) for step in goal.plan.steps):
         holders = [view for view in goal.views.primaries if view.keys]
-        with suppress(NodeFailed):  # `up` asks again
+        with suppress(NodeFailed):  # `up` checks again
             lost = await unserved(fleet, holders)
             return await keys_elsewhere(fleet, goal.plan.steps, [view.name for view in holders], lost)
     return ()
@@ -187,7 +187,7 @@ def _slots_down(views: Views) -> Iterator[Problem]:
 
 
 async def _stale_marks(fleet: Asker, views: Views, until: float) -> Iterable[Problem]:
-    """Return the warning of old marks at replicas, after a second look: a move may be under way."""
+    """Return a warning about stale open slots on replicas. Looks twice, because a move may be in progress."""
     if not stale_marks(views):
         return ()
     await asyncio.sleep(RECHECK_SECONDS)
@@ -196,7 +196,7 @@ async def _stale_marks(fleet: Asker, views: Views, until: float) -> Iterable[Pro
 
 
 async def _moves_under_way(fleet: Asker, views: Views) -> Iterable[Problem]:
-    """Return a warning about atomic moves, or that a node does not say whether there are any."""
+    """Return warnings about atomic moves in progress, or about nodes that do not report them."""
     if not any(view.moves for view in views.values()):
         return ()
     from clusterboot.jobs.running import running_job_warnings, running_jobs
@@ -208,7 +208,7 @@ async def _moves_under_way(fleet: Asker, views: Views) -> Iterable[Problem]:
 
 
 async def _unserved_keys(fleet: Asker, views: Views) -> Iterable[Problem]:
-    """Return a warning about keys that no client finds and a restart would delete, or that may be there."""
+    """Return warnings about keys that clients cannot reach and a restart would delete, or a failed check."""
     try:
         keys = await unserved(fleet, (view for view in views.values() if view.deletes_keys))
         return unserved_warnings(views, keys)

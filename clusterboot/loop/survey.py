@@ -1,4 +1,4 @@
-"""Asking one node, and turning its replies into its view."""
+"""Queries one node and turns its replies into a view."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from clusterboot.wire.replies import (
 )
 from clusterboot.wording import count
 
-# Max nodes of a small cluster: 64 replies of 64 lines cost less than a tick of the servers' own 100 ms cron,
-# and the screen shows every link as it is made.
+# Max nodes in a small cluster. 64 replies of 64 lines take less than one tick of the servers' 100 ms cron,
+# and the screen can show every link as it is established.
 SMALL = 64
-# Each pattern costs a CONFIG GET for every node and look: only servers since Redis 7.0 take several at once.
-# The last is for tls-port, tls-cluster and tls-replication: tls-* would also bring passwords of key files.
+# Each pattern costs one CONFIG GET per node and look, because only Redis 7.0 and later accept several.
+# The last matches tls-port, tls-cluster and tls-replication; tls-* would also return key file passwords.
 _PATTERNS = ("cluster-*", "repl-diskless-*", "master*", "requirepass", "tls-[cpr][leo][upr]*")
-# What is kept of the replies: the settings that rules read, and those that a run changes for a while.
+# The settings to keep from the replies: those that rules read, and those that a run changes temporarily.
 _KEPT = {
     *SETTINGS,
     *(f"cluster-announce-{what}" for what in ("ip", "port", "bus-port", "tls-port")),
@@ -40,16 +40,16 @@ _KEPT = {
     *("masteruser", "cluster-replica-validity-factor", "min-replicas-to-write"),
     *("repl-diskless-sync", "repl-diskless-sync-max-replicas"),
 }
-# Of these a view keeps only whether they are set, never the value.
+# For these settings, a view keeps only whether they are set, never the value.
 _SECRETS = ("masterauth", "requirepass")
 _SURVEY: tuple[Command, ...] = (CLUSTER_NODES, *(("CONFIG", "GET", pattern) for pattern in _PATTERNS))
 _MIN_REPLICAS: Command = ("CONFIG", "GET", "min-replicas-to-write")
 
 
 async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[object]) -> View:
-    """Ask a node everything; raises NodeFailed when it fails, or is loading its data.
+    """Query everything that a node's view needs. Raises NodeFailed if the node fails or is loading its data.
 
-    `gate` bounds how many long replies are under way at once.
+    `gate` limits how many long replies are in flight.
     """
     replies = await fleet.ask(name, *GREETING)
     if isinstance(replies[1], Rejected):
@@ -61,7 +61,7 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
     if info.get("loading") == "1":
         raise NodeFailed(loading(name))
     view = View(name, fleet.ip(name), (), info, databases=keys)
-    # Whether the node refuses writes; asked only where INFO leaves a doubt.
+    # Check whether the node rejects writes, but only if INFO leaves that in doubt.
     min_replicas = [_MIN_REPLICAS] if "min_slaves_good_slaves" in info else []
     ping = [PING] if view.cannot_save else []
     async with gate:
@@ -69,14 +69,14 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
     view = replace(view, config=_config(more), misconf=misconf(more[-1]) if ping else "")
     view = await with_links(fleet, with_peers(fleet, view, replies[1], nodes), nodes)
     if created_aof(view):
-        # CONFIG RESETSTAT resets the counts of MEETs too, and then counts itself.
+        # CONFIG RESETSTAT also resets the MEET counters, but the command itself is counted afterward.
         [stats] = await fleet.ask(name, ("INFO", "commandstats"))
         view = replace(view, info={**view.info, "stats_reset": "1"}) if "|resetstat:" in text(stats) else view
     return replace(view, last_heard=heard) if (heard := parsing.last_heard(text(nodes), view)) else view
 
 
 async def _no_cluster(fleet: Asker, name: str, info: Reply, refused: Rejected) -> Problem:
-    """Return why a node refuses CLUSTER INFO; for a standalone server with its keys, which must be kept."""
+    """Return why a node rejects CLUSTER INFO. For a standalone server with keys, explain how to keep them."""
     problem = explain(refused, name)
     fields, databases = parsing.parse_info(text(info))
     if problem.cause is not Cause.NO_CLUSTER_NODE:
@@ -85,23 +85,23 @@ async def _no_cluster(fleet: Asker, name: str, info: Reply, refused: Rejected) -
         return problem.as_server_step()
     message, hint = f"{problem.message} It has {count(sum(databases.values()), 'key')}", ENABLE_CLUSTER
     if max(databases):
-        message += f", {sum(databases.values()) - databases.get(0, 0)} of them outside of database 0"
-        # With these keys a node starts only if it allows several databases, which Valkey 9 introduced.
+        message += f", {sum(databases.values()) - databases.get(0, 0)} of them outside database 0"
+        # A node with such keys starts only if it supports several databases, which Valkey 9 introduced.
         if "valkey_version" in fields and View(name, "", (), fields).version.major >= 9:
-            # Clients may select any database that the server has now, also one that is empty at the moment.
+            # Clients may select any of the server's current databases, even one that is empty right now.
             config = settings(*await fleet.ask(name, ("CONFIG", "GET", "databases")))
             needed = max(number(config.get("databases", "")), max(databases) + 1)
-            hint = f"set 'cluster-databases {needed}' too when you {ENABLE_CLUSTER}"
+            hint = f"also set 'cluster-databases {needed}' when you {ENABLE_CLUSTER}"
         else:
-            move = f"move these keys ('SELECT {max(databases)}', 'MOVE key 0') or delete them"
-            hint = f"a cluster node has no other database: first {move}; then {ENABLE_CLUSTER}"
+            move = f"move those keys there ('SELECT {max(databases)}', 'MOVE key 0') or delete them"
+            hint = f"a cluster node has only database 0, so first {move}; then {ENABLE_CLUSTER}"
     return problem._replace(message=f"{message}.").with_hint(unless=hint)
 
 
 def _without_info(
     name: str, refused: Rejected, role: Reply, keys: Reply
 ) -> tuple[dict[str, str], dict[int, int]]:
-    """Return the most important fields of INFO, and the keys of database 0; NodeFailed if refused too."""
+    """Return the main INFO fields and key count from ROLE and DBSIZE. Raises NodeFailed if those fail too."""
     if isinstance(keys, Rejected) and keys.startswith("LOADING"):
         raise NodeFailed(loading(name))
     if isinstance(role, Rejected) or isinstance(keys, Rejected):
@@ -110,7 +110,7 @@ def _without_info(
 
 
 def role_fields(reply: Reply) -> dict[str, str]:
-    """Return the fields of INFO replication that the reply to ROLE stands for."""
+    """Convert a ROLE reply to the equivalent INFO replication fields."""
     fields = words(reply)
     if fields[:1] != ["slave"] or len(fields) < 4:
         return {"role": "".join(fields[:1])}
@@ -124,36 +124,36 @@ def role_fields(reply: Reply) -> dict[str, str]:
 
 
 def misconf(reply: Reply) -> str:
-    """Return the error reply to PING if it says that writes are refused, or hides whether they are."""
+    """Return the error reply to PING if it shows that writes are rejected, or hides whether they are."""
     if isinstance(reply, Rejected) and (reply.startswith("MISCONF") or reply.refuses_permission):
         return reply
     return ""
 
 
 def _config(replies: list[Reply]) -> dict[str, str]:
-    """Return the settings that a view keeps; none where CONFIG is renamed or forbidden."""
+    """Return the settings that a view keeps; empty if CONFIG is renamed or forbidden."""
     values = settings(*replies)
     config = {setting: value for setting, value in values.items() if setting in _KEPT}
     return config | {setting: "set" if values[setting] else "" for setting in _SECRETS if setting in values}
 
 
 def with_peers(fleet: Asker, view: View, cluster: Reply, nodes: Reply) -> View:
-    """Return the view with these replies to CLUSTER INFO and CLUSTER NODES; NodeFailed for odd ones."""
+    """Return the view updated from CLUSTER INFO and CLUSTER NODES. Raises NodeFailed for invalid replies."""
     raise_errors(view.name, cluster, nodes)
     try:
         peers = parsing.parse_nodes(text(nodes), fleet.lines)
     except ValueError as odd:
-        message = f"{view.name} sent a reply that no Redis or Valkey node sends: {odd}."
-        hint = "check that the address is a node's own and not a proxy's"
+        message = f"{view.name} sent a reply that is not valid for a Redis or Valkey node: {odd}."
+        hint = "check that the address points to the node itself, not to a proxy"
         raise NodeFailed.of("odd-reply", message, node=view.name, hint=hint) from odd
     return replace(view, peers=peers, cluster=parsing.parse_fields(text(cluster)))
 
 
 async def with_links(fleet: Asker, view: View, nodes: Reply) -> View:
-    """Return the view without the links that a restarted node lists as connected although they are not."""
+    """Return the view without the links that a restarted node wrongly lists as connected."""
     if not view.restarted:
         return view
-    # In a large cluster the replies would cost more than all others.
+    # In a large cluster, these replies would cost more than all the others together.
     links = (await fleet.ask(view.name, CLUSTER_LINKS))[0] if len(view.peers) <= SMALL else None
     if isinstance(links, list):
         return replace(view, peers=parsing.mark_unlinked(view.peers, links))

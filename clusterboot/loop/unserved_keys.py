@@ -1,8 +1,8 @@
-"""Keys that no client can find: a primary has them in slots that it neither serves nor imports.
+"""Finds keys that clients cannot reach, because they are in slots that their node neither owns nor imports.
 
 A failover in the middle of a move leaves such keys, and so does DELSLOTS. Newer servers delete them
-(`View.deletes_keys`). Redis 8.4 and later also hides them from COUNTKEYSINSLOT, GETKEYSINSLOT and SCAN. INFO
-keyspace still has them: they are what it counts beyond the keys of the accessible slots.
+(`View.deletes_keys`). Redis 8.4 and later also hide them from COUNTKEYSINSLOT, GETKEYSINSLOT and SCAN. INFO
+keyspace still counts them, so their number is that total minus the keys in the accessible slots.
 """
 
 from __future__ import annotations
@@ -22,17 +22,17 @@ from clusterboot.wire.replies import Command, raise_errors
 from clusterboot.wording import count
 
 KEYSPACE: Command = ("INFO", "keyspace")
-# Keys that a second look does not find were only counted at another moment: slots may move, and replies may
-# be delayed.
+# Count twice. Keys that the second look does not find were only a timing effect, because slots may move and
+# replies may be delayed.
 _LOOKS = 2
-# Bytes that the commands of a transaction that counts the keys of all slots may take.
+# Bytes that the queued commands may need in a transaction that counts the keys in all slots.
 _TRANSACTION = 5_000_000
 
 
 async def unserved(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
-    """Return the number of such keys by primary; none while an atomic move brings or deletes keys.
+    """Return the number of such keys by primary, or none while an atomic move is adding or deleting keys.
 
-    Changes nothing. Raises NodeFailed when a node does not answer or refuses.
+    Changes nothing. Raises NodeFailed if a node does not answer or refuses.
     """
     primaries = [view for view in views if view.keys and not view.me.replica]
     numbers = await asyncio.gather(*(_unserved(fleet, view) for view in primaries))
@@ -42,7 +42,7 @@ async def unserved(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
 async def _unserved(fleet: Asker, view: View) -> int:
     least, (used, limit) = view.keys, memory(view)
     if used and limit and used + _TRANSACTION > limit and not view.hides_keys:
-        # `_count` would make the node evict keys for its commands. This takes longer, and finds some too.
+        # The transaction in `_count` would make the node evict keys. This is slower, but also finds some.
         least = sum(await key_counts(fleet, view, ALL - view.accessible))
     for _ in range(_LOOKS):
         if least:
@@ -67,22 +67,22 @@ async def _count(fleet: Asker, view: View) -> int:
 
 
 def _moves(state: Mapping[str, str]) -> bool:
-    """Whether an atomic move of Redis brings keys before their slot, or still deletes some after it."""
+    """Whether an atomic move on Redis is importing keys ahead of their slot, or still deleting moved keys."""
     fields = ("active_tasks", "active_trim_running")
     return any(number(state.get(f"cluster_slot_migration_{field}", "")) for field in fields)
 
 
 def unserved_warnings(views: Views, unserved_keys: Mapping[str, int]) -> Iterator[Problem]:
     """Yield a warning for each node that has such keys."""
-    hint = f"run '{REBALANCE}' with this topology: it gives them back or keeps them"
+    hint = f"run '{REBALANCE}' with this topology to recover or save these keys"
     for name, total in unserved_keys.items():
-        keys = f"{count(total, 'key')} in slots that it does not serve, which no client finds"
-        lost = ", and which it may delete at its next start" if views[name].deletes_keys else ""
+        keys = f"{count(total, 'key')} that clients cannot reach, in slots that it does not own"
+        lost = ". It may delete such keys the next time it starts" if views[name].deletes_keys else ""
         yield warning("keys-unserved", f"{name} has {keys}{lost}.", name, hint=hint)
 
 
 def unchecked_warnings(failed: NodeFailed) -> Iterator[Problem]:
     """Yield a warning for each node that could not be checked for such keys."""
     for problem in failed.problems:
-        message = f"{problem.node} may have keys in slots that it does not serve: {problem.message}"
+        message = f"{problem.node} may have keys in slots that it does not own: {problem.message}"
         yield warning("keys-unchecked", message, problem.node, **problem.remedy)

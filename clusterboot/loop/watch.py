@@ -1,7 +1,7 @@
-"""Looking at a forming cluster again and again.
+"""Polls a cluster repeatedly while it forms.
 
-A small cluster is read in full. In a large one CLUSTER INFO shows which nodes may be complete, a growing
-sample of them is read, and one snapshot confirms.
+A small cluster is read in full. In a large cluster, CLUSTER INFO shows which nodes may be complete, a growing
+sample of those is read in full, and one final snapshot confirms the result.
 """
 
 from __future__ import annotations
@@ -32,21 +32,21 @@ from clusterboot.wire.replies import Command, Reply, raise_errors
 
 # A round on a large cluster reads about this many lines of CLUSTER NODES, and at least this many nodes.
 _LINES_PER_ROUND, _MIN_SAMPLE = 2_500, 4
-# After more seconds between two looks a node has just come back, or this machine was stopped.
+# A longer gap (in seconds) between two looks means that a node has just come back or this machine was paused.
 GAP = 5.0
 
 
 class Watch:
-    """Looks at a forming cluster again and again.
+    """Polls a cluster repeatedly while it forms.
 
-    `views` has the newest view of every node, `away` the nodes that did not answer the last time, and
-    `verdict` is that of the last look, which `began` at that time (loop time). Only CLUSTER INFO, CLUSTER
-    NODES and INFO replication are read again; other fields stay as in the first look. `answer_seconds` is the
-    median time that nodes took to answer in the last look, `timeout` how long a node may take.
+    `views` has the latest view of every node, and `away` the nodes that did not answer last time. `verdict`
+    comes from the last look, and `began` is when that look started (loop time). Only CLUSTER INFO, CLUSTER
+    NODES and INFO replication are reread; other fields keep their values from the first look.
+    `answer_seconds` is the median response time in the last look, and `timeout` is how long a node may take.
     """
 
     def __init__(self, fleet: Asker, views: Views, judge: Judge) -> None:
-        """Start from the views of a look_at; `judge` decides which nodes are complete."""
+        """Start with the views from `look_at`; `judge` decides which nodes are complete."""
         self._fleet = fleet
         self._judge = judge
         self.views = views
@@ -65,18 +65,18 @@ class Watch:
 
     @property
     def known(self) -> int:
-        """How many nodes all nodes know, taken together."""
+        """The number of known nodes, summed over all nodes."""
         return sum(view.known for view in self.views.values())
 
     def sample_at_least(self, count: int) -> None:
-        """Read at least `count` nodes of a large cluster whole in every round."""
+        """In a large cluster, read at least `count` nodes in full in every round."""
         self._sample = self._least = max(count, self._least)
 
     async def look(self, *, may_end: bool) -> None:
-        """Look once at all nodes, in no more detail than needed.
+        """Poll all nodes once, in no more detail than necessary.
 
-        A large cluster can be Ready only with `may_end`: then all nodes are read in full as soon as each may
-        be complete.
+        A large cluster can be Ready only with `may_end`. In that case, all nodes are read in full as soon as
+        all of them may be complete.
         """
         self.began = now()
         self._answered.clear()
@@ -86,7 +86,7 @@ class Watch:
         if ends:
             look = await self._read(self.views)
         verdict = self._judge.verdict(self.views, look.away)
-        # The views of other looks are of different moments.
+        # Any other look mixes views from different moments, so it cannot prove that the cluster is Ready.
         self.verdict = verdict if self.small or ends else verdict._replace(ready=False)
         self.away = look.away
 
@@ -96,13 +96,13 @@ class Watch:
         sample = self._next_sample(look.views)
         if sample:
             read = await self._read(sample)
-            # While a node of the sample is incomplete, there is no need to read more.
+            # While any node in the sample is incomplete, there is no need to read more.
             self._sample = self._sample * 4 if self._complete.issuperset(sample) else self._least
             look = Look(look.views.updated(read.views), {**look.away, **read.away})
         return look
 
     def _next_sample(self, views: Mapping[str, View]) -> list[str]:
-        """Return the nodes to read next: half were read longest ago, half last and may be complete."""
+        """Return the nodes to read next: half least recently read, half most recent and possibly complete."""
         names = sorted((name for name in views if name not in self._complete), key=self._read_in.__getitem__)
         if len(names) <= self._sample:
             return names
@@ -113,16 +113,16 @@ class Watch:
         return view.known >= len(self._judge.ids) and (view.state_ok or self._judge.mesh_only)
 
     def roles_changed(self) -> None:
-        """Forget which nodes were complete, since roles have just changed."""
+        """Forget which nodes were complete, because roles have just changed."""
         self._complete.clear()
         self._sample = self._least
 
     @property
     def _promising(self) -> bool:
-        """Whether reading all nodes may find each of them complete.
+        """Whether reading all nodes might show that all of them are complete.
 
-        That is so if each was complete when it was last read, or if the last sample was complete, and the
-        next one has all other nodes, which may be complete.
+        This is the case if every node was complete when it was last read. It is also the case if the last
+        sample was complete and the next one covers all remaining nodes, all of which may be complete.
         """
         others = self.views.keys() - self._complete
         if self._least < self._sample >= len(others):
@@ -166,6 +166,6 @@ def _link_command(view: View) -> Command:
 
 
 def _with_link(view: View, reply: Reply) -> View:
-    """Return the view with what INFO replication, or ROLE, says now; an error reply has no fields."""
+    """Return the view updated from a reply to INFO replication or ROLE. An error reply changes nothing."""
     fields = role_fields(reply) if isinstance(reply, list) else parse_info(text(reply))[0]
     return replace(view, info={**view.info, **fields})
