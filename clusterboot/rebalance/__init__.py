@@ -1,1 +1,1 @@
-"""The stages of `up --rebalance` on a cluster that serves: roles, slots with their keys, leaving members."""
+"""The stages of `up --rebalance` on a live cluster: changing roles, moving slots and removing members."""

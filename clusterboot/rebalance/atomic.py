@@ -1,4 +1,4 @@
-"""Moving windows of slots atomically, by jobs that the servers run, and by copy where these fail."""
+"""Moves windows of slots with the servers' atomic migration jobs, and falls back to copying if they fail."""
 
 from __future__ import annotations
 
@@ -27,23 +27,23 @@ from clusterboot.results import Transfer
 from clusterboot.slots import Slots
 from clusterboot.wire.ask import Asker, now, until
 
-# Max slots that are copied, and so open, at the same time.
+# Max slots that are being copied, and are therefore open, at one time.
 _MAX_COPIED = 50
-# Seconds after each job that failed: three are tried.
+# Seconds to pause after each of the three attempts at a job, if it fails.
 _PAUSES = (0.25, 0.5, 0.0)
-# Max seconds in which a target ends its job with a source that has died.
+# Max seconds for a target to end its job with a dead source.
 _LINGERS = 5.0
-# A job that has found no moment without writes is split if it has more keys: copying them would take longer
-# than waiting for another job.
+# A job that never finds a break in the writes is split if it has more keys than this, because copying them
+# would take longer than waiting for another job.
 _MAX_COPIED_KEYS = 20_000
-# With more keys to move, a full log of ended jobs costs seconds.
+# With more keys than this to move, a full log of finished jobs adds seconds to the move.
 _MANY_KEYS = 200_000
 
 
 def slowed_by_job_logs(transfers: Sequence[Transfer], views: Views) -> list[str]:
     """Return the sources whose job log should be shortened, because their jobs move many keys.
 
-    A target keeps its log: that shows whether it has taken the slots of a job that failed at the source.
+    Targets keep their log, because it shows whether they got the slots of a job that failed on the source.
     """
     keys: Counter[str] = Counter()
     for transfer in transfers:
@@ -54,9 +54,9 @@ def slowed_by_job_logs(transfers: Sequence[Transfer], views: Views) -> list[str]
 
 @dataclass(frozen=True, slots=True)
 class JobMover:
-    """Moves the windows of one source to one target by jobs. `copying.CopyMover` has the same methods.
+    """Moves windows from one source to one target with jobs. `copying.CopyMover` has the same methods.
 
-    Within `alone_with_target` the target takes nothing from other sources.
+    Within `alone_with_target`, the target imports nothing from other sources.
     """
 
     fleet: Asker
@@ -64,25 +64,27 @@ class JobMover:
     report_arriving: ReportArriving
     pace: JobPace
     alone_with_target: Callable[[], AbstractAsyncContextManager[None]]
-    # When one end of a job dies, the other one cleans up on its own.
+    # If one end of a job dies, the other end cleans up on its own.
     marks: ClassVar = False
 
     async def move(self, source: View, target: View, slots: Slots, sent: WindowState) -> None:
-        """Move one window from `source`, which serves it; `sent` gets the number of keys that were in it.
+        """Move one window from its owner, `source`, and store its key count in `sent`.
 
-        `pace` learns how long that took. Waits while the source saves its data. Slots are copied if their job
-        fails three times, or has few keys and finds no moment without writes; a larger such job is split.
-        Raises Refused when slots are open (an operator moves some by hand) or are in another job; NodeFailed
-        when a node refuses the job, does not answer, or the job fails and the slots cannot be copied: the
-        slots that have not moved yet then stay at the source.
+        `pace` is updated with how long the move took. Waits while the source is saving its data. The slots
+        are copied instead if their job fails three times, or if it has few keys and never finds a break in
+        the writes. A larger job with that problem is split.
 
-        When cancelled, it gives the job some seconds to finish, and then cancels it.
+        Raises Refused if slots are open (an operator is moving some by hand) or belong to another job. Raises
+        NodeFailed if a node rejects the job or does not answer, or if the job fails and the slots cannot be
+        copied. Slots that have not moved by then stay on the source.
+
+        On cancellation, the job gets a few seconds to finish before it is canceled.
         """
         before = await databases(self.fleet, target)
 
         async def keys() -> int:
             if target.kind == "valkey":
-                # INFO counts the keys that a job brings only once the job has ended.
+                # INFO does not count a job's keys until the job has finished.
                 arriving = replace(target, databases=source.databases)
                 return sum((await count_keys(self.fleet, arriving, slots)).values())
             return max(0, sum((await databases(self.fleet, target)).values()) - sum(before.values()))
@@ -91,7 +93,7 @@ class JobMover:
             sent.keys = await self._migrate(source, target, slots, sent)
 
     async def _migrate(self, source: View, target: View, slots: Slots, sent: WindowState) -> int:
-        """Move slots by jobs, and by copy where these fail; returns how many keys were in them."""
+        """Move slots with jobs, falling back to copying, and return how many keys they contained."""
 
         async def one_by_one(*parts: Slots) -> int:
             return sum([await self._migrate(source, target, part, sent) for part in parts])
@@ -100,8 +102,8 @@ class JobMover:
             starts = range(0, len(slots.ranges), most)
             return await one_by_one(*(Slots(slots.ranges[at : at + most]) for at in starts))
         if source.kind == "redis":
-            # The target gets the functions of the source in place of its own. Both were compared before, but
-            # a client may have loaded others since.
+            # The source's functions replace the target's. They were compared earlier, but a client may have
+            # loaded others since.
             asked = libraries(self.fleet, source), libraries(self.fleet, target)
             incoming, present = await asyncio.gather(*asked)
             if problems := list(conflicts(source, incoming, target, present)):
@@ -121,7 +123,7 @@ class JobMover:
         if copies and not forbidden:
             await self._copy(source, target, slots, sent)
         elif divisible:
-            # Fewer slots are written to less often, so that there is a moment without unsent writes.
+            # Fewer slots get fewer writes, so the job has a better chance of a moment with none pending.
             self.pace.starved(len(slots))
             await one_by_one(*slots.take(len(slots) // 2))
         else:
@@ -129,7 +131,7 @@ class JobMover:
         return keys
 
     async def _run_job(self, window: Window, keys: int) -> Job:
-        """Try to move a window three times, and return the last job; NodeFailed if its user lacks a right."""
+        """Try a window up to three times, and return the last job. Raises NodeFailed if an ACL blocks it."""
         await asyncio.sleep(self.pace.rest)
         for pause in _PAUSES:
             start = now()
@@ -145,17 +147,17 @@ class JobMover:
 
     async def _copy(self, source: View, target: View, slots: Slots, sent: WindowState) -> None:
         """Copy slots that no job can move."""
-        sent.resumes = False  # slots are open from here on, and have to be settled before the next job
+        sent.resumes = False  # this opens slots, which have to be settled before the next job
         while slots:
             batch, slots = slots.take(_MAX_COPIED)
-            async with self.alone_with_target():  # no job begins at a node with open slots
+            async with self.alone_with_target():  # a job cannot start on a node with open slots
                 copying = CopyMover(self.fleet, self.doubles, self.report_arriving, Pace())
                 await copying.move(source, target, batch, sent)
 
     async def lingers(self, source: View, target: View) -> bool:
-        """Return whether a target of Valkey does not end its job with a source that has died.
+        """Return whether a Valkey target fails to end its job with a dead source in time.
 
-        Until then it deletes the keys that have come, and would delete those of the next job.
+        Until that job ends, the target deletes the keys it has received, and would delete the next job's too.
         """
 
         async def runs() -> bool:
@@ -165,5 +167,5 @@ class JobMover:
         return target.kind == "valkey" and await until(runs, _LINGERS)
 
     async def arrive(self, members: Successors, source: View, target: View, slots: Slots) -> None:
-        """Wait until a window has arrived everywhere."""
+        """Wait until a window's move has propagated."""
         await members.arrived(target, slots)

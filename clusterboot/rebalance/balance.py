@@ -1,4 +1,4 @@
-"""Reading what the slots of a cluster contain, which decides about the moves: once in a run."""
+"""Measures the contents of all slots, once per run, to decide which slots to move."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ from clusterboot.rebalance.slot_survey import count_load, read_contents, telling
 from clusterboot.slots import Slots
 from clusterboot.wording import join_words
 
-# Seconds in which load is counted, and between two reports of how many are left.
+# Seconds for which load is measured, and seconds between countdown messages.
 _LOAD_SECONDS, _TELL_SECONDS = 60, 5
-# Slots that are named with one of their keys.
+# Max oversized slots to warn about, each with one of its keys.
 _MAX_NAMED = 3
 _CALLED = {"keys": "all keys", "memory": "the memory", "load": "the load"}
 _Result = TypeVar("_Result")
 
 
 async def read(run: Run, goal: Goal) -> Goal:
-    """Read what all slots contain; returns the goal, with the moves that follow. Raises Refused, NodeFailed.
+    """Measure all slots, and return the goal with the resulting moves. Raises Refused or NodeFailed.
 
-    A dry run does not let nodes count their load: if that is needed, it warns that the moves are not known.
+    A dry run does not turn on load counting. If it would have to, it warns that the moves are unknown.
     """
     by = run.topology.balance
     if by == "load" and run.dry_run and (silent := _silent(_owners(goal))):
         run.warn([_not_counted(silent)])
         return goal
-    run.report(Note("reading what the slots contain"))
+    run.report(Note("measuring the contents of the slots"))
     contents = await _patiently(run, read_contents(run.fleet, _owners(goal), by))
     if by == "load":
         contents = contents._replace(load=await _load(run, goal))
@@ -49,8 +49,8 @@ async def read(run: Run, goal: Goal) -> Goal:
 async def _load(run: Run, goal: Goal) -> dict[int, int]:
     """Return the load of each slot.
 
-    It is counted again if a node has restarted or taken over in this time, because that has only a part of
-    it.
+    The measurement is repeated if a node restarts or takes over during it, because that node has counted only
+    part of the load.
     """
     why = ""
     while True:
@@ -65,7 +65,7 @@ async def _load(run: Run, goal: Goal) -> dict[int, int]:
             goal = await next_goal(run)
             if served == _served(goal):
                 return load
-        why = " again, because a node has restarted or taken over"
+        why = " again after a restart or failover"
 
 
 def _owners(goal: Goal) -> list[View]:
@@ -78,12 +78,12 @@ def _served(goal: Goal) -> set[tuple[str, Slots]]:
 
 
 def _silent(owners: Iterable[View]) -> list[View]:
-    """Return the nodes that do not count the load of their slots."""
+    """Return the nodes that do not count load per slot."""
     return [view for view in owners if not counts_load(view.config)]
 
 
 async def _patiently(run: Run, reading: Awaitable[_Result]) -> _Result:
-    """Wait for a reading, which may take any time as long as the nodes answer."""
+    """Wait for a measurement, with no time limit as long as the nodes answer."""
     task = asyncio.ensure_future(reading)
     try:
         while not (await asyncio.wait([task], timeout=1.0))[0]:
@@ -94,34 +94,34 @@ async def _patiently(run: Run, reading: Awaitable[_Result]) -> _Result:
 
 
 async def _count_load(run: Run, owners: Sequence[View], why: str) -> dict[int, int]:
-    """Return the load of each slot within a minute; nodes that do not count it do so for this time."""
+    """Return each slot's load over one minute. Where load counting is off, turn it on for that time."""
     words = grouped((load_word(view), view.name) for view in _silent(owners))
     for word, names in words.items():
         await run.boost.hold(names, counting=word)
 
     async def wait() -> None:
         for seconds_left in range(_LOAD_SECONDS, 0, -_TELL_SECONDS):
-            run.report(Note(f"counting the load of the slots{why}: {seconds_left} s left"))
+            run.report(Note(f"measuring slot load{why}: {seconds_left} s left"))
             run.deadline.progress()
             await asyncio.sleep(min(seconds_left, _TELL_SECONDS))
 
     load = await count_load(run.fleet, owners, wait)
     await run.boost.release(chain(*words.values()))
     if not load:
-        message = f"clients sent no commands with keys within {_LOAD_SECONDS} s: there is no load to balance."
-        hint = "run this again while clients are at work, or set 'balance: memory' in the topology file"
+        message = f"there is no load to balance: clients sent no commands with keys for {_LOAD_SECONDS} s."
+        hint = "rerun this while clients are active, or set 'balance: memory' in the topology file"
         raise Refused(refusal("no-load", message, hint=hint))
     return load
 
 
 def _not_counted(silent: Sequence[View]) -> Problem:
     message = (
-        "which slots would move is not known: nodes do not count load, and a dry run changes no setting."
+        "cannot tell which slots would move: the nodes do not count load, and a dry run changes no settings."
     )
     own = join_words(sorted({f"'{view.config.get(COUNTING, 'no')}'" for view in silent}))
     hint = (
-        "without --dry-run they count for a minute before any slot moves; to see the moves first, let them "
-        f"count until you set {own} again, and repeat the dry run:"
+        "without --dry-run, load is measured for a minute before any slot moves. To preview the moves, turn "
+        f"on counting (it stays on until you set it back to {own}), then repeat the dry run:"
     )
     commands = configure(
         {view.name: {COUNTING: with_load(view.config.get(COUNTING, ""), load_word(view))} for view in silent}
@@ -132,20 +132,20 @@ def _not_counted(silent: Sequence[View]) -> Problem:
 
 
 async def _oversized(run: Run, goal: Goal, contents: Contents) -> list[Problem]:
-    """Return a warning for each slot that alone exceeds the share of every primary: no move helps there."""
+    """Warn of slots that on their own exceed any primary's share, which no move can fix."""
     spots = goal.target.spots
     weights = [node.weight for node in run.topology.staying.nodes if spots[node.name].role == "primary"]
     share, warnings = 100 * max(weights) / sum(weights), []
     for slot in oversized(weights, contents)[:_MAX_NAMED]:
         owner = next((view for view in _owners(goal) if slot in view.me.slots), None)
         if owner is None:
-            continue  # it has just failed
+            continue  # the owner has just failed
         key = await telling_key(run.fleet, owner, slot, contents, only_look=run.dry_run)
         part = 100 * contents.sizes[slot] / sum(contents.sizes.values())
         message = (
-            f"slot {slot} on {owner.name} alone has {part:.0f} % of {_CALLED[contents.by]}, and a primary "
-            f"is to have {share:.0f} %: no move helps there{key and f'; {key}'}."
+            f"slot {slot} on {owner.name} alone accounts for {part:.0f} % of {_CALLED[contents.by]}, but a "
+            f"primary's share is {share:.0f} %, so moving slots cannot help{key and f'; {key}'}."
         )
-        hint = "split this key, or give the keys of this slot other names or more than one hash tag"
+        hint = "split this key, rename the keys in this slot, or spread them over several hash tags"
         warnings.append(warning("slot-too-big", message, owner.name, hint=hint))
     return warnings

@@ -1,8 +1,8 @@
-"""Keys with two values, after an end of a move has died: which value stays, and where the other one goes.
+"""Resolves keys that have two values because the source or target of a move died.
 
-The value of the node that serves the slot stays, because clients see it, and the other one goes into a file.
-But a value that this node has only as the former replica of a dead primary is outdated: then the value of the
-other node stays.
+The value on the slot's owner is kept, because that is the one that clients see. The other value is saved to a
+file. The exception is a value that the owner has only because it replicated a dead primary. That value is
+outdated, so the other node's value is kept.
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ from clusterboot.wire.ask import Asker, text
 from clusterboot.wire.replies import Command
 from clusterboot.wording import count
 
-# By how much up to three PINGs to replicas raise the offset; a first write is longer, with its SELECT.
+# How much zero to three PINGs to replicas add to the offset. A first write adds more, because of its SELECT.
 _PINGS = (0, 14, 28, 42)
-# Max keys that are brought to their owner at once.
+# Max keys copied to their owner in one batch.
 _AT_ONCE = 64
-# Characters of a key that are shown.
+# Max characters of a key name to show.
 _MAX_SHOWN = 60
-_WRITABLE = "set CLUSTERBOOT_STATE to a folder that can be written; or, "
+_WRITABLE = "set CLUSTERBOOT_STATE to a writable directory; or, "
 
 
 async def outdated_keys(
     fleet: Asker, source: str, target: str, slots: Slots, copies: Container[tuple[int, str]] = ()
 ) -> dict[int, list[str]]:
-    """Return the keys of half moved `slots` that `source` has though they have moved, by slot.
+    """Return, by slot, the keys in the open `slots` that `source` still has even though they have moved.
 
-    It is a promoted replica, and its primary died before it could tell it that they have moved. Until it gets
-    its first write, the values of `target` are newer, except for `copies`, which the target may have received
-    late.
+    `source` is a promoted replica whose primary died before it replicated the move. Until `source` gets its
+    first write, the values on `target` are newer. The exception is `copies`, which the target may have
+    received late.
     """
     outdated: defaultdict[int, list[str]] = defaultdict(list)
     if await _unwritten(fleet, source):
@@ -62,11 +62,11 @@ async def _unwritten(fleet: Asker, name: str) -> bool:
 
 
 class ConflictingValues:
-    """Removes one of two values of a key; `warn` gets a warning that names the file.
+    """Removes one of a key's two values, saves it to a file, and calls `warn` with the file's name.
 
-    `loaded` are nodes that had keys and have just joined: keys that no other node has are served from now on.
-    If a member has such a key, clients may have deleted it at its owner. `progress` is called when some slots
-    are done.
+    `loaded` are nodes that have just joined with keys of their own. Any of these keys that no other node has
+    will be served from now on. The same does not apply to an existing member's keys, because clients may have
+    deleted them on the owner. `progress` is called whenever a batch of slots is done.
     """
 
     def __init__(
@@ -81,23 +81,24 @@ class ConflictingValues:
         self.progress: Callable[[], object] = lambda: None
 
     async def prefer_target(self, source: View, target: View, slots: Slots) -> None:
-        """Remove the values of `source` that `outdated_keys` finds, because those of `target` are newer."""
+        """Remove the values that `outdated_keys` finds on `source`, because `target` has newer ones."""
         for keys in (await outdated_keys(self._fleet, source.name, target.name, slots)).values():
             for key in keys:
                 if not await same_value(self._fleet, source, target, 0, key):
                     await self.give_way(source, target, 0, key)
 
     async def give_way(self, view: View, owner: View, database: int, key: str) -> None:
-        """Write the value that `view` has of `key` into the file, and delete it there.
+        """Save `view`'s value of `key` to the file, and delete the key from that node.
 
-        `owner` serves its slot, or gets it. Raises Refused when the value cannot be written: it stays.
+        `owner` is the slot's current or future owner. If the value cannot be saved, the key is kept and
+        Refused is raised.
         """
         where = (self._fleet, view.name, database)
         [size] = await ask_in(*where, ("MEMORY", "USAGE", key), asking=True)
         if isinstance(size, int) and size > MAX_DUMPED:
             raise Refused(_not_kept(view, owner, database, key, "it is too large"))
         done = None
-        while done is None:  # a client has changed the key after WATCH
+        while done is None:  # retry if a client changed the key after WATCH
             _, dump, ttl = await ask_in(*where, ("WATCH", key), ("DUMP", key), ("PTTL", key), asking=True)
             if dump is None:
                 return  # it has expired
@@ -123,13 +124,13 @@ class ConflictingValues:
             except NodeFailed as failed:
                 if failed.problems[0].cause is not Cause.OUT_OF_MEMORY:
                     raise
-                # A full node queues no commands, and takes no writes that could be lost here.
+                # When out of memory, a node queues no commands. It also rejects writes, so none can be lost.
                 [done] = await ask_in(*where, ("DEL", key), asking=True)
 
     async def bring(self, view: View, owner: View, database: int, keys: Sequence[str]) -> frozenset[str]:
-        """Give `owner` the `keys` of a loaded node that it lacks; returns those that it has taken."""
+        """Copy a loaded node's `keys` to `owner`, which lacks them. Returns the keys that it accepted."""
         brought: set[str] = set()
-        # A killed run may have joined it: a node without an epoch has served no slot since.
+        # A killed run may have added the node. If it has no epoch, it has not owned a slot since.
         loaded = view.name in self.loaded or not view.me.epoch
         for batch in batches(keys if loaded else [], _AT_ONCE):
             sizes = await ask_each(self._fleet, view.name, database, "MEMORY USAGE", batch)
@@ -142,11 +143,11 @@ class ConflictingValues:
         return frozenset(brought)
 
     def report_brought(self) -> None:
-        """Warn of the keys that only the data of a loaded node had."""
+        """Warn about the keys that existed only on a loaded node."""
         for name, keys in (+self._brought).items():
             message = (
-                f"{count(keys, 'key')} came only from the data of {name}: writes that no other node had, "
-                "but also keys that clients have deleted since it left the cluster."
+                f"recovered {count(keys, 'key')} that only {name} had. This can include writes that no other "
+                "node had, but also keys that clients deleted after it left the cluster."
             )
             hint = "if your application deletes keys, check whether any of them have come back"
             self._warn(warning("keys-brought-back", message, name, hint=hint, kind=Kind.KEYS_AT_RISK))
@@ -154,29 +155,29 @@ class ConflictingValues:
 
 
 def _value_kept(view: View, file: str) -> Problem:
-    message = "keys had two values, or were at a node that does not serve them: what clients did not see is "
-    message += f"in the file {file}, one value a line."
+    message = "some keys had two values, or were on a node that does not own their slot. The values that "
+    message += f"clients could not see were saved to {file}, one per line."
     restore = f"{view.kind}-cli -c -h {view.ip} -p {port(view, tls=False)} -x RESTORE NEW-KEY 0"
     line = f"sed -n 1p {quote(file)} | cut -d'\"' -f4 | base64 -d | {restore}"
-    hint = f"to put the value of line 1 back as NEW-KEY: {line}"
+    hint = f"to restore the value on line 1 as NEW-KEY, run: {line}"
     return warning("values-kept", message, hint=hint, kind=Kind.KEYS_AT_RISK)
 
 
 def _not_kept(view: View, owner: View, database: int, key: str, why: str, first: str = "") -> Problem:
     slot = slot_of(key)
     shown = key if len(key) <= _MAX_SHOWN else key[:_MAX_SHOWN] + "…"
-    where = f" of database {database}" if database else ""
+    where = f" in database {database}" if database else ""
     select = f"'SELECT {database}', " if database else ""
-    message = f'{view.name} has a value of the key "{shown}"{where} that clients do not see, and it cannot '
-    message += f"be written into a file: {why.removesuffix('.')}. Slot {slot} stays as it is."
-    hint = f"{first}if nobody needs this value, send in one {view.kind}-cli to {view.name} {select}"
-    hint += f"'CLUSTER SETSLOT {slot} IMPORTING {owner.id}', 'ASKING' and 'DEL {_quoted(key)}'; "
-    hint += "then run the same command again"
+    message = f'{view.name} has a value for the key "{shown}"{where} that clients cannot see and that cannot '
+    message += f"be saved to a file: {why.removesuffix('.')}. Slot {slot} was left as it is."
+    hint = f"{first}if you do not need this value, open one {view.kind}-cli session to {view.name} and run "
+    hint += f"{select}'CLUSTER SETSLOT {slot} IMPORTING {owner.id}', 'ASKING' and 'DEL {_quoted(key)}'; "
+    hint += "then rerun the same command"
     return refusal("key-differs", message, view.name, owner.name, hint)
 
 
 def _quoted(key: str) -> str:
-    """Return a key as redis-cli reads it."""
+    """Return a key quoted for redis-cli."""
     raw = key.encode(errors="surrogateescape")
     plain = (chr(byte) if 32 <= byte < 127 and byte not in b'"\\' else f"\\x{byte:02x}" for byte in raw)
     return f'"{"".join(plain)}"'

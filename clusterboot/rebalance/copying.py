@@ -1,8 +1,8 @@
-"""Moving windows of slots by copy, on any server: SETSLOT and MIGRATE.
+"""Moves windows of slots by copying keys with SETSLOT and MIGRATE, which works on any server.
 
-The slots are opened on both ends, and MIGRATE sends their keys to the target. Then the target is told that it
-owns them, for which it gets a new epoch, and after it the source. While a slot is open, its source answers
-ASK for keys that it no longer has. See clusterCommand and migrateCommand in cluster.c and cluster_legacy.c.
+The slots are opened on both ends, and MIGRATE moves their keys to the target. The new owner is then set on
+the target, which gets a new epoch, and after that on the source. While a slot is open, the source replies ASK
+for keys that it no longer has. See clusterCommand and migrateCommand in cluster.c and cluster_legacy.c.
 """
 
 from __future__ import annotations
@@ -28,34 +28,36 @@ from clusterboot.slots import Slots, slot_of
 from clusterboot.wire.ask import PING, Asker, now
 from clusterboot.wire.replies import Command, Login, Rejected, Reply, explain, settings, words
 
-# Max slots whose keys are listed at once, during which the source serves no client.
+# Max slots whose keys are listed in one request. The source serves no clients during that time.
 _LISTS = 16
-# MIGRATEs that are sent ahead, each in a packet of its own: the source serves clients in between.
+# Number of pipelined MIGRATEs. Each has its own packet, so that the source serves clients in between.
 _AT_ONCE = 2
-# How often the keys of a window are listed and sent, and how often one key is sent after timeouts.
+# Max rounds of listing and moving a window's keys, and max attempts to move a key that times out.
 _ROUNDS, _TRIES = 100, 5
-# A key whose estimated time is this part of the timeout of its MIGRATE may have needed all of it.
+# A key estimated to need at least 1/_HEAVY of the MIGRATE timeout may really have needed all of it.
 _HEAVY = 4
-# At the start of an error reply of MIGRATE that comes from its target.
+# MIGRATE puts this prefix on errors that come from the target.
 _OF_TARGET = "ERR Target instance replied with error: "
-# Seconds for an answer, in addition to those of the MIGRATEs before it.
+# Seconds to wait for a reply, on top of the timeouts of the MIGRATEs ahead of it.
 _MORE_SECONDS = 5.0
 
 ReportArriving = Callable[[Callable[[], Awaitable[int]]], AbstractAsyncContextManager[None]]
-"""Reports within the block, every second, how many keys of a window have arrived, by the function given."""
+"""Within the block, reports every second how many keys have arrived, as counted by the given function."""
 
 
 @dataclass
 class WindowState:
-    """What a run knows of one window, even after another node has taken the place of one of its ends.
+    """The state of one window, which is kept even if a failover replaces its source or target.
 
-    `copies` are keys by database whose MIGRATE got no answer: the target may have received them. If it has
-    one that is in `ours`, that is such a copy, or the same value, which the value of the source may replace.
-    This is not known in the slots `before`, where the target had keys before: a killed run has moved some,
-    and clients may have written to them since. `unanswered` are the copies that no later MIGRATE has
-    confirmed, in order. `keys` is how many were sent. `stuck` are slots that stay open, because a key is too
-    big, or has two values and neither can be removed. `resumes`: the window can continue after an end has
-    died.
+    - `copies`: (database, key) pairs whose MIGRATE got no reply, so the target may have received them.
+    - `ours`: keys that the source's value may overwrite on the target, because the target can only have such
+      a copy or the same value.
+    - `before`: slots in which the target already had keys, so a copy cannot be assumed to be `ours`. A killed
+      run moved those keys, and clients may have written to them since.
+    - `unanswered`: the copies that no later MIGRATE has confirmed, in order.
+    - `keys`: the number of keys moved.
+    - `stuck`: slots that stay open because a key is too big, or has two values and neither can be removed.
+    - `resumes`: whether the window can continue after its source or target has died.
     """
 
     copies: set[tuple[int, str]] = field(default_factory=set)
@@ -68,10 +70,10 @@ class WindowState:
 
 
 def endpoint(fleet: Asker, source: View, target: View) -> tuple[str, int]:
-    """Return where `source` can send keys to `target`.
+    """Return the address at which `source` can reach `target` with MIGRATE.
 
-    That is the address that the source lists, unless it is one for clients. Then nodes use the address that
-    the target announces to them, or else the one at which it answers here.
+    This is the address that the source lists, unless that one is meant for clients. In that case it is the
+    address that the target announces to other nodes or, failing that, the one that clusterboot connects to.
     """
     listed = source.knows(target.id)
     host = (listed.ip if listed else "") or target.me.ip or fleet.ip(target.name)
@@ -81,19 +83,19 @@ def endpoint(fleet: Asker, source: View, target: View) -> tuple[str, int]:
 
 
 def _unanswered(reply: Rejected) -> bool:
-    """Return whether a MIGRATE got no answer, or the target gave up in the middle of a value.
+    """Return whether a MIGRATE got no reply, or the target gave up in the middle of a value.
 
-    The target closes the connection then (processMultibulkBuffer in networking.c). Whether the source reads
-    the reason before it writes again is a matter of luck.
+    When it gives up, the target closes the connection (processMultibulkBuffer in networking.c). Whether the
+    source reads the error before its next write is a race.
     """
     return reply.startswith("IOERR") or "invalid bulk length" in reply
 
 
 @dataclass(frozen=True, slots=True)
 class Copy:
-    """The copy of one window of slots, from `source`, which serves them, to `target`, at the address `where`.
+    """Copies one window of slots from their owner, `source`, to `target` at the address `where`.
 
-    `pace` learns how long the source was blocked.
+    `pace` is updated with how long the source was blocked.
     """
 
     fleet: Asker
@@ -106,16 +108,16 @@ class Copy:
     doubles: ConflictingValues
 
     async def move(self) -> None:
-        """Move the slots, except those that get `stuck`; they may be open between the two already.
+        """Move the slots, except any that get `stuck`. They may already be open between the two nodes.
 
-        Raises NodeFailed when a node refuses or does not answer. The slots are open then, or only one end has
-        the new owner: `half_moved_slots.settle` continues from there.
+        Raises NodeFailed if a node rejects a command or does not answer. That leaves the slots open, or the
+        new owner set on only one end. `half_moved_slots.settle` continues from there.
         """
         await self._weigh_open()
-        # No client is sent to the target before the source has its marks.
+        # No client is redirected to the target until the source has marked the slots as migrating.
         await set_slots(self.fleet, self.target, self.slots, "IMPORTING", self.source.id)
         self.sent.before.update(await self._filled())
-        # From now on the source sends clients to the target for keys that it does not have.
+        # From here on, the source redirects clients to the target for keys that it does not have.
         await set_slots(self.fleet, self.source, self.slots, "MIGRATING", self.target.id)
         await self._copy()
         if done := self.slots - Slots.from_numbers(self.sent.stuck):
@@ -130,7 +132,7 @@ class Copy:
         return filled
 
     async def _weigh_open(self) -> None:
-        """Note as stuck the open slots with a key that is too big: their keys were not measured before."""
+        """Mark open slots as stuck if they have a key that is too big. Their keys were not measured yet."""
         if opened := self.slots & (self.source.me.marked | self.target.me.marked):
             keys = await count_keys(self.fleet, self.source, opened)
             for slot in keys:
@@ -139,10 +141,10 @@ class Copy:
                     self.sent.stuck[slot] = problem
 
     async def _copy(self) -> None:
-        """Send keys until the source has none in any database."""
+        """Move keys until the source has none left in any database."""
         await self._copy_database(0, [slot for slot in self.slots if slot not in self.sent.stuck])
         for _ in range(_ROUNDS):
-            # Clients of Valkey may begin to use a database at any time.
+            # On Valkey, clients can start using another database at any time.
             used = {0: 1} | await databases(self.fleet, self.source)
             counted = await count_keys(self.fleet, replace(self.source, databases=used), self.slots)
             remaining = sorted(counted.keys() - self.sent.stuck.keys())
@@ -158,7 +160,7 @@ class Copy:
 
     @property
     def _patience(self) -> float:
-        """Timeout of a MIGRATE in seconds: after a longer one the other nodes take the source for failed."""
+        """The MIGRATE timeout in seconds. With a longer one, other nodes would flag the source as failed."""
         return max(0.25, self._node_timeout / 2)
 
     @property
@@ -166,7 +168,7 @@ class Copy:
         return _AT_ONCE * self._patience + _MORE_SECONDS
 
     async def _copy_database(self, database: int, slots: Sequence[int]) -> None:
-        """Send the keys that `database` has in `slots`, as many of each at a time as the pace allows."""
+        """Move the keys of `slots` in `database`, as many per slot at a time as the pace allows."""
         while slots:
             most, listed = self.pace.keys, []
             for batch in batches(slots, _LISTS):
@@ -176,20 +178,20 @@ class Copy:
             slots = [slot for slot in full if slot not in self.sent.stuck]
 
     async def _migrate_all(self, database: int, todo: Sequence[Sequence[str]]) -> None:
-        """Send keys, those of each slot in one MIGRATE."""
-        # While another database is selected, no other request may use the connection: so all go in one
-        # request.
+        """Move keys, with one MIGRATE per slot."""
+        # No other request may use the connection while a database other than 0 is selected, so in that case
+        # the whole batch goes in one request.
         calls, at_once = (_AT_ONCE, None) if database else (len(todo), 1)
         while todo:
             batch = todo[:calls]
-            # All MIGRATEs that are sent ahead may run into their timeout.
+            # Every pipelined MIGRATE may time out, so they share the time available.
             commands = [self._migrate(database, keys, self._patience / _AT_ONCE) for keys in batch]
             start = now()
             try:
                 replies = await self._ask(database, *commands, at_once=at_once)
             except NodeFailed as silent:
                 if silent.problems[0].cause is Cause.SILENT:
-                    # A source that was only paused sends these keys once it continues.
+                    # If the source was only paused, it will still move these keys when it resumes.
                     self.sent.unanswered |= {(database, key): None for keys in batch for key in keys}
                 raise
             done, todo = batch[: len(replies)], todo[len(replies) :]
@@ -197,16 +199,16 @@ class Copy:
             answers = zip(replies, done, strict=True)
             failed = [(reply, keys) for reply, keys in answers if isinstance(reply, Rejected)]
             self.sent.keys += sum(map(len, done)) - sum(len(keys) for _, keys in failed)
-            # The keys that the target may have are noted before another error ends the window.
+            # Record the keys that the target may have first, before another error aborts the window.
             for reply, keys in sorted(failed, key=lambda answer: not _unanswered(answer[0])):
                 self._accept(reply, database, keys)
             for _, keys in failed:
-                # One of these keys is refused, or large.
+                # One of these keys was rejected or is large.
                 for key in keys:
                     await self._send_one(database, key)
 
     async def _send_one(self, database: int, key: str) -> None:
-        """Send one key. A copy on the target is replaced if this run has sent it or the value is the same."""
+        """Move one key. A copy on the target is replaced only if this run sent it or the value is equal."""
         took = 0.0
         for attempt in range(_TRIES):
             replaces = (database, key) in self.sent.ours
@@ -215,7 +217,7 @@ class Copy:
             start = now()
             [reply] = await self._ask(database, self._migrate(database, [key], self._patience, replaces))
             if not isinstance(reply, Rejected):
-                # Else NOKEY: the source does not have the key any more, and the target may have a late copy.
+                # NOKEY would mean that the source no longer has the key, and the target may have a late copy.
                 if reply == "OK":
                     self.sent.unanswered.pop((database, key), None)
                 self.sent.keys += 1
@@ -234,12 +236,13 @@ class Copy:
                     return
 
     async def _give_up_if_too_big(self, database: int, key: str, took: float) -> bool:
-        """Return whether a key is too big to be sent again; then its slot is stuck, and its copy is deleted.
+        """Return whether a key is too big to retry. If so, mark its slot as stuck and delete its copy.
 
-        It has grown since it was measured, or the source has become slow. `took` is for how many seconds a
-        MIGRATE of this key alone got no answer: a key that needs a good part of that time is the reason.
+        This happens if the key has grown since it was measured, or the source has slowed down. `took` is how
+        many seconds a MIGRATE of this key alone went unanswered. If the key is estimated to need a good part
+        of that time, it is taken to be the cause.
         """
-        # Before its second answer, the target has dealt with all that it has received so far.
+        # By its second reply, the target has processed everything that it had received.
         for _ in range(2):
             await self.fleet.ask(self.target.name, PING, timeout=self._answer_seconds)
         weight = await measure_key(self.fleet, self.source.name, database, key)
@@ -252,14 +255,14 @@ class Copy:
             problem = exceeds_protocol(self.source, self.target, weight)
         self.sent.stuck[slot_of(key)] = problem
         if (database, key) in self.sent.ours:
-            with suppress(NodeFailed):  # then the next run compares the two values
+            with suppress(NodeFailed):  # if this fails, the next run compares the two values
                 await self._withdraw(database, key)
         return True
 
     async def _withdraw(self, database: int, key: str) -> None:
-        """Delete the copy at the target of a key that the source still has, and so serves.
+        """Delete the target's copy of a key, provided that the source still has the key and so serves it.
 
-        Clients write to the copy only once the source does not have the key any more: WATCH notices that.
+        Clients can write to the copy only once the source no longer has the key. WATCH detects such a write.
         """
         where, seconds = (self.fleet, self.target.name, database), self._answer_seconds
         await ask_in(*where, ("WATCH", key), asking=True, timeout=seconds)
@@ -272,9 +275,9 @@ class Copy:
             self.sent.unanswered.pop((database, key), None)
 
     def _accept(self, reply: Rejected, database: int, keys: Iterable[str], *, last: bool = False) -> None:
-        """Note what an error reply of MIGRATE means; NodeFailed unless the keys can be sent once more.
+        """Record the outcome of a failed MIGRATE. Raises NodeFailed unless the keys can be retried.
 
-        After IOERR the target may have the keys, and the source still has those that were not confirmed.
+        After IOERR, the target may have the keys, and the source still has any that were not confirmed.
         """
         if _unanswered(reply):
             sent = [(database, key) for key in keys]
@@ -292,18 +295,18 @@ class Copy:
         return ("MIGRATE", host, str(port), "", str(database), milliseconds, *options, login, "KEYS", *keys)
 
     async def _ask(self, database: int, *commands: Command, at_once: int | None = None) -> list[Reply]:
-        """Ask the source in `database`; NodeFailed when it refuses anything but MIGRATE."""
+        """Query the source in `database`. Raises NodeFailed if it rejects any command other than MIGRATE."""
         where, seconds = (self.fleet, self.source.name, database), self._answer_seconds
         return await ask_in(*where, *commands, timeout=seconds, at_once=at_once)
 
     def _refused(self, reply: Rejected) -> Problem:
         if reply.startswith("IOERR"):
             (host, port), source, target = self.where, self.source.name, self.target.name
-            message = f"{source} cannot send keys to {target} at {host}:{port}: {reply}"
-            hint = f"check that {source} reaches this address and that {target} answers there, then run the "
-            hint += "same command again: it goes on from here"
+            message = f"{source} cannot move keys to {target} at {host}:{port}: {reply}"
+            hint = f"check that {source} can reach this address and that {target} answers on it, then rerun "
+            hint += "the same command to resume"
             return node_problem("move-failed", message, source, target, hint)
-        # The rest of the reply is the answer of the target.
+        # The text after the prefix is the target's own reply.
         _, of_target, answer = reply.partition(_OF_TARGET)
         if of_target:
             sent = "SELECT" if "'select'" in answer else "RESTORE-ASKING"
@@ -312,26 +315,26 @@ class Copy:
 
     def _endless(self, slot: int) -> Problem:
         source, target = self.source.name, self.target.name
-        message = f"{source} still has keys in slot {slot} after all were sent to {target} {_ROUNDS} times: "
-        message += "clients make new ones there."
-        hint = "look for clients that write to this slot in scripts or transactions, then run the same "
-        hint += "command again"
+        message = f"{source} still has keys in slot {slot} after {_ROUNDS} rounds of moving them all to "
+        message += f"{target}, because clients keep creating new ones."
+        hint = "look for clients that write to this slot in scripts or transactions, then rerun the same "
+        hint += "command"
         return node_problem("move-failed", message, source, target, hint)
 
 
 @dataclass(frozen=True, slots=True)
 class CopyMover:
-    """Moves the windows of one source by copy. `atomic.JobMover` has the same methods."""
+    """Moves one source's windows by copying keys. `atomic.JobMover` has the same methods."""
 
     fleet: Asker
     doubles: ConflictingValues
     report_arriving: ReportArriving
     pace: Pace
-    # Slots are open while they move: the successor of an end that dies needs its marks.
+    # Slots are open while they move, so if either end dies, its successor needs the same marks.
     marks: ClassVar = True
 
     async def move(self, source: View, target: View, slots: Slots, sent: WindowState) -> None:
-        """Move one window, as `Copy.move`; NodeFailed also if the target evicts keys."""
+        """Move one window with `Copy.move`. Also raises NodeFailed if the target evicts keys."""
         where = endpoint(self.fleet, source, target)
 
         async def keys() -> int:
@@ -341,16 +344,16 @@ class CopyMover:
             await Copy(self.fleet, source, target, slots, self.pace, where, sent, self.doubles).move()
 
     async def lingers(self, source: View, target: View) -> bool:
-        """Return whether `target` is still busy with a source that has died: a copy leaves only marks."""
+        """Return whether `target` is still busy with a dead source. Never, as copying leaves only marks."""
         return False
 
     async def arrive(self, members: Successors, source: View, target: View, slots: Slots) -> None:
-        """Wait until a window has arrived everywhere, and learn how long the replicas needed."""
+        """Wait until a window's move has propagated, and update the pace with how long the replicas took."""
 
         async def tell(name: str) -> None:
-            # The source knows: if it has taken slots back since, they may have keys.
+            # The source already knows. If it has taken slots back since, they may contain keys.
             if name != source.name:
-                with suppress(NodeFailed):  # the next look decides
+                with suppress(NodeFailed):  # the next look shows whether it worked
                     await set_slots(self.fleet, members.current(name), slots, "NODE", target.id)
 
         self.pace.lagged(await members.arrived(target, slots, tell))

@@ -1,7 +1,7 @@
-"""Ending disputes about slots (`nodes/disputes`) with CLUSTER BUMPEPOCH on their owner.
+"""Resolves slot disputes (`nodes/disputes`) by running CLUSTER BUMPEPOCH on the owner.
 
-The new epoch applies to all slots that the owner claims, and a node that loses a slot deletes its keys. So
-the owner gets it only while nothing changes, and if no other node claims these slots or has keys in them.
+The new epoch applies to every slot that the owner claims, and a node that loses a slot deletes its keys. So
+the epoch is bumped only if nothing is changing, and no other node claims these slots or has keys in them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _BETWEEN_LOOKS = 0.3
 
 
 async def end_disputes(fleet: Asker, actor: Actor, names: Collection[str]) -> None:
-    """Give each disputed owner the highest epoch; raises NodeFailed if that could cost another node keys."""
+    """Give each disputed owner the highest epoch. Raises NodeFailed if another node could lose keys by it."""
     before = (await look_at(fleet, names)).all
     if not disputes(before):
         return
@@ -41,13 +41,13 @@ async def end_disputes(fleet: Asker, actor: Actor, names: Collection[str]) -> No
 
 
 async def _check_claims(fleet: Asker, owner: View, disputed: Slots, views: Views) -> None:
-    """Raise NodeFailed if a node of another shard claims a slot of `owner`, or has keys in one."""
+    """Raise NodeFailed if a node in another shard claims, or has keys in, any of `owner`'s slots."""
     for other in (view for view in views.values() if owner.id not in (view.id, view.me.primary)):
-        # A replica cannot be made to show the keys that it hides.
+        # There is no way to count the keys that a replica hides.
         countable = other.keys and not (other.me.replica and other.hides_keys)
         with_keys = await count_keys(fleet, other, owner.me.slots) if countable else {}
         if at_risk := Slots.from_numbers(with_keys) | (other.me.slots & owner.me.slots):
-            message = f"{owner.name} needs a higher config epoch for {disputed.named}, but that would apply "
-            message += f"to {at_risk.named} too, which {other.name} claims or has keys in."
-            hint = f"check {other.name} with '{STATUS}', then run the same command again"
+            message = f"{owner.name} needs a higher config epoch for {disputed.named}, but that would also "
+            message += f"apply to {at_risk.named}, which {other.name} claims or has keys in."
+            hint = f"check {other.name} with '{STATUS}', then rerun the same command"
             raise NodeFailed.of("slots-disputed", message, node=owner.name, hint=hint)

@@ -1,7 +1,7 @@
-"""Functions, which a target needs before keys move there: without them FCALL fails (Redis 7.0, Valkey).
+"""Copies function libraries to a target before its keys arrive, or FCALL would fail (Redis 7.0, Valkey).
 
-Only the atomic moves of Redis copy them. A library is its name and its code, so FUNCTION LIST WITHCODE
-and FUNCTION LOAD copy it without loss; replicas get it from their primary.
+Only atomic slot migration in Redis copies libraries on its own. A library is just a name and code, so
+FUNCTION LIST WITHCODE and FUNCTION LOAD copy it without loss. Replicas get it from their primary.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ _LIST: Command = ("FUNCTION", "LIST", "WITHCODE")
 
 
 class Library(NamedTuple):
-    """One library: its source code, and the names of its functions."""
+    """A library's source code and the names of its functions."""
 
     script: str
     functions: frozenset[str]
 
 
 Libraries = Mapping[str, Library]
-"""The libraries of a node by name."""
+"""A node's libraries, by name."""
 
 
 async def libraries(fleet: Asker, view: View) -> Libraries:
-    """Return the libraries of a node, none where functions are unknown or disabled. Raises NodeFailed."""
+    """Return a node's libraries, or none if FUNCTION is unknown or disabled. Raises NodeFailed."""
     if view.kind == "redis" and view.version.major < 7:
         return {}
     [reply] = await fleet.ask(view.name, _LIST)
@@ -52,31 +52,33 @@ def _library(entry: Reply) -> tuple[str, Library]:
 
 
 def _fields(reply: Reply) -> dict[str, Reply]:
-    """Return the fields of a reply that lists names and values in turn."""
+    """Return the fields of a reply in which names and values alternate."""
     return dict(zip(words(reply)[::2], items(reply)[1::2], strict=False))
 
 
 def conflicts(source: View, incoming: Libraries, target: View, present: Libraries) -> Iterable[Problem]:
-    """Yield a refusal for each library that `target` has with other code, or cannot load beside its own."""
+    """Yield a refusal for each library that has different code on `target`, or clashes with another there."""
     libraries_by_function = {function: name for name, has in present.items() for function in has.functions}
     for name, library in sorted(incoming.items()):
         what, hint = "", f"load the same code on both, with 'FUNCTION LOAD REPLACE' on {target.name}"
         if name in present:
             if present[name].script != library.script:
-                what = f"the library {name} with other code than {target.name}"
+                what = f"different code in the library {name} than {target.name} has"
         elif both := sorted(library.functions & libraries_by_function.keys()):
             other = libraries_by_function[both[0]]
-            what = f"{join_words(both)} in the library {name}, and {target.name} in {other}"
-            hint = f"if it is the same, run 'FUNCTION DELETE {other}' on {target.name}: it gets {name} then"
+            what = f"{join_words(both)} in the library {name}, but on {target.name} the library is {other}"
+            hint = f"if the code is the same, run 'FUNCTION DELETE {other}' on {target.name}, which "
+            hint += f"will get {name} instead"
         if what:
-            message = f"{source.name} has {what}: functions would act differently once slots have moved."
+            message = f"{source.name} has {what}, so functions would behave differently after the move."
             yield refusal("functions-differ", message, source.name, target.name, hint)
 
 
 async def copy_functions(fleet: Asker, source: View, target: View) -> int:
-    """Load the libraries that `target` lacks, and return how many; NodeFailed if it does not list them then.
+    """Load the libraries that `target` lacks, and return how many there were.
 
-    A library that differs is left as it is (see `conflicts`).
+    Raises NodeFailed if `target` does not list them afterward. A library that differs is left unchanged (see
+    `conflicts`).
     """
     incoming = await libraries(fleet, source)
     missing = sorted(incoming.keys() - (await libraries(fleet, target)).keys()) if incoming else []
@@ -84,28 +86,28 @@ async def copy_functions(fleet: Asker, source: View, target: View) -> int:
         return 0
     load: list[Command] = [("FUNCTION", "LOAD", incoming[name].script) for name in missing]
     for reply in await fleet.ask(target.name, *load):
-        # Another client may have loaded it at the same moment: the check below decides.
+        # Another client may have loaded it at the same moment. The check below covers that case.
         if isinstance(reply, Rejected) and "already exists" not in reply:
             raise NodeFailed(explain(reply, target.name))
     present = await libraries(fleet, target)
     for name in missing:
         if name not in present or present[name].script != incoming[name].script:
-            message = f"{target.name} does not have the function library {name} as {source.name} has it, "
-            message += "though it was loaded there."
-            hint = f"load it yourself, with 'FUNCTION LOAD' on {target.name}"
+            message = f"the function library {name} was loaded on {target.name}, but is missing there or "
+            message += f"differs from the one on {source.name}."
+            hint = f"load it manually with 'FUNCTION LOAD' on {target.name}"
             raise NodeFailed.of("functions-differ", message, node=target.name, hint=hint)
     return len(missing)
 
 
 async def cannot_copy_functions(fleet: Asker, pairs: Sequence[tuple[View, View]]) -> list[Problem]:
-    """Return what prevents each target from getting the functions of its sources."""
+    """Return the problems that prevent targets from getting their sources' functions."""
     members = {view.name: view for pair in pairs for view in pair}
     lists = await asyncio.gather(*(libraries(fleet, view) for view in members.values()))
     has = dict(zip(members, lists, strict=True))
     problems: list[Problem] = []
     load: list[tuple[str, Command]] = []
     for name in sorted({target.name for _, target in pairs}):
-        # The sources must agree with each other too: they all load their libraries into the same target.
+        # The sources must also agree with each other, because their libraries all go to the same target.
         holders = [members[name], *(source for source, target in pairs if target.name == name)]
         for place, view in enumerate(holders):
             for other in holders[:place]:

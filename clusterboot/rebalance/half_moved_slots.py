@@ -1,8 +1,8 @@
-"""Finishing half moved slots: from a run that was killed, from redis-cli, or from a failover in the middle.
+"""Finishes open slots left by a killed run, by redis-cli, or by a failover during a move.
 
-Slots that another tool is still moving are left alone. Key counts do not show that, because clients write.
-Changing marks show it, MIGRATEs that a node runs, and atomic jobs or tasks, which CLUSTER NODES does not
-list.
+Slots that another tool is still moving are left alone. Key counts cannot reveal such a tool, because clients
+change them too. The signs are marks that change, MIGRATEs that a node runs, and migration jobs or tasks,
+which CLUSTER NODES does not list.
 """
 
 from __future__ import annotations
@@ -39,21 +39,21 @@ from clusterboot.wire.ask import PAUSE, Asker, now
 from clusterboot.wire.replies import words
 from clusterboot.wording import duration
 
-# Seconds in which no slot may move, and between two looks in that time.
+# Seconds during which no slot may move, and seconds between looks during that time.
 WATCH_SECONDS, _LOOK_SECONDS = 3.0, 0.5
-# Max seconds for marks that change only because nodes still hear of them by gossip.
+# Max seconds to wait for marks that change only because gossip is still spreading.
 _MAX_WATCH_SECONDS = 15.0
 
 
 async def settle(
     fleet: Asker, names: Collection[str], views: Views, mover: Mover, holders: Mapping[str, int] | None = None
 ) -> bool:
-    """Finish all open slots, and keep the keys that no client finds; returns whether there were any.
+    """Finish all open slots, and rescue keys that clients cannot reach. Returns whether there was any work.
 
-    The caller looks again then. `views` are of the members `names`; `holders` have `unserved` keys, if that
-    is known. First waits for atomic jobs, and watches for three seconds whether slots are still moving.
-    Raises Refused then, and when it is not clear which keys of a slot count; NodeFailed when a node does not
-    answer.
+    If there was, the caller has to look again. `views` belong to the members in `names`. `holders` are the
+    nodes with `unserved` keys, if known. First waits for migration jobs, then watches for three seconds to
+    see whether slots are still moving. Raises Refused if they are, or if it is unclear which of a slot's keys
+    are the valid ones. Raises NodeFailed if a node does not answer.
     """
     waited = await settle_jobs(fleet, views, mover.warn)
     if holders is None and not needs_settling(views):
@@ -70,7 +70,7 @@ async def settle(
     for give in todo.gives:
         await _give(fleet, views, views[give.node], give.slots)
         mover.report(Done(give))
-    # A target whose source has failed over calls the cluster down, until it knows the new owner of the slot.
+    # After its source has failed over, a target reports the cluster as down until it knows the new owner.
     for tell in todo.tells:
         await set_slots(fleet, views[tell.node], tell.slots, "NODE", tell.owner)
     if todo.gives:
@@ -87,21 +87,21 @@ async def settle(
 
 
 async def _mark(fleet: Asker, source: View, target: View, slots: Slots, doubles: ConflictingValues) -> None:
-    """Open half moved slots on both ends again, and remove the values of `source` that are outdated."""
+    """Reopen unfinished slots on both ends, and remove the outdated values from `source`."""
     await until_ok(fleet, target)
-    # The replica of a lost target has no marks.
+    # A replica that has replaced the target has no marks.
     await set_slots(fleet, target, slots, "IMPORTING", source.id)
     unmarked = slots - Slots.from_numbers(slot for slot, _ in source.me.migrating)
     await set_slots(fleet, source, unmarked, "MIGRATING", target.id)
-    # A source that still has its marks was not a replica, and may have newer values. But Valkey 8 replicates
-    # SETSLOT: its replicas have the marks too, and another SETSLOT would count as a write.
+    # A source that still has its marks was not a replica, so it may have newer values. Valkey 8 is different
+    # because it replicates SETSLOT. Its replicas have the marks, and another SETSLOT would count as a write.
     promoted = slots if source.kind == "valkey" and source.version.major >= 8 else unmarked
-    with suppress(Refused):  # the copy will find out that neither value can be removed
+    with suppress(Refused):  # copying will find out again that neither value can be removed
         await doubles.prefer_target(source, target, promoted)
 
 
 async def _drop_all(fleet: Asker, views: Views, leftovers: Sequence[Leftover], mover: Mover) -> None:
-    """Delete all leftovers, those of different nodes at the same time."""
+    """Delete all leftovers, working on different nodes concurrently."""
 
     async def drop_in_order(leftovers: Sequence[Leftover]) -> None:
         for leftover in leftovers:
@@ -116,10 +116,10 @@ async def _drop_all(fleet: Asker, views: Views, leftovers: Sequence[Leftover], m
 
 
 async def _give(fleet: Asker, views: Views, view: View, slots: Slots) -> None:
-    """Let a node serve slots that no node serves, even if it lists another owner: ADDSLOTS refuses these.
+    """Assign unserved slots to a node, even if it lists another owner (ADDSLOTS would reject such slots).
 
-    As an importing node it gets a new epoch with them, so that the others believe it (clusterCommand, SETSLOT
-    NODE in cluster_legacy.c).
+    The slots are marked as importing first, which gives the node a new epoch, so that the other nodes accept
+    its claim (clusterCommand, SETSLOT NODE in cluster_legacy.c).
     """
     importing = Slots.from_numbers(slot for slot, _ in view.me.importing)
     others = (other.id for other in views.primaries if other is not view and view.knows(other.id))
@@ -129,7 +129,7 @@ async def _give(fleet: Asker, views: Views, view: View, slots: Slots) -> None:
 
 
 async def _watch(fleet: Asker, names: Collection[str]) -> Views:
-    """Look for three seconds; returns the last views, or raises Refused when slots are moving."""
+    """Watch for three seconds and return the latest views. Raises Refused if slots are moving."""
     views = (await look_at(fleet, names)).all
     before, calls = views, await _calls(fleet, views)
     end, latest = now() + WATCH_SECONDS, now() + _MAX_WATCH_SECONDS
@@ -142,8 +142,8 @@ async def _watch(fleet: Asker, names: Collection[str]) -> Views:
         changed = move_state(views) != move_state(before)
         if sent or has_opened(before, views) or (changed and now() > latest):
             what = f"{(moving | open_slots(views)).named} changed within {duration(WATCH_SECONDS)}"
-            message = f"somebody else is moving slots at this moment: {what}."
-            hint = "let the other tool end first, then run the same command again"
+            message = f"another tool or operator is moving slots: {what}."
+            hint = "wait for the other move to finish, then rerun the same command"
             raise Refused.of("slots-moving", message, hint=hint)
         if changed:
             # The last changes of a killed run may still be spreading by gossip.
@@ -152,7 +152,7 @@ async def _watch(fleet: Asker, names: Collection[str]) -> Views:
 
 
 async def _calls(fleet: Asker, views: Views) -> dict[str, str]:
-    """Return how many MIGRATEs each node with open slots has run, where it says so."""
+    """Return how many MIGRATEs each node with open slots has run, if it reports that."""
     moving = [view.name for view in views.primaries if view.me.moving]
     return {name: await times_run(fleet, name, "migrate") for name in moving}
 
@@ -160,11 +160,11 @@ async def _calls(fleet: Asker, views: Views) -> dict[str, str]:
 async def _count(
     fleet: Asker, views: Views, holders: Mapping[str, int], progress: Callable[[], object]
 ) -> dict[str, dict[int, int]]:
-    """Return the keys of open and disputed slots at all primaries, in all databases.
+    """Count the keys in open and disputed slots on all primaries, across all databases.
 
-    `holders` are how many keys each node has in slots that it does not serve. If these slots do not account
-    for them, all its keys are counted. This comes second, because a node that hides keys saves its
-    configuration for each mark with which they are counted.
+    `holders` says how many keys each node has in slots that it does not own. If the open and disputed slots
+    do not account for them, all of that node's slots are counted. That is only the fallback, because counting
+    hidden keys takes a mark on each slot, and the node saves its configuration for every mark.
     """
     slots = open_slots(views) | disputed_slots(views)
 
@@ -181,27 +181,27 @@ async def _count(
     return {view.name: counts for view, counts in zip(views.primaries, totals, strict=True)}
 
 
-# The TYPE of the parts of an index of RediSearch 1, which each node has for itself, whatever its slots.
+# The TYPEs of the keys that make up a RediSearch 1 index. Each node has its own, regardless of its slots.
 _INDEXES = frozenset({"ft_index0", "ft_invidx", "ft_tagidx", "numericdx", "trietype0"})
-# Max slots that are marked as importing at once, and max keys of a slot that are deleted at once.
+# Max slots marked as importing at one time, and max keys deleted from a slot in one batch.
 _MAX_MARKED, _MAX_DELETED = 32, 100
 
 
 async def drop(
     fleet: Asker, views: Views, leftover: Leftover, doubles: ConflictingValues
 ) -> dict[int, Problem]:
-    """Delete the keys of `leftover`; returns the slots in which a key has to stay, with the reason."""
+    """Delete the keys of `leftover`. Returns the slots in which a key has to stay, with the reason."""
     holder, places = views[leftover.node], [views[name] for name in leftover.places]
     outdated = not holder.me.importing and await _outdated(fleet, holder, places)
     stuck: dict[int, Problem] = {}
-    # Not the owner, if there is another primary: if this run is killed, that would look like a move.
+    # Import from a primary other than the owner if possible. Otherwise a killed run would look like a move.
     others = (view.id for view in views.primaries if view not in (holder, *places) and holder.knows(view.id))
     other = next(others, places[0].id)
     remaining = leftover.slots
     while remaining:
         batch, remaining = remaining.take(_MAX_MARKED)
         try:
-            # Else the holder would answer MOVED.
+            # Without this mark, the holder would reply MOVED.
             await set_slots(fleet, holder, batch, "IMPORTING", other)
             for database in await databases(fleet, holder):
                 stuck |= await _drop(fleet, holder, places, database, batch, None if outdated else doubles)
@@ -219,9 +219,9 @@ async def _drop(
     slots: Slots,
     doubles: ConflictingValues | None,
 ) -> dict[int, Problem]:
-    """Delete the keys of `slots` in one database; `doubles` first saves values that no other node has.
+    """Delete the keys of `slots` in one database, after `doubles` has saved values that no other node has.
 
-    Returns the slots in which a key has to stay, with the reason. Indexes stay.
+    Returns the slots in which a key has to stay, with the reason. Indexes are kept.
     """
     stuck: dict[int, Problem] = {}
     remaining = [*slots]
@@ -247,10 +247,10 @@ async def _drop(
 
 
 async def _outdated(fleet: Asker, holder: View, places: Sequence[View]) -> bool:
-    """Return whether `holder` was a replica of one of `places`, and has written nothing since.
+    """Return whether `holder` was a replica of one of `places`, and has had no writes since.
 
-    Both still have the replication id that they had in common; the holder has it as its second one, up to the
-    offset at which it was promoted.
+    If so, both still have the replication ID that they shared. The holder has it as its secondary ID, valid
+    up to the offset at which it was promoted.
     """
     own, *others = await asyncio.gather(*(replication(fleet, view.name) for view in (holder, *places)))
     unchanged = number(own.get("master_repl_offset", "")) + 1 == number(own.get("second_repl_offset", ""))
@@ -260,9 +260,9 @@ async def _outdated(fleet: Asker, holder: View, places: Sequence[View]) -> bool:
 async def _unlike(
     fleet: Asker, holder: View, places: Sequence[View], database: int, keys: Sequence[str]
 ) -> list[str]:
-    """Return those of `keys` that have another value, or none, at the nodes whose values count."""
+    """Return the `keys` that are missing or have a different value on `places`, the authoritative nodes."""
     nodes: dict[str, View] = {}
-    for place in reversed(places):  # the owner's values count first
+    for place in reversed(places):  # the owner's values take precedence
         replies = await ask_each(fleet, place.name, database, "EXISTS", keys)
         nodes |= {key: place for key, reply in zip(keys, replies, strict=True) if reply == 1}
     same: set[str] = set()
@@ -276,19 +276,19 @@ async def _unlike(
     ]
 
 
-# Seconds after which a stuck job is cancelled, and after which a running job must be that of another tool:
-# the jobs of a killed run take only a few seconds.
+# Seconds after which a stuck job is canceled, and seconds after which a running job must belong to another
+# tool, since a killed run's jobs take only a few seconds.
 _STUCK_SECONDS, _LONG_SECONDS = 3.0, 20.0
 
 
 async def settle_jobs(
     fleet: Asker, views: Views, warn: Callable[[Problem], None] = lambda problem: None
 ) -> bool:
-    """Wait until no atomic job runs: those of a run that was killed end on their own.
+    """Wait until no migration job is running. The jobs of a killed run finish on their own.
 
-    Returns whether there were any: earlier views may have other owners then. A stuck job is cancelled, with a
-    warning. Raises Refused when a job takes long, and when another one begins until three seconds after the
-    last: another tool is moving slots.
+    Returns whether there were any jobs, in which case earlier views may show outdated owners. A stuck job is
+    canceled with a warning. Raises Refused if a job takes too long, or if a new one starts before three quiet
+    seconds have passed, because either means that another tool is moving slots.
     """
     first_ids = {job.id for job in await running_jobs(fleet, views)}
     if not first_ids:

@@ -1,7 +1,7 @@
-"""Measuring moves before the first one: how many keys, by which method, and everything that forbids them.
+"""Checks all moves before the first one starts: how many keys, which method, and any reasons to refuse.
 
-It changes nothing: it reads, and asks for permission with commands that servers refuse. A dry run does the
-same.
+This changes nothing. It only reads, and probes permissions with commands that servers reject. A dry run does
+exactly the same.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from clusterboot.wire.node_commands import probes
 from clusterboot.wire.replies import Command, Rejected, allow, explain, items, settings, words
 from clusterboot.wording import shortened
 
-# The commands of each method, to the source and to the target.
+# The commands that each method sends to the source and to the target.
 _COUNT = "CLUSTER COUNTKEYSINSLOT"
 _SENT = {
     "valkey": (
@@ -47,18 +47,18 @@ _SENT = {
     ),
 }
 
-# Write commands that no target of an atomic move of Redis gets: the first two have no keys, MIGRATE arrives
-# as DEL, and RESTORE-ASKING is for copies.
+# Write commands that atomic slot migration in Redis never sends to a target. The first two have no keys,
+# MIGRATE arrives as DEL, and RESTORE-ASKING is used only for copying.
 _NOT_STREAMED = frozenset({"flushall", "flushdb", "migrate", "restore-asking"})
 
 
 def _sent(source: View, target: View, how: Method) -> list[tuple[str, Command]]:
-    """Return the commands of a method, with the node that gets each."""
+    """Return (node, command) for each command that a method sends."""
     ends = zip((source.name, target.name), _SENT[source.kind if how == "atomic" else how], strict=True)
     return [(name, command) for name, commands in ends for command in commands]
 
 
-# The rights of the user as which the source of a job logs in at its target, and commands that show them.
+# The ACL permissions of the user that a job's source logs in as on the target, and commands that test them.
 _LOGIN_RULES = ("+cluster|syncslots", "~*", "+select", "+@write")
 _LOGIN_TESTS: tuple[Command, ...] = (("CLUSTER", "SYNCSLOTS", "x"), ("SELECT", "0"), ("SET", "x", "x"))
 
@@ -66,10 +66,10 @@ _LOGIN_TESTS: tuple[Command, ...] = (("CLUSTER", "SYNCSLOTS", "x"), ("SELECT", "
 async def measure(
     fleet: Asker, steps: Sequence[MoveSlots], views: Views, contents: Contents | None = None
 ) -> tuple[Transfer, ...]:
-    """Return what each of the steps would move, and how; raises everything that forbids any of them.
+    """Return what each step would move, and how. Raises with all problems that forbid any of the steps.
 
-    That is Refused, or NodeFailed when a node does not answer or refuses a command that is needed. `contents`
-    are those of the slots, if they are known.
+    The exception is Refused, or NodeFailed if a node does not answer or rejects a required command.
+    `contents` has the contents of the slots, if known.
     """
     names = sorted({(step.node, step.peer) for step in steps})
     pairs = [(views[source], views[target]) for source, target in names]
@@ -100,7 +100,7 @@ async def measure(
         for name in dict.fromkeys(transfer.step.node for transfer in transfers if transfer.method == "copy"):
             problems += await too_big(fleet, owners[name], given[name], keys[name], timeout)
     except NodeFailed as failed:
-        # A failed check must not hide the results of the others. A missing permission is named only once.
+        # A failed check must not hide the other checks' results. Report a missing permission only once.
         others = (
             problem for problem in failed.problems if not (lacking and problem.cause in Cause.FORBIDDEN)
         )
@@ -121,39 +121,39 @@ def _method(why: str) -> Method:
 
 
 async def _why_copied(fleet: Asker, source: View, target: View, views: Views) -> str:
-    """Return why slots have to be copied, as `why_copied`, or because a node does not allow atomic moves."""
+    """Return why slots have to be copied: `why_copied`, or a node that does not allow atomic migration."""
     why = why_copied(source, target, views.values())
     if why or source.kind == "valkey":
         return why
     if lacking := await missing_permissions(fleet, _sent(source, target, "atomic")):
         rights = "+cluster|migration, +command|info and +acl|cat"
-        return f"{lacking[0].message} All members need {rights} for atomic moves"
+        return f"{lacking[0].message} All members need {rights} for atomic slot migration"
     return await _unknown_command(fleet, source, target)
 
 
 async def _unknown_command(fleet: Asker, source: View, target: View) -> str:
-    """Return why an atomic move of Redis could lose keys because a command is renamed; "" if it cannot.
+    """Return why a renamed command could make atomic slot migration in Redis lose keys, or "" if none can.
 
-    A target only logs that it does not have a command, and the key is lost. Clients' writes are sent under
-    the names that they have at the source. A source without DEL crashes if a key expires during the move.
+    If a target lacks a command, it only logs that, and the key is lost. Clients' writes are forwarded under
+    the source's command names. A source without DEL crashes if a key expires during the move.
     """
-    # Each version has new commands that write, and sends keys with some of them.
+    # Ask the server, because each version adds write commands and uses some of them to transfer keys.
     [listed] = await fleet.ask(source.name, ("ACL", "CAT", "write"))
     if not words(listed):
-        return f"{source.name} does not say which commands write, and atomic moves need all of them"
+        return f"{source.name} does not list its write commands, and atomic slot migration needs all of them"
     names = sorted({"select", *words(listed)} - _NOT_STREAMED)
     for view in (source, target):
         [reply] = await fleet.ask(view.name, ("COMMAND", "INFO", *names))
-        # The entry of each name begins with the original name of the command, and is nil if there is none.
+        # Each entry starts with the command's original name, or is nil if there is no such command.
         entries = zip(names, items(reply), strict=False)
         present = {name for name, entry in entries if words(entry)[:1] == [name]}
         if missing := [name.upper().replace("|", " ") for name in names if name not in present]:
-            return f"{view.name} has no {shortened(missing)}, which atomic moves need"
+            return f"{view.name} lacks {shortened(missing)}, which atomic slot migration needs"
     return ""
 
 
 async def cannot_copy(fleet: Asker, source: View, target: View, slots: Slots) -> list[Problem]:
-    """Return what forbids to copy `slots` that were to move as atomic jobs. Raises NodeFailed."""
+    """Return the problems that forbid copying `slots` after their job has failed. Raises NodeFailed."""
     if unread := cannot_move(source, target, "copy"):
         return [unread]
     if problems := await missing_permissions(fleet, _sent(source, target, "copy")):
@@ -164,9 +164,9 @@ async def cannot_copy(fleet: Asker, source: View, target: View, slots: Slots) ->
 
 
 async def cannot_log_in(fleet: Asker, source: View, target: View, failure: str = "") -> Problem | None:
-    """Return what the user lacks as which jobs of `source` log in at `target`; None if nothing is known.
+    """Return a problem if the user that `source`'s jobs log in as is known to lack permissions on `target`.
 
-    `failure` is the message of a job that failed. Members of Redis have a common secret instead.
+    `failure` is the message of a failed job. Redis members use a shared secret instead of a user.
     """
     if source.kind == "redis":
         return None
@@ -176,10 +176,10 @@ async def cannot_log_in(fleet: Asker, source: View, target: View, failure: str =
         user = named[1]
     else:
         replies = await fleet.ask(target.name, *(("ACL", "DRYRUN", user, *test) for test in _LOGIN_TESTS))
-        # The reply is OK or names what is missing; an error means that clusterboot may not ask.
+        # The reply is OK or names the missing permission. An error means that clusterboot may not ask.
         if all(reply == "OK" or isinstance(reply, Rejected) for reply in replies):
             return None
-    what = f"to bring slots, as which {source.name} logs in there (primaryuser)"
+    what = f"to migrate slots, but {source.name} logs in as that user (primaryuser)"
     message = f"{target.name} does not allow the user {user} {what}."
     return node_problem("no-permission", message, target.name, source.name, **allow(user, _LOGIN_RULES))
 
@@ -187,7 +187,7 @@ async def cannot_log_in(fleet: Asker, source: View, target: View, failure: str =
 async def _too_few_databases(fleet: Asker, pairs: Sequence[tuple[View, View]], views: Views) -> list[Problem]:
     """Return a refusal for each target that lacks a database in which one of its sources has keys."""
     by_last_database = sorted(pairs, key=lambda pair: pair[0].last_database)
-    # By target, the source with the highest database: a node that has this one has all lower ones too.
+    # For each target, the source with the highest database. A node that has that one has all lower ones too.
     sources = {target.name: source for source, target in by_last_database if source.last_database}
     needed = databases_needed(views.values())
     checks = (_databases(fleet, source, views[name], needed) for name, source in sources.items())
@@ -195,7 +195,7 @@ async def _too_few_databases(fleet: Asker, pairs: Sequence[tuple[View, View]], v
 
 
 async def _databases(fleet: Asker, source: View, target: View, needed: int) -> list[Problem]:
-    """Return a refusal if `target` lacks the last database of `source`; the hint names `needed` databases."""
+    """Return a refusal if `target` lacks `source`'s last database. The hint asks for `needed` databases."""
     database = source.last_database
     reply, _ = await fleet.ask(target.name, ("SELECT", str(database)), ("SELECT", "0"))
     if not isinstance(reply, Rejected):
@@ -203,6 +203,6 @@ async def _databases(fleet: Asker, source: View, target: View, needed: int) -> l
     if reply.refuses_permission:
         raise NodeFailed(explain(reply, target.name))
     message = f"{source.name} has keys in database {database}, which {target.name} does not have: {reply}"
-    hint = f"set cluster-databases to {needed} in the configuration of {target.name}, "
-    hint += "run 'SHUTDOWN SAVE' there, which keeps its keys, and start it again"
+    hint = f"set cluster-databases to {needed} in the config file of {target.name}, "
+    hint += "run 'SHUTDOWN SAVE' on it to keep its keys, and start it again"
     return [refusal("too-few-databases", message, source.name, target.name, hint).as_server_step()]

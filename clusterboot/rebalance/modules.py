@@ -1,7 +1,7 @@
-"""Keys of modules, which only a node with the same modules can take.
+"""Checks that module keys move only to nodes that have the same modules.
 
-A target refuses a key that it cannot read. Then a copy fails at every try, with its slot half moved, and the
-atomic moves of Redis lose the key.
+A target rejects a key that it cannot read. Copying then fails on every attempt and leaves the slot open, and
+atomic slot migration in Redis loses the key.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from clusterboot.slots import Slots, slot_of
 from clusterboot.wire.ask import Asker, text
 from clusterboot.wire.replies import Command
 
-# The name of a module's type has nine characters (moduleTypeEncodeId in module.c), unlike the servers' own
-# types; but this module is part of Redis 8.
+# A module's type name has nine characters (moduleTypeEncodeId in module.c), unlike those of the native types.
+# "vectorset" has nine too, but its module is built into Redis 8.
 _LENGTH, _BUILT_IN = 9, "vectorset"
-# Keys that are listed at once, and whose types are read at once: other clients wait for a millisecond.
+# Keys to list, and then look up with TYPE, per batch. A batch delays other clients by a millisecond.
 _BATCH = 1000
-# Redis 8 counts the keys of its most common types by their sizes: "db0_distrib_sets_items:1=7,2K=3".
+# Redis 8 counts the keys of its most common types by size: "db0_distrib_sets_items:1=7,2K=3".
 _SIZES: Command = ("INFO", "keysizes", "keyspace")
 _COUNTED = re.compile(
     r"^db\d+_distrib_(?:strings_sizes|(?:lists|sets|zsets|hashes)_items):([\d=KMGT,]+)", re.MULTILINE
@@ -31,10 +31,10 @@ _COUNTED = re.compile(
 
 
 async def unreadable(fleet: Asker, source: View, target: View, slots: Slots) -> list[Problem]:
-    """Return a refusal if `slots` of `source` have keys of modules, and `target` lacks one of its modules.
+    """Return a refusal if `source` has module keys in `slots` and `target` lacks one of its modules.
 
-    Servers do not tell which module a key belongs to. Does not ask if no module is missing, or older. Raises
-    NodeFailed.
+    Servers do not report which module a key belongs to. Sends no queries unless a module is missing or older
+    on the target. Raises NodeFailed.
     """
     lacks = "" if target.hides_info else missing_modules(target, [source])
     if not lacks or not source.keys:
@@ -42,21 +42,21 @@ async def unreadable(fleet: Asker, source: View, target: View, slots: Slots) -> 
     try:
         kind = await _module_type(fleet, source, slots)
     except NodeFailed as failed:
-        # On Valkey the user does not need access to keys: a job whose key is refused fails, and loses none.
+        # On Valkey the user needs no key access, because a job with a rejected key fails without losing any.
         if source.kind == "valkey" and failed.problems[0].cause is Cause.NO_PERMISSION:
             return []
         raise
     if not kind:
         return []
-    message = f"{source.name} has keys of the type {kind} in slots that are to move, and {target.name} lacks "
-    message += f"the {lacks}: it could not read them."
-    hint = f"load the same modules on {target.name} (loadmodule in its configuration) and start it again, or "
-    hint += "give it no slots (slots: none in the topology)"
+    message = f"{source.name} has keys of type {kind} in slots that would move, but {target.name} lacks the "
+    message += f"{lacks} and could not read them."
+    hint = f"load the same modules on {target.name} (loadmodule in its config file) and restart it, or "
+    hint += "give it no slots ('slots: none' in the topology)"
     return [refusal("module-missing", message, target.name, source.name, hint).as_server_step()]
 
 
 async def _module_type(fleet: Asker, view: View, slots: Slots) -> str:
-    """Return the type of a key in `slots` that is of a module, or ""."""
+    """Return the type of a module key in `slots`, or "" if there is none."""
     [sizes] = await fleet.ask(view.name, _SIZES)
     counted = [number(size.partition("=")[2]) for size in ",".join(_COUNTED.findall(text(sizes))).split(",")]
     if sum(counted) >= sum(parse_info(text(sizes))[1].values()) > 0:
@@ -72,5 +72,5 @@ async def _module_type(fleet: Asker, view: View, slots: Slots) -> str:
 
 
 def first_of_module(types: Iterable[str]) -> str:
-    """Return one of these types that is of a module, or ""."""
+    """Return one of `types` that belongs to a module, or "" if none does."""
     return min((kind for kind in types if len(kind) == _LENGTH and kind != _BUILT_IN), default="")

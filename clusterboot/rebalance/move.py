@@ -1,10 +1,10 @@
-"""Moving slots with their keys, window by window: which source sends slots to which target, and when.
+"""Moves slots and their keys one window at a time, and decides when each source moves slots to each target.
 
-Each source has one window at a time, which `copying.CopyMover` or `atomic.JobMover` moves. The next window
-begins once all primaries agree on the new owner, and the owner's replicas have its new keys. By copy a target
-also has one window at a time: MIGRATE blocks both ends, so two sources would only wait for each other, and
-their clients with them. No progress is stored: a run that ends early leaves whole windows, and at worst open
-slots, which `half_moved_slots.settle` finishes.
+A source has one window in progress at a time, which `copying.CopyMover` or `atomic.JobMover` moves. The next
+window starts once all primaries agree on the new owner and its replicas have the new keys. When keys are
+copied, a target is also limited to one window. MIGRATE blocks both ends, so two sources would only make each
+other and their clients wait. Progress is not stored. A run that stops early leaves completed windows and, at
+worst, open slots, which `half_moved_slots.settle` finishes.
 """
 
 from __future__ import annotations
@@ -35,42 +35,42 @@ from clusterboot.results import MoveReport, Transfer
 from clusterboot.slots import Slots, union
 from clusterboot.wire.ask import Asker, finish, now
 
-# Seconds that an open window has to finish when the run is stopping, before it is cancelled.
+# Seconds that a window in progress gets to finish when the run is stopping, before it is canceled.
 _GRACE = 5.0
-# Seconds between two reports of how many keys have moved.
+# Seconds between progress reports.
 _TELL_SECONDS = 1.0
-# How often a window is tried again after other primaries have died: a slot that no node serves looks the
-# same.
+# Max retries of a window after other primaries have died. The limit is needed because an unserved slot causes
+# the same error.
 _MAX_RETRIES = 5
 
 
 class Mover:
-    """Moves slots; `keys` and `seconds` are what was moved so far.
+    """Moves slots. `keys` and `seconds` are the totals so far.
 
-    `stuck` are slots that stay open, with the reason.
+    `stuck` maps each slot that has to stay open to the reason.
     """
 
     def __init__(self, fleet: Asker, report: Reporter, keep: Keep | None = None) -> None:
         self._fleet = fleet
         self.report = report
         self.doubles = ConflictingValues(fleet, keep, self.warn)
-        self._received: Counter[str] = Counter()  # how many slots targets have received, by id
+        self._received: Counter[str] = Counter()  # number of slots received, by target ID
         self._schedule = Schedule()
         self._first_windows: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # by target
-        self._paces: defaultdict[str, Pace] = defaultdict(Pace)  # of sources, by name
+        self._paces: defaultdict[str, Pace] = defaultdict(Pace)  # by source name
         self._moved: set[int] = set()
-        # Windows that may not have arrived, by the names of their ends.
+        # Windows that may not have arrived, by source and target name.
         self._unconfirmed: dict[tuple[str, str], Slots] = {}
         self.keys = 0
         self.seconds = 0.0
         self.stuck: dict[int, Problem] = {}
-        # Members that joined in this run: they have heard every owner of a slot since it changed hands last.
+        # Members that joined in this run. They have heard from each slot's owner since the slot last moved.
         self.joined: frozenset[str] = frozenset()
-        self.failed_over = False  # an end of a window has died: its successor may have copies of moved keys
+        self.failed_over = False  # an end of a window died, so its successor may have copies of moved keys
 
     @property
     def moved(self) -> MoveReport:
-        """What was moved so far."""
+        """The slots and keys moved so far."""
         return MoveReport(len(self._moved), self.keys, self.seconds)
 
     @property
@@ -78,10 +78,10 @@ class Mover:
         return Slots.from_numbers(self.stuck)
 
     async def run(self, transfers: Sequence[Transfer], views: Views) -> None:
-        """Move everything but what is `stuck`; `views` are of all members, by name.
+        """Move all slots except the `stuck` ones. `views` has every member, by name.
 
-        When a source dies, the move continues with the replica that takes its place. When cancelled, and when
-        anything else fails, open windows get some seconds to finish. Raises NodeFailed and Refused with the
+        If a source dies, the move continues with the replica that replaces it. On cancellation or any other
+        failure, windows in progress get a few seconds to finish. Raises NodeFailed or Refused with the
         problems of all sources.
         """
         self._ending = False
@@ -97,15 +97,15 @@ class Mover:
             self._report_moved()
             raise
         for transfer in transfers:
-            # Replicas too: clients ask them where a slot is.
+            # Include the replicas, because clients also ask them where a slot is.
             slots, target = transfer.step.slots - self._open, self._members.current(transfer.step.peer)
             agree = partial(agreed, self._fleet, self._members.views, target, slots)
             await self._retry_after_failovers(agree, target)
 
     async def _retry_after_failovers(self, work: Callable[[], Awaitable[None]], target: View) -> None:
-        """Do `work`; if a primary dies, wait until its replica serves, and do it again.
+        """Run `work`. If a primary dies, wait until its replica has taken over, and retry.
 
-        A target that dies ends it: it has to get its replica back first.
+        There is no retry if the target dies, because it has to get its replica back first.
         """
         while True:
             primaries = [view for view in self._members.views.values() if not view.me.replica]
@@ -117,7 +117,7 @@ class Mover:
                 self.failed_over = True
 
     def count_arrived(self, views: Views) -> None:
-        """Count the slots that have arrived though their window has failed; `views` are new."""
+        """Count the slots that arrived even though their window failed. `views` must be fresh."""
         for (source, _), slots in self._unconfirmed.items():
             # A target may have failed over since.
             others = (view for name, view in views.items() if not self._members.share_shard(name, source))
@@ -129,7 +129,7 @@ class Mover:
             if tasks:
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
         except asyncio.CancelledError:
-            self.report(Note("stopping: the slots that are on their way arrive first"))
+            self.report(Note("stopping: finishing the slot moves in progress first"))
             raise
         finally:
             self._ending = True
@@ -144,7 +144,7 @@ class Mover:
             raise from_problems(problems)
 
     async def _drain(self, transfers: Sequence[Transfer]) -> None:
-        """Move the slots of one source, one transfer after the other."""
+        """Move one source's slots, one transfer at a time."""
         jobs = pace_of(self._members.current(transfers[0].step.node))
         for transfer in transfers:
             if not await self._transfer(transfer, self._window_mover(transfer, jobs)):
@@ -152,20 +152,20 @@ class Mover:
             self.report(Done(transfer.step))
 
     def _window_mover(self, transfer: Transfer, jobs: JobPace) -> CopyMover | JobMover:
-        """Return what moves the windows of a transfer; `jobs` is the pace of its source by jobs."""
+        """Return the mover for a transfer's windows. `jobs` is the source's pace for migration jobs."""
         step, shared = transfer.step, (self._fleet, self.doubles, self._report_arriving)
         if transfer.method == "copy":
             return CopyMover(*shared, self._paces[step.node])
         return JobMover(*shared, jobs, partial(self._schedule.alone_with, step.peer))
 
     async def _transfer(self, transfer: Transfer, mover: CopyMover | JobMover) -> bool:
-        """Move slots to one target, the highest first; returns False if the run ends before that."""
+        """Move slots to one target, highest first. Returns False if the run stops before all have moved."""
         step, keys, members = transfer.step, transfer.keys_by_slot, self._members
         target = members.current(step.peer)
         remaining: Sequence[int] = sorted(step.slots - self._open, reverse=True)
 
         def turn(source: str) -> AbstractAsyncContextManager[None]:
-            # By the names of the plan: they also stand for the successors of these nodes.
+            # The schedule uses the names in the plan, which also stand for these nodes' successors.
             return self._schedule.window(source, step.peer, alone=mover.pace.alone)
 
         async def hear() -> None:
@@ -183,7 +183,7 @@ class Mover:
                 moved = frozenset(window)
                 remaining = [slot for slot in remaining if slot not in moved]
 
-        # The other sources wait until a target has its first slot: else its replicas would not be promoted.
+        # Other sources wait until a target has its first slot. Otherwise its replicas would not be promoted.
         async with self._first_windows[step.peer]:
             if may_lose_slots(target) and step.peer not in self.joined:
                 await self._retry_after_failovers(hear, target)
@@ -197,10 +197,10 @@ class Mover:
         return len(target.me.slots) + self._received[target.id]
 
     async def _window(self, step: MoveSlots, slots: Slots, mover: CopyMover | JobMover) -> None:
-        """Move one window, and wait until it has arrived everywhere.
+        """Move one window, and wait until the move has propagated.
 
-        If an end dies, the window is finished with the primary that takes its place. Raises NodeFailed then
-        if that was the target: no more keys go there until it has its replica again.
+        If either end dies, the window is finished with the primary that replaces it. If the target died,
+        NodeFailed is raised afterward, because no more keys may go there until it has its replica again.
         """
         sent, target_lost, remaining, retries = WindowState(), None, slots, 0
         members = self._members
@@ -212,7 +212,7 @@ class Mover:
                 break
             except NodeFailed as failed:
                 lost_writes = (problem for problem in failed.problems if problem.kind is Kind.KEYS_AT_RISK)
-                for problem in lost_writes:  # whatever happens to the rest of the window
+                for problem in lost_writes:  # regardless of what happens to the rest of the window
                     self.warn(problem._replace(exit=Exit.DONE))
                 ends = None
                 if sent.resumes:
@@ -245,9 +245,9 @@ class Mover:
             raise target_lost
 
     async def _serves_again(self, source: View, target: View, failed: NodeFailed) -> bool:
-        """Return whether only the death of a third primary stopped a window, and its replica serves by now.
+        """Return whether a window failed only because a third primary died, and its replica has taken over.
 
-        While slots are not served, nodes refuse the keys of all others too.
+        While any slot is unserved, nodes reject commands for all other slots as well.
         """
         if {problem.cause for problem in failed.problems} != {Cause.CLUSTER_DOWN}:
             return False
@@ -256,11 +256,11 @@ class Mover:
         try:
             return all(await asyncio.gather(until_ok(self._fleet, source), until_ok(self._fleet, target)))
         except NodeFailed:
-            return True  # one of the two has died as well: the next try of the window handles that
+            return True  # one of the two has also died, which the window's next attempt handles
 
     @asynccontextmanager
     async def _report_arriving(self, keys: Callable[[], Awaitable[int]]) -> AsyncIterator[None]:
-        """Report every second how many keys of a window have arrived: one slot may take minutes."""
+        """Report a window's progress every second, because a single slot can take minutes."""
 
         async def report() -> None:
             while True:

@@ -1,6 +1,6 @@
-"""The stages of `--rebalance`: each is taken on a cluster that is Ready, and ends with a new look.
+"""Runs the stages of `--rebalance`. Each stage starts on a Ready cluster and ends with a new look.
 
-If a stage ends early, because a node was lost in the middle, the next look finds all that is left to do.
+If a stage stops early because a node was lost, the next look finds whatever is left to do.
 """
 
 from __future__ import annotations
@@ -54,26 +54,26 @@ from clusterboot.slots import union
 from clusterboot.wire.replies import Command
 from clusterboot.wording import shortened
 
-# Seconds in which new nodes and the others meet. Then a new primary waits for its timeout.
+# Seconds for new nodes to meet the existing ones. After that, a new primary waits for its node timeout.
 _MEETING = 0.35
-# How many stages may fail because nodes were lost in the middle.
+# Max stages that may fail because a node was lost partway through.
 _MAX_FAILED = 5
 _SETSLOTS = {Kind.SETSLOT_REFUSED, Kind.SETSLOT_AT_REPLICA}
 
 
 class Rebalance(NoRebalance):
-    """The stages of one run on a cluster that serves."""
+    """The stages of one run on a live cluster."""
 
     def __init__(self, run: Run) -> None:
-        """Begin with nothing done."""
+        """Start with no stages done."""
         super().__init__(run)
         self._taking_over = TakingOver(run) if run.request.take_over else None
         self._begun = False
         self._mover = Mover(run.fleet, self._report, run.request.keep)
         self._mover.doubles.progress = run.deadline.progress
         self._failed = 0
-        # The keys that no client finds: their number by node at the first look, if they were counted then,
-        # and what counting them in the background will find.
+        # Keys that clients cannot reach, as a count per node. `_unserved` is from the first look, if they
+        # were counted then. `_strays` is the pending result of counting them in the background.
         self._unserved: Mapping[str, int] | None = None
         self._strays: asyncio.Future[Mapping[str, int]] | None = None
 
@@ -87,28 +87,28 @@ class Rebalance(NoRebalance):
         self._run.report(event)
 
     async def take_over_goal(self) -> Goal | None:
-        """Return the goal that replicas take the place of nodes that are gone, if any have to."""
-        # Only once: then the gone nodes are left out of the topology.
+        """Return the goal in which replicas replace lost nodes, or None if no takeover is needed."""
+        # This happens only once. Afterward, the lost nodes are left out of the topology.
         return await self._taking_over.goal() if self._taking_over and not self.gone else None
 
     async def _take_over(self, goal: Goal) -> Goal:
-        """Let replicas take the place of gone primaries, and begin again with the remaining members."""
-        assert self._taking_over is not None, "the goal is its own"
+        """Replace lost primaries with their replicas, and start over with the remaining members."""
+        assert self._taking_over is not None, "only TakingOver produces this goal"
         await self._taking_over.take(_heirs(goal))
         self._run.deadline.progress()
         return await first_goal(self._run)
 
     def has_work(self, goal: Goal) -> bool:
-        """Return whether there is anything to do but joining nodes."""
+        """Return whether there is anything to do besides joining nodes."""
         moving = any(view.moves for view in goal.views.values())
         reads = by_contents(self._run.topology, goal.views) and self.contents is None
         return bool(goal.everything.steps or self._unserved or needs_settling(goal.views) or moving or reads)
 
     def before_forming(self, goal: Goal) -> Work | None:
-        """Return what has to be done before the cluster is formed: replicas that take over, or to `begin`.
+        """Return the work to do before the cluster is formed: a takeover, or `begin`.
 
-        But nodes with keys that are not members yet join first: their keys are examined then. A replica
-        that a killed run has half detached is not joined first.
+        Nodes that have keys but are not members yet join before `begin`, so that it can examine their keys.
+        A replica that a killed run left half detached is fully detached before any node joins.
         """
         if _heirs(goal):
             return self._take_over
@@ -121,7 +121,7 @@ class Rebalance(NoRebalance):
         return None if loaded else self.begin
 
     async def unserved(self, goal: Goal) -> Mapping[str, int]:
-        """Count the keys that no client finds; if nodes only join, `begin` does that in the background."""
+        """Count the keys that clients cannot reach. If nodes only join, `begin` counts in the background."""
         adding = any(isinstance(step, AddSlots) for step in goal.plan.steps)
         if self._run.dry_run or adding or not goal.plan.meets:
             loaded = (view for view in goal.views.primaries if not view.copy_of)
@@ -129,9 +129,9 @@ class Rebalance(NoRebalance):
         return self._unserved or {}
 
     async def others_at_work(self, goal: Goal) -> list[Problem]:
-        """Return the refusals for other tools that move slots now.
+        """Return refusals if other tools are currently moving slots.
 
-        Only a dry run needs them: otherwise `begin` finds the other tools.
+        Only a dry run needs this. In a real run, `begin` detects other tools.
         """
         run, views = self._run, goal.views
         if not (run.dry_run and self.has_work(goal) and (jobs := await running_jobs(run.fleet, views))):
@@ -140,11 +140,11 @@ class Rebalance(NoRebalance):
         return [other_run] if other_run else foreign_job_refusals(jobs, views)
 
     def rights(self, goal: Goal) -> Iterable[tuple[str, Command]]:
-        """Return the commands that the users of all members must be allowed, in a harmless form."""
+        """Return a harmless form of each command that the members' ACL users must be allowed to run."""
         return needed_rights(self._run, goal, unserved=bool(self._unserved)) if self.has_work(goal) else ()
 
     async def measure(self, goal: Goal) -> Goal:
-        """Find out which slots move, and how; returns the goal then, and raises what forbids it."""
+        """Work out which slots move and how, and return the updated goal. Raises if a move is not allowed."""
         run = self._run
         if _heirs(goal):
             return goal  # the next stages are not known yet
@@ -152,7 +152,7 @@ class Rebalance(NoRebalance):
             if by_contents(run.topology, goal.views):
                 goal = await read(run, goal)
             else:
-                # Even if clients write from now on, this run goes by the number of slots.
+                # This run balances by slot count, even if clients start writing.
                 self.contents = Contents(run.topology.balance, {})
         if moves := _moves(chain(*goal.stages)):
             emptied = {step.node: without_keys(goal.views[step.node]) for step in _detaches(*goal.stages)}
@@ -160,10 +160,10 @@ class Rebalance(NoRebalance):
         return goal
 
     async def finish_half_moved(self) -> None:
-        """Finish half moved slots although members are away, if it can be done without these.
+        """Finish open slots even though some members are unreachable, if that is possible without them.
 
-        Until then clients do not find keys that have moved from a primary which has died since. Only if the
-        present members are one cluster, and know no node that the topology does not list.
+        Until this is done, clients cannot reach keys that were moved off a primary that has since died. It is
+        done only if the reachable members form one cluster and know no unlisted nodes.
         """
         run, views, own = self._run, self._run.views, self._run.members.own
         if run.dry_run:
@@ -174,18 +174,18 @@ class Rebalance(NoRebalance):
         one_cluster = len(connected_groups(views, connected=False)) == 1 and know_only_members(views, ids)
         is_open = any(view.me.moving for view in views.primaries)
         if one_cluster and is_open and not preflight.node_refusals(present, views, ids.values()):
-            with suppress(ClusterbootError):  # the members that are away are the reason why the run ends
+            with suppress(ClusterbootError):  # the run should report the unreachable members instead
                 await run.hold(views)
                 await settle(run.fleet, views, views, self._mover)
 
     async def begin(self, goal: Goal) -> Goal:
-        """Lock out other rebalances, and finish what a killed run has left; returns the goal after that.
+        """Lock out other rebalances, finish what a killed run left behind, and return the updated goal.
 
-        Raises Refused if another tool moves slots, or if a slot cannot be moved.
+        Raises Refused if another tool is moving slots, or if a slot cannot be moved.
         """
         run, self._begun = self._run, True
         waited = await run.hold(goal.views)
-        # Another run may have ended since the first look. If nodes join, a new look follows anyway.
+        # Another run may have finished since the first look. If nodes join, a new look follows anyway.
         if waited or not goal.plan.steps:
             goal = await next_goal(run)
         goal = await self.measure(goal)
@@ -199,19 +199,19 @@ class Rebalance(NoRebalance):
         return goal
 
     async def _find_strays(self, views: Views) -> Mapping[str, int]:
-        """Count the keys that no client finds in the time for which a new primary waits anyway."""
+        """Count the keys that clients cannot reach, using the time that a new primary has to wait anyway."""
         await asyncio.sleep(_MEETING)
         return await unserved(self._run.fleet, views.values())
 
     async def _settle(self, goal: Goal, lost: Mapping[str, int] | None = None) -> Goal:
-        """Finish half moved slots; `lost` are the keys that no client finds, if they were counted."""
+        """Finish open slots. `lost` has the counts of keys that clients cannot reach, if known."""
         run = self._run
         if slots := half_moved(goal.views):
-            run.report(Note(f"slots are half moved ({len(slots)}): watching whether somebody moves them"))
+            run.report(Note(f"found open slots ({len(slots)}): checking whether another tool is moving them"))
         if any(view.moves for view in goal.views.values()):
-            run.report(Note("slots are moving: waiting until they have arrived"))
+            run.report(Note("slots are moving: waiting for the move to finish"))
         if lost:
-            run.report(Note("there are keys that no client finds: watching whether somebody moves slots"))
+            run.report(Note("clients cannot reach some keys: checking whether another tool is moving slots"))
         self._mover.joined = frozenset()
         if await settle(run.fleet, run.names, goal.views, self._mover, lost):
             await end_disputes(run.fleet, run.actor, run.names)
@@ -220,9 +220,10 @@ class Rebalance(NoRebalance):
         return goal
 
     def next_stage(self, goal: Goal) -> Work | None:
-        """Return what takes the next stage of `goal`, or None after the last one.
+        """Return the work that runs the next stage of `goal`, or None after the last stage.
 
-        Raises Refused if slots had to stay open, because a key has two values and neither can be removed.
+        Raises Refused if slots had to stay open because a key is too big, or has two values and neither can
+        be removed.
         """
         stuck = self._mover.stuck
         first = goal.stages[0] if goal.stages else ()
@@ -231,10 +232,10 @@ class Rebalance(NoRebalance):
         return self._do_stage if goal.stages else None
 
     async def _do_stage(self, goal: Goal) -> Goal:
-        """Take the next stage of `goal`; returns the goal after a new look at all nodes.
+        """Run the next stage of `goal`, and return the goal after a new look at all nodes.
 
-        If a node is lost in the middle, waits for it and finishes the slots that are open. Raises NodeFailed
-        if the new look shows no change, and everything that it forbids.
+        If a node is lost partway through, waits for it and finishes the open slots. Raises NodeFailed if the
+        new look shows no change, and also raises any refusals from that look.
         """
         run, stage = self._run, goal.stages[0]
         if self._strays is not None:
@@ -254,14 +255,14 @@ class Rebalance(NoRebalance):
                 self.unfinished = _unfinished(goal.stages, moved)
                 self.all_moved = len(goal.stages) == 1 and _slots(stage) == moved > 0
         except Refused as refused:
-            # Another tool has begun to move slots.
+            # Another tool has started moving slots.
             jobs = foreign_job_refusals(await running_jobs(run.fleet, goal.views), goal.views)
             raise from_problems(jobs or [*self._mover.stuck.values()] or refused.problems) from refused
         except NodeFailed as failed:
             views = await look_again(run)
             self._mover.count_arrived(views)
             self._failed += 1
-            # SETSLOT is refused when another tool moves, or has moved, the same slots.
+            # SETSLOT is rejected if another tool is moving, or has moved, the same slots.
             setslots = _SETSLOTS & {problem.kind for problem in failed.problems}
             changed = await running_jobs(run.fleet, views) or _state(views) != before or setslots
             if not changed or self._failed > _MAX_FAILED:
@@ -269,7 +270,7 @@ class Rebalance(NoRebalance):
             return await self._settle(assess(run, examined(run, views)))
         goal = await next_goal(run)
         self.unfinished = None
-        # A failover may have left keys at a node that does not serve their slots.
+        # A failover may have left keys on a node that does not own their slots.
         return await self._settle(goal) if self._mover.failed_over or keys_without_slots(goal.views) else goal
 
     async def _do(self, stage: Sequence[Step], views: Views) -> None:
@@ -295,23 +296,23 @@ class Rebalance(NoRebalance):
 
     async def _move(self, steps: list[MoveSlots], views: Views) -> None:
         run = self._run
-        # The result of `measure` just before the first stage still holds.
+        # The result of `measure` from just before the first stage is still valid.
         transfers, self.transfers = self.transfers, ()
         if [transfer.step for transfer in transfers] != steps:
             transfers = await measure(run.fleet, steps, views, self.contents)
         for source, target in dict.fromkeys((step.node, step.peer) for step in steps):
             await copy_functions(run.fleet, views[source], views[target])
-        # A primary that loses its last slot would become a replica of the last target, with all its replicas.
+        # A primary that loses its last slot would start replicating the last target, as would its replicas.
         given = grouped((step.node, step.slots) for step in steps)
         emptied = [name for name, slots in given.items() if not views[name].me.slots - union(slots)]
         ids = {views[name].id for name in emptied}
         held = [*emptied, *(name for name, view in views.items() if view.me.primary in ids)]
         await run.boost.hold(held, migration=True)
         if run.request.boost and run.topology.boost:
-            # Restored once the cluster is Ready again: a source may die, and its replica finish the move.
+            # Restored only once the cluster is Ready, because a dead source's replica may finish the move.
             await run.boost.hold(slowed_by_job_logs(transfers, views), job_log=True)
         await self._mover.run(transfers, views)
-        # A replica that learns of the last slot only after its release would still follow that target.
+        # A replica that heard about the last slot only after its release would still follow that target.
         for step in steps:
             if step.node in emptied:
                 await agreed(run.fleet, held, views[step.peer], step.slots)
@@ -319,7 +320,7 @@ class Rebalance(NoRebalance):
 
 
 def _state(views: Views) -> dict[str, object]:
-    """Return the process, role and id of each node: they show that a node was lost and is back."""
+    """Return each node's process, role and ID. A change shows that a node was lost and has come back."""
     return {name: (view.run_id, view.me.replica, view.id) for name, view in views.items()}
 
 
@@ -328,7 +329,7 @@ def _heirs(goal: Goal) -> list[TakeOver]:
 
 
 def _describe(stage: Sequence[Step], moved: int = 0) -> str:
-    """Return what a stage has to do, except the slots that have `moved`."""
+    """Describe what a stage has to do, not counting the slots that have already `moved`."""
     first = stage[0]
     nodes = (step.peer if isinstance(step, Forget | MoveSlots) else step.node for step in stage)
     names = shortened(list(dict.fromkeys(nodes)))
@@ -336,16 +337,16 @@ def _describe(stage: Sequence[Step], moved: int = 0) -> str:
         slots = _slots(stage) - moved
         return f"{slots:,} slot{'s' if slots > 1 else ''} to {names}" if slots else f"agreement on {names}"
     if isinstance(first, Failover):
-        return f"{first.node} takes the place of {first.peer}"
+        return f"{first.node} takes over from {first.peer}"
     if isinstance(first, Replicate):
-        return f"{first.node} to {first.primary}"
+        return f"replica {first.node} to {first.primary}"
     if isinstance(first, Detach):
         return f"{names} from replica to primary"
     return names
 
 
 def _unfinished(stages: Sequence[Sequence[Step]], moved: int = 0) -> Problem:
-    """Return what is left to do if the run ends now, when the first stage has `moved` so many slots."""
+    """Return the problem that lists the remaining work, given that the first stage has `moved` some slots."""
     stages_left = [
         ("retire " if isinstance(stage[0], Forget | Reset) else "") + _describe(stage, 0 if at else moved)
         for at, stage in enumerate(stages)

@@ -1,4 +1,4 @@
-"""Keys that a target has received too late: they may exist again after a client has deleted them."""
+"""Warns about keys that reached a target late, and so may have reappeared after a client deleted them."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from clusterboot.rebalance.slot_owners import times_run
 from clusterboot.wire.ask import Asker, until
 from clusterboot.wording import count, shortened
 
-# How many looks in a row have to show the same number of restored keys, the seconds between two looks, and
-# the max seconds for all of them.
+# How many polls in a row must show the same number of restored keys, the seconds between polls, and the max
+# seconds in total.
 _SAME_LOOKS, _LOOK_SECONDS, _SECONDS = 3, 0.02, 5.0
 # Max keys in one pipeline.
 _MAX_ASKED = 1000
@@ -23,13 +23,13 @@ _MAX_KEY_SHOWN = 60
 async def warn_of_resurrected(
     fleet: Asker, source: View, target: View, sent: WindowState, warn: Callable[[Problem], None]
 ) -> None:
-    """Warn of the `unanswered` keys that only the target has, if there are any.
+    """Warn about any `unanswered` keys that exist only on the target.
 
-    A target that answers too late still restores the keys that it was sent. The source has these keys too,
-    and a client may delete them there: the copy stays. Afterwards nothing tells whether a key on the target
-    is such a copy, arrived in time (a MIGRATE with several keys deletes those that were answered), or was
-    created again by a client. So no key is deleted, and the warning names them: all of them where a node does
-    not answer. `target` still imports their slots.
+    A target that answers too late still restores the keys that it was sent. The source keeps these keys too,
+    and if a client deletes one there, the copy survives. Afterward there is no way to tell whether a key on
+    the target is such a copy, arrived in time (a multi-key MIGRATE deletes the keys that were acknowledged),
+    or was recreated by a client. So the keys are named in a warning rather than deleted. If a node does not
+    answer, all unanswered keys are named. `target` must still be importing their slots.
     """
     keys = tuple(sent.unanswered)
     if not keys:
@@ -37,7 +37,7 @@ async def warn_of_resurrected(
     looks: list[str] = []
 
     async def restoring() -> bool:
-        """Return whether the target is still restoring keys: it does some in each turn of its event loop."""
+        """Return whether the target is still restoring keys. It does a few per event loop iteration."""
         looks.append(await times_run(fleet, target.name, "restore-asking"))
         return len(looks) < _SAME_LOOKS or len({*looks[-_SAME_LOOKS:]}) > 1
 
@@ -49,21 +49,21 @@ async def warn_of_resurrected(
     if not keys:
         return
     names = [
-        f'"{key[:_MAX_KEY_SHOWN]}"' + (f" of database {database}" if database else "")
+        f'"{key[:_MAX_KEY_SHOWN]}"' + (f" in database {database}" if database else "")
         for database, key in keys
     ]
     message = (
-        f"{target.name} answered too late while {count(len(keys), 'key')} moved there from {source.name}: if "
-        f"clients deleted any of them in these seconds, they may exist again: {shortened(names)}."
+        f"{target.name} answered too late while receiving {count(len(keys), 'key')} from {source.name}. If "
+        f"clients deleted any of these keys at that time, they may have come back: {shortened(names)}."
     )
-    hint = "if your application deletes keys, look which of these should not exist, and delete them again"
+    hint = "if your application deletes keys, check which of these should not exist, and delete them again"
     warn(warning("keys-may-be-back", message, source.name, target.name, hint, kind=Kind.KEYS_AT_RISK))
 
 
 async def _moved(
     fleet: Asker, source: View, target: View, keys: Sequence[tuple[int, str]]
 ) -> tuple[tuple[int, str], ...]:
-    """Return those of `keys` that are on the target and not on the source."""
+    """Return the `keys` that are on the target but not on the source."""
     moved: list[tuple[int, str]] = []
     for database, in_database in grouped(keys).items():
         for batch in batches(in_database, _MAX_ASKED):

@@ -1,11 +1,12 @@
-"""Members that leave: forgotten by all nodes, then reset, and watched until no node lists them any more.
+"""Removes retiring members: all nodes forget them, they are reset, and polling confirms that they are gone.
 
-A forgotten node that still runs comes back: on Valkey 9.1 within a second, because it meets every node that
-has no link to it (valkey#2788). One that is reset first stays listed at the nodes that knew it. So all nodes
-forget all ids at once, under the ban of 60 s, and the resets follow: HARD, for a new id.
+A forgotten node that is still running rejoins. On Valkey 9.1 that happens within a second, because it meets
+every node that has no link to it (valkey#2788). A node that is reset first stays listed on the nodes that
+knew it. So all nodes forget all retiring IDs together, and the resets follow within the 60 s ban. The resets
+are HARD, which gives each node a new ID.
 
-One loop does it: look, forget the ids that are still listed, reset the nodes that are still in a cluster. So
-it also finishes the work of a killed run, and removes a node that came back because another one was paused.
+A single loop does this: look, forget the IDs that are still listed, and reset the nodes that are still in a
+cluster. The same loop finishes a killed run's work, and removes a node that rejoined through a paused one.
 """
 
 from __future__ import annotations
@@ -26,19 +27,19 @@ from clusterboot.wire.ask import PAUSE, Asker, now, text
 from clusterboot.wire.replies import Command, Filtered, Rejected, Reply
 from clusterboot.wording import count, duration, shortened
 
-# Seconds in which no node may list a node that has left, where a node of Valkey may bring it back: see above.
+# Seconds during which no node may list a removed node, if a Valkey node could bring it back (see above).
 _QUIET_SECONDS = 1.0
-# Seconds in which a leaving node may not redirect any client, and the max seconds of waiting for that. A
-# client of redis-py reads which node serves which slots only at every fifth MOVED.
+# Seconds that a retiring node must go without redirecting a client, and the max seconds to wait for that. A
+# redis-py client refreshes its slot map only on every fifth MOVED.
 _UNASKED_SECONDS, _MAX_ASKED_SECONDS = 1.0, 10.0
-_ERRORS: Command = ("INFO", "errorstats")  # servers since 6.2 have it
+_ERRORS: Command = ("INFO", "errorstats")  # since 6.2
 _ACTIVE = " idle=0 "
 _CLIENTS = Filtered(("CLIENT", "LIST", "TYPE", "normal"), _ACTIVE)
-# Max seconds until all have left, within the ban of 60 s.
+# Max seconds for removing all retiring nodes. This fits within the 60 s ban.
 _MAX_SECONDS = 50.0
-# Max seconds by which the replicas of a leaving primary are reset before it.
+# Max seconds to wait for a retiring primary's replicas to be reset before the primary is.
 _AHEAD_SECONDS = 0.5
-# Clients that still use a leaving node connect again elsewhere; a reset node would answer them CLUSTERDOWN.
+# Makes a retiring node's remaining clients reconnect elsewhere. After the reset they would get CLUSTERDOWN.
 _SEND_AWAY: Command = ("CLIENT", "KILL", "TYPE", "normal")
 _MYID: Command = ("CLUSTER", "MYID")
 
@@ -46,19 +47,19 @@ _MYID: Command = ("CLUSTER", "MYID")
 async def retire(
     fleet: Asker, actor: Actor, staying: Sequence[str], leavers: Sequence[Leaver]
 ) -> tuple[str, ...]:
-    """Let all members forget `leavers`, and reset these; returns the names of those that have left.
+    """Make all members forget `leavers`, reset those nodes, and return the names of the nodes removed.
 
-    `staying` are the names of all members that stay. A leaving node that has another id now was reset by an
-    earlier run: its old id is forgotten, and the node is left alone. Raises Refused, and changes nothing,
-    when a leaving node has slots, keys or replicas that stay, or is in another cluster; NodeFailed when a
-    node does not answer, refuses, or keeps coming back.
+    `staying` has the names of all remaining members. A retiring node whose ID has changed was reset by an
+    earlier run, so its old ID is forgotten and the node itself is left alone. Raises Refused, without
+    changing anything, if a retiring node has slots, keys or replicas that stay, or is in another cluster.
+    Raises NodeFailed if a node does not answer, rejects a command, or keeps rejoining.
     """
     leavers = sorted(leavers, key=lambda leaver: leaver.node is None)
     look = await _look_before(fleet, staying, leavers)
     names = {leaver.id: leaver.name for leaver in leavers}
     ids = {leaver.name: leaver.id for leaver in _running(leavers) if look.views[leaver.name].id == leaver.id}
     if await _until_unused(fleet, ids):
-        # One of them may have been promoted in this time.
+        # One of them may have been promoted during the wait.
         look = await _look_before(fleet, staying, leavers)
     quiet_seconds = _QUIET_SECONDS if any(view.kind == "valkey" for view in look.views.values()) else 0.0
     start = quiet_since = now()
@@ -70,8 +71,9 @@ async def retire(
         if why is not None:
             if now() - start >= _MAX_SECONDS:
                 passed = duration(_MAX_SECONDS)
-                message = f"{why.removesuffix('.')}, {passed} after all nodes were told to forget who leaves."
-                hint = "stop the process of the node that leaves, then run the same command again"
+                message = f"{why.removesuffix('.')}, {passed} after all nodes were told to forget the "
+                message += "retiring nodes."
+                hint = "stop the retiring node's server, then rerun the same command"
                 raise NodeFailed.of("not-gone", message, hint=hint)
             views = look.views
             await _forget(actor, views, staying, ids, names)
@@ -85,11 +87,11 @@ async def retire(
 
 
 async def _look_before(fleet: Asker, staying: Sequence[str], leavers: Sequence[Leaver]) -> Look:
-    """Look at all members; raises as `retire` if one does not answer, or if a node must not leave."""
+    """Look at all members. Raises as `retire` does if a member does not answer or must not be removed."""
     look = await look_at(fleet, (*staying, *(leaver.name for leaver in _running(leavers))))
     if problems := _obstacles(staying, leavers, look.all):
         raise Refused(*problems)
-    # A replica that has just come from another cluster may have its last keys.
+    # A replica that has just come from another cluster may have the last copy of that cluster's keys.
     own = look.views.only(staying)
     loaded = [view for view in look.views.values() if view.me.replica and view.keys]
     unsynced = look.views.only({view.name for view in loaded if not view.in_sync} - own.keys())
@@ -99,10 +101,10 @@ async def _look_before(fleet: Asker, staying: Sequence[str], leavers: Sequence[L
 
 
 async def _until_unused(fleet: Asker, names: Iterable[str]) -> bool:
-    """Wait until clients do not ask these nodes for their former slots any more; returns whether any did.
+    """Wait until clients stop asking these nodes for their former slots, and return whether any did ask.
 
-    Until the reset, MOVED tells clients where to go. A reset node answers CLUSTERDOWN: many clients sleep
-    then, and some report an error.
+    Before the reset, MOVED redirects clients to the right node. After it, the node replies CLUSTERDOWN, which
+    makes many clients sleep and some report an error.
     """
     names, start = tuple(names), now()
 
@@ -113,7 +115,7 @@ async def _until_unused(fleet: Asker, names: Iterable[str]) -> bool:
     counts = await redirections()
     asked = any(map(_shows_clients, await asyncio.gather(*(_ask(fleet, name, _CLIENTS) for name in names))))
     since = start
-    # A client that connects for each request shows only in the number of redirections.
+    # A client that reconnects for each request shows up only in the redirect count.
     while now() - since < (_UNASKED_SECONDS if asked else 2 * PAUSE) and now() - start < _MAX_ASKED_SECONDS:
         await asyncio.sleep(PAUSE)
         if (latest := await redirections()) != counts:
@@ -124,7 +126,7 @@ async def _until_unused(fleet: Asker, names: Iterable[str]) -> bool:
 def _shows_clients(reply: Reply) -> bool:
     """Return whether a client may have used a node within the last second.
 
-    Also if there is no list: its user may not see it, or there are too many active clients for one reply.
+    Also true without a client list: the user may not be allowed to see it, or it is too long for one reply.
     """
     if reply is None or isinstance(reply, Rejected):
         return True
@@ -132,18 +134,18 @@ def _shows_clients(reply: Reply) -> bool:
 
 
 def _obstacles(staying: Sequence[str], leavers: Sequence[Leaver], views: Views) -> list[Problem]:
-    """Return everything that forbids these nodes to leave."""
+    """Return every reason why these nodes must not be removed."""
     problems = []
     for leaver in leavers:
         name, node_id = leaver.name, leaver.id
         lines = views.lines_about(node_id).items()
         if owners := [teller for teller, line in lines if line.slots or line.moving]:
-            message = f"{name} cannot leave: it has slots by the view of {shortened(owners)}."
-            hint = "run the same command again: it moves what is left first"
+            message = f"cannot remove {name}: it still has slots, according to {shortened(owners)}."
+            hint = "rerun the same command, which moves the remaining slots first"
             problems.append(refusal("still-has-slots", message, node=name, hint=hint))
         if followers := [other for other in staying if views[other].me.primary == node_id]:
-            message = f"{name} cannot leave: {shortened(followers)} still replicates it."
-            hint = "run the same command again: it gives the replica another primary first"
+            message = f"cannot remove {name}: it is still the primary of {shortened(followers)}."
+            hint = "rerun the same command, which moves its replicas to another primary first"
             problems.append(refusal("still-followed", message, node=name, hint=hint))
     members = {views[name].id for name in staying}
     for leaver in _running(leavers):
@@ -151,12 +153,13 @@ def _obstacles(staying: Sequence[str], leavers: Sequence[Leaver], views: Views) 
         if view.id != leaver.id or _is_alone(view):
             continue
         if view.keys and not view.me.replica:
-            message = f"{name} cannot leave: it has no slots, but still {count(view.keys, 'key')}."
-            hint = "no client finds these keys: look at them; if nobody needs them, run FLUSHALL there"
+            message = f"cannot remove {name}: it has no slots, but still has {count(view.keys, 'key')}."
+            hint = "inspect these keys, which clients cannot reach; if you do not need them, run FLUSHALL on "
+            hint += "that node"
             problems.append(refusal("has-keys", message, node=name, hint=hint))
         if members.isdisjoint(peer.id for peer in view.peers):
-            message = f"{name} is no member of this cluster: it knows none of the nodes that stay."
-            problems.append(refusal("not-a-member", message, node=name, hint="delete it under 'retire'"))
+            message = f"{name} is not a member of this cluster: it knows none of the remaining nodes."
+            problems.append(refusal("not-a-member", message, node=name, hint="remove it from 'retire'"))
     return problems
 
 
@@ -171,25 +174,25 @@ def _is_alone(view: View) -> bool:
 def _trace(
     staying: Sequence[str], leaving: Mapping[str, str], names: Mapping[str, str], views: Views
 ) -> str | None:
-    """Return how a leaving node is still connected to the cluster, as a sentence, or None."""
+    """Describe how a retiring node is still connected to the cluster, or return None if none is."""
     for teller in staying:
         for peer in views[teller].peers:
             if peer.id in names:
-                return f"{teller} lists {names[peer.id]}"
+                return f"{teller} still lists {names[peer.id]}"
             if peer.handshake:
-                return f"{teller} is shaking hands with {peer.address}"
-    return next((f"{name} knows other nodes" for name in leaving if not _is_alone(views[name])), None)
+                return f"{teller} still has a handshake in progress with {peer.address}"
+    return next((f"{name} still knows other nodes" for name in leaving if not _is_alone(views[name])), None)
 
 
 async def _forget(
     actor: Actor, views: Views, staying: Sequence[str], leaving: Iterable[str], names: Mapping[str, str]
 ) -> None:
-    """Let each node forget the ids of those that leave; raises NodeFailed if one that stays refuses."""
+    """Make every node forget the retiring IDs. Raises NodeFailed if a remaining member refuses."""
     steps = [
         Forget(name, peer, node_id)
         for name in (*staying, *leaving)
         for node_id, peer in names.items()
-        # A node cannot forget itself nor its primary, which leaves with it.
+        # A node cannot forget itself or its own primary, which is being removed along with it.
         if name in views
         and views[name].knows(node_id) is not None
         and node_id not in (views[name].id, views[name].me.primary)
@@ -200,18 +203,18 @@ async def _forget(
 
 
 async def _reset(fleet: Asker, actor: Actor, ids: Mapping[str, str], views: Views) -> dict[str, str]:
-    """Reset the nodes that have these `ids`, by name, and return the new ids of those that did it.
+    """Reset the nodes in `ids` (IDs by name), and return the new IDs of those that were reset.
 
-    Replicas go first. A node that does not answer is tried again after the next look. Raises NodeFailed when
-    one refuses.
+    Replicas go first. A node that does not answer is retried after the next look. Raises NodeFailed if a node
+    rejects the reset.
     """
     new_ids: dict[str, str] = {}
 
     async def reset(name: str) -> None:
         # Another process may have taken its address since the look.
         if await _ask(fleet, name, _MYID) == ids[name]:
-            # A node with old functions is refused if it joins again. If the user may not run these commands,
-            # the functions stay, and clients notice the reset on their own.
+            # A node that still has old functions would be refused if it rejoined. If the user may not run
+            # these commands, the functions stay, and clients have to notice the reset on their own.
             await _ask(fleet, name, _SEND_AWAY, FLUSH_FUNCTIONS)
             await actor.send([Reset(name, ids[name])], views)
             new_id = await _ask(fleet, name, _MYID)
@@ -226,7 +229,7 @@ async def _reset(fleet: Asker, actor: Actor, ids: Mapping[str, str], views: View
 
 
 async def _ask(fleet: Asker, name: str, *commands: Command) -> Reply:
-    """Return the first reply of a node, or None if it does not answer: the next look deals with that."""
+    """Return a node's first reply, or None if it does not answer, which the next look handles."""
     try:
         return (await fleet.ask(name, *commands))[0]
     except NodeFailed:

@@ -1,7 +1,7 @@
-"""The commands that the ACL users of all members need for a rebalance, checked before the first change.
+"""The commands that each member's ACL user needs for a rebalance, checked before the first change.
 
-Every member needs the same rights, because it may take the place of another one after a failover.
-docs/security.md has the rules. In any state, servers refuse these commands or do not change anything.
+All members need the same permissions, because a failover can put one in another's place. docs/security.md has
+the ACL rules. The probes are harmless: in any state, a server either rejects them or changes nothing.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from clusterboot.wire.replies import Command
 _FAILOVER = probes("CLUSTER FAILOVER", "CLUSTER REPLICATE")
 _LEAVE = probes("CLUSTER FORGET", "CLUSTER RESET", "CLUSTER MYID")
 _JOIN = probes("CLUSTER MEET")
-_COUNT = probes("CLUSTER COUNTKEYSINSLOT")  # for the keys that no client finds
+_COUNT = probes("CLUSTER COUNTKEYSINSLOT")  # for keys that clients cannot reach
 _MOVE = probes("FUNCTION LIST", "FUNCTION LOAD")
 _READ = probes("CLUSTER GETKEYSINSLOT", "MEMORY USAGE", "SCAN")
 _COUNT_LOAD = probes("CLUSTER SLOT-STATS", "CONFIG SET")
@@ -30,7 +30,7 @@ _JOBS = probes("CLUSTER MIGRATESLOTS", "CLUSTER GETSLOTMIGRATIONS")
 _COPY = probes(
     *("CLUSTER SETSLOT", "CLUSTER GETKEYSINSLOT", "MIGRATE"),
     *("SELECT", "RESTORE-ASKING"),  # MIGRATE sends these two to the target
-    # For keys with two values, and for ends of a move that die.
+    # For keys with conflicting values, and in case a source or target dies.
     *("CLIENT PAUSE", "DEL", "WATCH", "MULTI", "EXEC", "ASKING"),
     *("TYPE", "EXISTS", "PTTL", "DUMP", "STRLEN", "LLEN", "ZCARD", "HLEN", "GETRANGE", "LRANGE", "ZRANGE"),
     *("HSCAN", "HGET", "SSCAN", "SISMEMBER", "SCARD", "MEMORY USAGE", "SCAN"),
@@ -38,17 +38,17 @@ _COPY = probes(
 
 
 def needed_rights(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tuple[str, Command]]:
-    """Yield nodes and harmless forms of their commands; `unserved`: there are keys that no client finds."""
+    """Yield (node, probe) for each command needed. `unserved` means that clients cannot reach some keys."""
     stages, views = goal.stages, goal.views
     kinds = {type(step) for stage in stages for step in stage}
     detaches = [step for stage in stages for step in stage if isinstance(step, Detach)]
     measured = by_contents(run.topology, views)
-    # Some keys are copied whatever the method of the moves.
+    # These keys are copied regardless of how slots move.
     copies = needs_settling(views) or unserved
-    # If in the last stage replicas change their primary, slots may have to move after it.
+    # If replicas change primaries in the last stage, slots may have to move afterward.
     replicates_last = bool(stages) and isinstance(stages[-1][0], Replicate)
     moves = measured or copies or replicates_last or MoveSlots in kinds
-    # On Redis, slots are copied if the user may not start tasks.
+    # Redis needs no job permissions: if the user may not start migration tasks, slots are copied instead.
     jobs = {name for name, view in views.items() if view.kind == "valkey" and not why_copied(view, view)}
     common = (
         ((("INFO",),), any(view.me.replica for view in views.values())),

@@ -1,8 +1,9 @@
-"""Replicas that take over, and replicas that go to another shard, on a cluster that serves.
+"""Fails over to replicas, and moves replicas to other shards, on a live cluster.
 
-Both wait for data. A replica that is in sync takes over within milliseconds and without losing a write. One
-that has changed shards has the data of the old shard until its sync is done: until then its elections are
-held up (`Boost.hold`). An OK proves nothing: each step ends when all nodes agree.
+Both steps wait for replication. A replica that is in sync takes over within milliseconds, without losing a
+write. A replica that has changed shards keeps the old shard's data until its sync is done, so its elections
+are blocked until then (`Boost.hold`). An OK reply proves nothing, so a step is done only when all nodes
+agree.
 """
 
 from __future__ import annotations
@@ -35,39 +36,39 @@ from clusterboot.wire.ask import (
 )
 from clusterboot.wording import duration
 
-# Max seconds without progress of a sync; a loaded primary takes long for its snapshot.
+# Max seconds that a sync may go without progress. A busy primary needs a long time for its snapshot.
 _SYNC_SECONDS = 60.0
-# The fields of INFO, of the replica and of its primary, that grow during a sync.
+# The INFO fields that grow during a sync, on the replica or on its primary.
 _GROWS = (
     "master_sync_in_progress",
     "master_sync_read_bytes",
     "loading_loaded_bytes",
     "rdb_current_bgsave_time_sec",
 )
-# Max bytes that a replica may be behind when it is asked to take over: clients are paused until it has them.
+# Max bytes that a replica may lag when it is asked to take over. Clients are paused until it catches up.
 _MAX_LAG = 1_000_000
 _LAG_SECONDS = 10.0
-# Max seconds in which a node learns of its new primary.
+# Max seconds for a node to learn of its new primary.
 _SEND_SECONDS = 10.0
 _FAILOVERS = 2
 
 
 def not_rebalanced(steps: str) -> Problem:
-    """Return that a run ended before it took these steps."""
-    return not_ready("not-rebalanced", f"not everything is done yet that was planned: {steps}.")
+    """Return the problem for a run that stopped before it completed these steps."""
+    return not_ready("not-rebalanced", f"the rebalance is not finished. Still to do: {steps}.")
 
 
 async def fail_over(
     fleet: Asker, actor: Actor, step: Failover, views: Views, waiting: Callable[[str], None]
 ) -> None:
-    """Let a replica take the place of its primary; returns when all nodes of `views` agree.
+    """Make a replica take over from its primary, and return once all nodes in `views` agree.
 
-    Only a replica in sync is asked, and never with FORCE or TAKEOVER. While it cannot be elected yet,
-    `waiting` is called every second with the reason. Raises NodeFailed when the replica is not in sync,
-    refuses, or does not take over in two tries.
+    The replica must be in sync, and FORCE and TAKEOVER are never used. While it cannot be elected yet,
+    `waiting` is called every second with the reason. Raises NodeFailed if the replica is not in sync, rejects
+    the command, or has not taken over after two attempts.
     """
     if seconds := await _until_electable(fleet, views[step.node]):
-        why = f"waiting {duration(seconds)}: the servers need this time between two elections of {step.node}"
+        why = f"waiting {duration(seconds)} until {step.node} can be elected again"
         electable = now() + seconds
         while now() < electable:
             waiting(why)
@@ -80,33 +81,34 @@ async def fail_over(
             raise NodeFailed(actor.failures[step.node])
         if not await until(lambda: _is_replica(fleet, step.node), _dropped_after(views[step.node])):
             timeout = max(view.node_timeout for view in views.values())
-            # Roles travel in pings, and a node pings each other one within half the timeout.
+            # Roles spread through pings, and a node pings every other node within half the node timeout.
             seconds = 2 * timeout + _SYNC_SECONDS
             return await _must_end(lambda: _why_not_agreed(fleet, views, step), step, seconds)
-    tries = f"{_FAILOVERS} tries of {duration(_dropped_after(views[step.node]))}"
-    message = f"{step.node} did not take over from {step.peer} in {tries}: the servers dropped the failover."
-    hint = f"{_later(views[step.node], 'shard')}; if it is dropped again, look at the log of both nodes: the "
-    hint += "replica lags behind, or more than half of the primaries do not answer"
+    tries = f"{_FAILOVERS} attempts of {duration(_dropped_after(views[step.node]))}"
+    message = f"{step.node} did not take over from {step.peer} in {tries}: the servers aborted the failover."
+    hint = f"{_later(views[step.node], 'shard')}. If it is aborted again, check both nodes' logs: either the "
+    hint += "replica is lagging, or more than half of the primaries are not answering"
     raise NodeFailed.of("failover-dropped", message, node=step.node, hint=hint)
 
 
 def _later(replica: View, elected: str) -> str:
-    again = f"run the same command again in {duration(_between_elections(replica))}"
-    return f"{again}: the servers need this time between two elections of one {elected}"
+    again = f"rerun the same command in {duration(_between_elections(replica))}"
+    return f"{again}, the minimum time between two elections for the same {elected}"
 
 
 def _between_elections(view: View) -> float:
-    """Return the seconds in which a replica is elected once at most (clusterHandleSlaveFailover)."""
+    """Return the minimum number of seconds between a replica's elections (clusterHandleSlaveFailover)."""
     return max(4 * view.node_timeout, 4.0)
 
 
 async def _until_electable(fleet: Asker, view: View) -> float:
     """Return the seconds until a replica can be elected again, or 0.
 
-    Until then Redis does not begin another election: it drops a failover, while clients cannot write, or wins
-    with the old votes, which the other nodes do not accept. It does not tell when its last election was. But
-    a node that has won one was a primary then, so its link to its present primary is younger. Valkey 8.1
-    needs no time, but the primaries of 8.0 do not vote again so soon (clusterSendFailoverAuthIfNeeded).
+    Until then, Redis does not start another election. It either aborts the failover, after blocking clients'
+    writes, or wins with the old votes, which the other nodes do not accept. Redis does not report when its
+    last election was. But winning made the node a primary, so its link to its current primary must be newer
+    than that election. Valkey 8.1 needs no delay, but primaries on 8.0 do not vote again that soon
+    (clusterSendFailoverAuthIfNeeded).
     """
     if view.kind == "valkey" and view.version >= (8, 1):
         return 0.0
@@ -118,15 +120,15 @@ async def _until_electable(fleet: Asker, view: View) -> float:
 
 
 async def _must_end(why: Callable[[], Awaitable[str | None]], step: Failover, seconds: float) -> None:
-    """Call `why` until it returns None; NodeFailed with the last reason after `seconds`."""
+    """Poll `why` until it returns None. After `seconds`, raise NodeFailed with the last reason."""
     if reason := await until(why, seconds):
-        message = f"{reason}, {duration(seconds)} after it was waited for."
-        hint = f"look at the log of {step.node} and of {step.peer}, then run the same command again"
+        message = f"gave up waiting after {duration(seconds)}: {reason}."
+        hint = f"check the logs of {step.node} and {step.peer}, then rerun the same command"
         raise NodeFailed.of("failover-incomplete", message, node=step.node, hint=hint)
 
 
 async def _why_behind(fleet: Asker, step: Failover) -> str | None:
-    """Return why a replica may not take over now, or None."""
+    """Return why a replica is not ready to take over, or None if it is."""
     replica, primary = await asyncio.gather(*(replication(fleet, name) for name in (step.node, step.peer)))
     if replica.get("master_link_status", "down") != "up":
         return f"{step.node} is not in sync with {step.peer}"
@@ -135,9 +137,9 @@ async def _why_behind(fleet: Asker, step: Failover) -> str | None:
 
 
 def _dropped_after(view: View) -> float:
-    """Return the seconds after which a replica has dropped a manual failover, without telling anyone.
+    """Return the seconds after which a replica has silently aborted a manual failover.
 
-    That is 5 s (CLUSTER_MF_TIMEOUT), which can be set since Valkey 8.1, and one for the server to notice.
+    That is 5 s (CLUSTER_MF_TIMEOUT, configurable since Valkey 8.1), plus 1 s for the server to notice.
     """
     return (number(view.config.get("cluster-manual-failover-timeout", "")) or 5000) / 1000 + 1
 
@@ -147,21 +149,21 @@ async def _is_replica(fleet: Asker, name: str) -> bool:
 
 
 async def _why_not_agreed(fleet: Asker, views: Views, step: Failover) -> str | None:
-    """Return why not all nodes see a failover, or why the old primary is not a replica in sync; or None."""
+    """Return None once all nodes see the failover and the old primary is in sync, or else the reason."""
     new_id, old_id = views[step.node].id, views[step.peer].id
     look = await look_at(fleet, views)
     if look.away:
         return next(iter(look.away.values())).message.removesuffix(".")
     if look.views[step.node].me.replica:
-        # It was won with the votes of an old election, which `_until_electable` could not see.
-        message = f"{step.node} took over from {step.peer}, but not by a new vote, and the other nodes gave "
-        message += "the slots back."
+        # It won with the votes from an old election that `_until_electable` could not detect.
+        message = f"{step.node} took over from {step.peer} without a new vote, so the other nodes gave the "
+        message += "slots back."
         hint = _later(views[step.node], "replica")
         raise NodeFailed.of("failover-undone", message, node=step.node, hint=hint)
     for name, view in look.views.items():
         new, old = view.knows(new_id), view.knows(old_id)
         if new is None or old is None or new.replica or old.primary != new_id or old.slots:
-            return f"{name} does not see yet that {step.node} took over from {step.peer}"
+            return f"{name} does not yet know that {step.node} took over from {step.peer}"
     if not look.views[step.peer].in_sync:
         return f"{step.peer} is not in sync with {step.node}, its new primary"
     return None
@@ -175,11 +177,11 @@ async def attach(
     views: Views,
     progress: Callable[[], object],
 ) -> None:
-    """Send replicas of serving shards to other primaries, one primary after the other.
+    """Move replicas of live shards to other primaries, one primary at a time.
 
-    The next primary follows once all new replicas of the last one have its data. Until then their elections
-    are held up. `progress` is called when some data has arrived. Raises NodeFailed when a node refuses, or
-    when a sync makes no progress.
+    The next primary's turn comes once all new replicas of the previous one have its data. Until then, their
+    elections are blocked. `progress` is called whenever more data has arrived. Raises NodeFailed if a node
+    rejects the command or a sync makes no progress.
     """
     for primary, group in grouped((step.primary, step) for step in steps).items():
         names = [step.node for step in group]
@@ -192,7 +194,7 @@ async def attach(
 async def send_or_fail(
     actor: Actor, steps: Sequence[OneCommand], views: Views, seconds: float = _SEND_SECONDS
 ) -> None:
-    """Send steps, and repeat for `seconds` those that are refused for now; NodeFailed if one is not taken."""
+    """Send steps, retrying temporary rejections for `seconds`. Raises NodeFailed if any step fails."""
     refused: set[OneCommand] = {*steps}
 
     async def send() -> set[OneCommand]:
@@ -208,8 +210,8 @@ async def send_or_fail(
 
 
 async def _synced(fleet: Asker, step: Replicate, primary: View, progress: Callable[[], object]) -> None:
-    """Wait until a replica has the data of its new primary, as long as the sync makes progress."""
-    # With this delay a primary waits for more replicas before it begins.
+    """Wait until a replica has its new primary's data, for as long as the sync makes progress."""
+    # A primary waits this long for more replicas before it starts a full sync.
     deadline = Deadline(_SYNC_SECONDS + number(primary.config.get(DELAY, "")), bounded=False)
     while True:
         why, numbers = await _sync(fleet, step, primary.id)
@@ -218,15 +220,15 @@ async def _synced(fleet: Asker, step: Replicate, primary: View, progress: Callab
         if deadline.progress(*numbers):
             progress()
         if deadline.over:
-            message = f"{step.node} does not get the data of {step.primary}: {why}, and nothing has moved "
+            message = f"{step.node} cannot sync with {step.primary}: {why}, and there has been no progress "
             message += f"for {duration(deadline.seconds)}."
-            hint = f"'{STATUS}' looks for the cause; correct it, then run the same command again"
+            hint = f"run '{STATUS}' to look for the cause and fix it, then rerun the same command"
             raise NodeFailed.of("replica-out-of-sync", message, node=step.node, hint=hint)
         await asyncio.sleep(PAUSE)
 
 
 async def _sync(fleet: Asker, step: Replicate, primary_id: str) -> tuple[str | None, list[int]]:
-    """Return why a sync is not done, or None; and the numbers that grow while it continues."""
+    """Return why a sync is not done (None if it is), and the counters that show its progress."""
     try:
         (replica, loading, nodes), (saving,) = await asyncio.gather(
             fleet.ask(step.node, REPLICATION, PERSISTENCE, CLUSTER_NODES),
@@ -240,4 +242,4 @@ async def _sync(fleet: Asker, step: Replicate, primary_id: str) -> tuple[str | N
         return None, []
     # While its primary takes a snapshot, a replica gets no data.
     progress = {**fields, **parse_fields(text(loading)), **parse_fields(text(saving))}
-    return "its link to it is not up", [number(progress.get(key, "")) for key in _GROWS]
+    return "the replication link is not up", [number(progress.get(key, "")) for key in _GROWS]

@@ -1,4 +1,4 @@
-"""Which nodes may send or take slots at this moment."""
+"""Decides which nodes may export or import slots at any given moment."""
 
 from __future__ import annotations
 
@@ -9,14 +9,17 @@ from contextlib import asynccontextmanager
 
 
 class Schedule:
-    """Which nodes send slots, and which take some, at this moment.
+    """Tracks which nodes are currently exporting slots and which are importing them.
 
-    No node does both at once. By copy, SETSLOT NODE gives the target of a slot a new epoch
-    (clusterBumpConfigEpochWithoutConsensus in cluster_legacy.c). Slots that it has just given away, and still
-    claims, would then be its own again, and their new owner would delete their keys. By atomic jobs, Valkey
-    9.1.2 dies when an import ends while writes are paused for an export: the assertion in `propagateNow`,
-    called by `propagateSyncSlotsFinish` (cluster_migrateslots.c), allows for no such pause. A node of Redis
-    has one job at a time.
+    A node never does both at the same time:
+
+    - When keys are copied, SETSLOT NODE gives the target a new epoch (clusterBumpConfigEpochWithoutConsensus
+      in cluster_legacy.c). It would win back slots that it has just given away but still claims, and their
+      new owner would delete their keys.
+    - With migration jobs, Valkey 9.1.2 crashes if an import finishes while writes are paused for an export.
+      The assertion in `propagateNow`, called by `propagateSyncSlotsFinish` (cluster_migrateslots.c), does not
+      allow for that pause.
+    - A Redis node runs only one job at a time.
     """
 
     def __init__(self) -> None:
@@ -26,9 +29,9 @@ class Schedule:
 
     @asynccontextmanager
     async def window(self, source: str, target: str, *, alone: bool) -> AsyncIterator[None]:
-        """Wait until `source` is idle and `target` sends nothing, and keep it so within the block.
+        """Wait until `source` is idle and `target` is not exporting, and keep it that way within the block.
 
-        With `alone` the target also takes nothing from other sources.
+        With `alone`, the target must not be importing from other sources either.
         """
 
         def free() -> bool:
@@ -46,12 +49,12 @@ class Schedule:
             self._takes[target] -= 1
             async with self._free:
                 self._free.notify_all()
-            await asyncio.sleep(0)  # the windows that wait go first
+            await asyncio.sleep(0)  # let waiting windows go first
 
     @asynccontextmanager
     async def alone_with(self, target: str) -> AsyncIterator[None]:
-        """Within `window`, wait until `target` takes nothing from others, and keep it so within the block."""
-        self._sends[target] += 1  # no other window begins
+        """Within `window`, wait until `target` has no other imports, and allow none within the block."""
+        self._sends[target] += 1  # keeps other windows from starting
         try:
             self._takes[target] -= 1
             try:

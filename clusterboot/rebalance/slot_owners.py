@@ -1,8 +1,8 @@
-"""The owners of slots: telling nodes the marks and owners, and waiting until all of them agree.
+"""Sets slot marks and owners on nodes, and waits until all nodes agree.
 
-An OK to a command proves nothing: MIGRATE deletes a key at the source as soon as the target has it, before
-any replica of the target does. And a target must not take slots that the source does not have any more: a
-replica of the source may have been promoted, and would delete the keys that clients have written there since.
+An OK reply proves nothing. MIGRATE deletes a key on the source as soon as the target has it, before any of
+the target's replicas do. Also, a target must not claim slots that the source no longer owns. The source's
+replica may have been promoted, and it would delete the keys that clients have written to it since.
 """
 
 from __future__ import annotations
@@ -32,35 +32,36 @@ from clusterboot.wire.ask import (
 from clusterboot.wire.replies import Command, Rejected
 from clusterboot.wording import duration
 
-# Seconds until members that still disagree are told again, and until the move ends with an error. The new
-# owner itself has to agree within the first of these times.
+# Seconds until members that still disagree are told again, and seconds until the move fails. The new owner
+# itself must agree within the first of these.
 _AGAIN, _AGREE = 1.0, 30.0
-# Seconds without progress of a replica, after which the move fails.
+# The move fails if a replica makes no progress for this many seconds.
 _STALLED = 10.0
-# Seconds in which a node hears from another one, and in which Redis deletes keys that an atomic move took.
+# Max seconds for a node to hear from another, and for Redis to delete the keys of atomically moved slots.
 HEARS, _TRIMS = 10.0, 10.0
-_BUMP_EPOCH: Command = ("CLUSTER", "BUMPEPOCH")  # changes nothing if its epoch is the highest already
-# Max SETSLOTs in one request, during which a node serves no client; and the seconds for them.
+_BUMP_EPOCH: Command = ("CLUSTER", "BUMPEPOCH")  # a no-op if the node already has the highest epoch
+# Max SETSLOTs per request (the node serves no clients during one), and that request's timeout in seconds.
 _MAX_SETS, _SETSLOT_SECONDS = 64, 30.0
-# Fewer SETSLOTs are as quick over one connection where each waits for the replicas.
+# If each SETSLOT waits for the replicas, this many or more are spread over several connections for speed.
 _SPREAD = 12
-# Seconds until a node answers clients, besides what depends on its timeout.
+# Seconds to wait for a node to serve clients, on top of the part that depends on its node timeout.
 _OK_SECONDS = 5.0
-_GO_ON = "run the same command again: it goes on from what it finds"
+_GO_ON = "rerun the same command to resume"
 
 Tell = Callable[[str], Awaitable[None]]
-"""Tells a member of the new owner once more."""
+"""Tells a member about the new owner again."""
 
 
 async def agreed(
     fleet: Asker, names: Iterable[str], target: View, slots: Slots, tell: Tell | None = None
 ) -> None:
-    """Wait until each of the members `names` says that `target` serves all of `slots`.
+    """Wait until every member in `names` reports that `target` owns all of `slots`.
 
-    `tell` is called for each that does not, at once (where it is quicker than gossip) and every second. But
-    only while `target` says so itself: it may have lost the slots to its replica, with their keys, and no
-    node must hear then that they belong to `target`. Raises NodeFailed if that lasts for a second, when a
-    member does not answer, or when one still disagrees after half a minute.
+    `tell` is called for each member that disagrees: immediately (where that is faster than gossip), and then
+    every second. It is called only while `target` itself claims the slots. `target` may have lost the slots
+    and their keys to its replica, and in that case no node must be told that they belong to `target`. Raises
+    NodeFailed if `target` disagrees for a second, if a member does not answer, or if a member still disagrees
+    after half a minute.
     """
     disagreeing, start = list(names), now()
     last_told = start if waits(target) else -inf
@@ -81,12 +82,12 @@ async def agreed(
         disagreeing = [name for name, agreed in zip(disagreeing, answers, strict=True) if not agreed]
         if target.name in disagreeing:
             if now() - start > _AGAIN:
-                message = f"{target.name} has taken {slots.named} and does not serve them any more: another "
-                message += "node has taken them over."
+                message = f"{target.name} received {slots.named} but is no longer the owner: another node "
+                message += "has taken over."
                 raise NodeFailed.of("slots-disagree", message, node=target.name, hint=_GO_ON)
         elif disagreeing and tell is not None and now() - last_told > _AGAIN:
             last_told = now()
-            # They hear of it by gossip anyway, as the epoch of the target is new, but later.
+            # Gossip would tell them anyway, since the target has a new epoch, but that takes longer.
             await asyncio.gather(*map(tell, disagreeing))
             return await ask_again()
         return disagreeing
@@ -96,30 +97,30 @@ async def agreed(
 
 
 def _no_agreement(name: str, target: View, slots: Slots) -> Problem:
-    message = f"{name} still does not say that {target.name} serves {slots.named}, {duration(_AGREE)} after "
-    message += "they moved there."
-    hint = f"check the bus connections of {name} with '{STATUS}', then run the same command again"
+    message = f"{name} still does not list {target.name} as the owner of {slots.named}, {duration(_AGREE)} "
+    message += "after the move."
+    hint = f"check the bus links of {name} with '{STATUS}', then rerun the same command"
     return node_problem("slots-disagree", message, name, target.name, hint)
 
 
 async def replication(fleet: Asker, name: str) -> dict[str, str]:
-    """Return the fields of INFO replication of a node, none where it refuses them."""
+    """Return a node's INFO replication fields, or none if it rejects the command."""
     [reply] = await fleet.ask(name, REPLICATION)
     return parse_fields(text(reply))
 
 
 async def times_run(fleet: Asker, name: str, command: str) -> str:
-    """Return how often a node has run a command, as INFO writes it: "calls=7"; "" where it does not say."""
+    """Return how often a node has run a command, in INFO's format ("calls=7"), or "" if not reported."""
     [reply] = await fleet.ask(name, ("INFO", "commandstats"))
     return parse_fields(text(reply)).get(f"cmdstat_{command}", "").partition(",")[0]
 
 
 async def caught_up(fleet: Asker, target: View, views: Views) -> float:
-    """Wait until the replicas of `target` have everything that it has written so far; returns the seconds.
+    """Wait until `target`'s replicas have all its writes so far, and return how many seconds that took.
 
-    Only those that were connected to it by `views`. Asks the replicas: a primary hears of their offsets only
-    once a second. Raises NodeFailed when one does not answer, is not a replica any more, or makes no progress
-    for ten seconds.
+    Only replicas that are in sync according to `views` count. They are queried directly, because a primary
+    learns their offsets only once a second. Raises NodeFailed if a replica does not answer, is no longer a
+    replica, or makes no progress for ten seconds.
     """
     replicas = [
         view.name
@@ -147,7 +148,7 @@ async def caught_up(fleet: Asker, target: View, views: Views) -> float:
 
 
 async def _offset(fleet: Asker, name: str) -> int:
-    """Return the offset of a replica; -1 if it is not connected: it may be that of another primary then."""
+    """Return a replica's offset, or -1 if it is disconnected, as the offset may be another primary's."""
     fields = await replication(fleet, name)
     if fields.get("role") != "slave":
         raise _other_role(name, "a replica")
@@ -155,27 +156,27 @@ async def _offset(fleet: Asker, name: str) -> int:
 
 
 def _other_role(name: str, role: str) -> NodeFailed:
-    message = f"{name} is not {role} any more: its role has changed while slots moved."
+    message = f"{name} is no longer {role}: its role changed while slots were moving."
     return NodeFailed.of("role-changed", message, node=name, hint=_GO_ON)
 
 
 def _lagging(name: str, primary: str) -> Problem:
-    what = f"what its primary {primary} got from moved slots"
-    message = f"{name} has not received {what}, for {duration(_STALLED)}."
-    hint = f"check the link and the load of {name}, then run the same command again"
+    what = f"the moved keys from its primary {primary}"
+    message = f"{name} has made no progress replicating {what} for {duration(_STALLED)}."
+    hint = f"check the replication link and load of {name}, then rerun the same command"
     return node_problem("replica-lags", message, name, primary, hint)
 
 
 def waits(node: View) -> bool:
-    """Return whether a node answers SETSLOT only once its replicas have it."""
+    """Return whether a node delays its reply to SETSLOT until its replicas have received the command."""
     return node.kind == "valkey" and node.version.major >= 8
 
 
 async def set_slots(fleet: Asker, node: View, slots: Iterable[int], *how: str, insist: bool = False) -> None:
-    """Send `CLUSTER SETSLOT n how…` for each of `slots` to a node; NodeFailed when it refuses one.
+    """Send `CLUSTER SETSLOT n how…` to a node for each of `slots`. Raises NodeFailed if one is rejected.
 
-    Tries for some seconds while Redis still deletes the keys of slots that an atomic move took away, and
-    while the node does not know yet that another one is a primary; with `insist`, after any refusal.
+    Retries for a few seconds while Redis is still deleting the keys of atomically moved slots, or while the
+    node does not yet know that another node is a primary. With `insist`, retries after any rejection.
     """
     commands = setslot(slots, *how)
     spread = waits(node) and len(commands) >= _SPREAD
@@ -197,40 +198,40 @@ async def set_slots(fleet: Asker, node: View, slots: Iterable[int], *how: str, i
 
 
 async def until_ok(fleet: Asker, view: View) -> bool:
-    """Wait until a node answers clients, for some seconds; returns whether it does."""
+    """Wait a few seconds for a node to serve clients, and return whether it does."""
 
     async def down() -> bool:
         [reply] = await fleet.ask(view.name, CLUSTER_INFO)
         return parse_fields(text(reply)).get("cluster_state") != "ok"
 
-    # For twice its timeout it may call the cluster down because of an owner that is back already.
+    # For up to twice its node timeout, it may report the cluster as down even though the owner is back.
     return not await until(down, 2 * view.node_timeout + _OK_SECONDS)
 
 
 async def take(fleet: Asker, source: View, target: View, slots: Slots) -> None:
-    """Let `target`, which has all the keys, take `slots` from `source`, and then tell `source`.
+    """Make `target`, which has all the keys, the owner of `slots`, and then tell `source`.
 
-    Raises NodeFailed, and changes nothing, if `source` does not send these slots any more.
+    Raises NodeFailed, without changing anything, if `source` is no longer migrating these slots.
     """
     marks = {(slot, target.id) for slot in slots}
 
     async def unheard() -> bool:
-        """Return whether the target has not heard of the source's epoch yet."""
+        """Return whether the target has yet to learn the source's epoch."""
         [sender] = await listed(fleet, source, source)
         if sender.replica or not marks <= set(sender.migrating):
-            raise changed(source, "it does not send these slots any more")
+            raise changed(source, "it is no longer migrating these slots")
         seen = {peer.id: peer for peer in await listed(fleet, target, target, source)}
         source_line = seen.get(source.id)
         if source_line is None or source_line.replica or source_line.flags & TROUBLE:
             return True
-        # Of two nodes that claim a slot, the one with the higher epoch gets it. A target gets the highest
-        # that it knows of; where two have the same, one of them gets another within a moment.
+        # If two nodes claim a slot, the higher epoch wins. A target gets the highest epoch that it knows of.
+        # If two nodes have the same epoch, one of them gets a new one within moments.
         return source_line.epoch < sender.epoch or sender.epoch == seen[target.id].epoch
 
     if await until(unheard, HEARS):
-        raise changed(source, f"{target.name} does not list it as it lists itself")
-    # Where the user may not run this, the epoch rises with each slot that the target takes as an importing
-    # node.
+        raise changed(source, f"{target.name} sees it differently than it sees itself")
+    # If the user may not run BUMPEPOCH, the epoch still rises with each importing slot that the target
+    # claims.
     [bumped] = await fleet.ask(target.name, _BUMP_EPOCH)
     if target.kind == "redis" and not isinstance(bumped, Rejected):
         await ask_or_raise(fleet, target.name, *_taking(target, slots), timeout=_SETSLOT_SECONDS)
@@ -239,7 +240,7 @@ async def take(fleet: Asker, source: View, target: View, slots: Slots) -> None:
     try:
         await set_slots(fleet, source, slots, "NODE", target.id)
     except NodeFailed as failed:
-        # A source without slots may be a replica of the target already; Valkey 8 hangs up at that moment.
+        # A source with no slots left may already replicate the target. Valkey 8 disconnects at that moment.
         if failed.problems[0].kind is not Kind.SETSLOT_AT_REPLICA:
             [sender] = await listed(fleet, source, source)
             if sender.primary != target.id:
@@ -247,11 +248,11 @@ async def take(fleet: Asker, source: View, target: View, slots: Slots) -> None:
 
 
 def _taking(target: View, slots: Slots) -> list[Command]:
-    """Return what lets the target, whose epoch is the highest, take `slots` as quietly as possible.
+    """Return the commands that assign `slots` to the target, which has the highest epoch, at the least cost.
 
-    For each slot that it takes as an importing node, Redis 7.0 and later tells all members at once, and each
-    of them saves its configuration. So it takes only the last slot that way, and loses its other marks
-    before. All commands go in one packet, so that it does nothing else in between.
+    Whenever Redis 7.0 or later claims an importing slot, it broadcasts this to all members, and each of them
+    saves its configuration. So only the last slot is claimed that way, and the other slots' marks are cleared
+    first. All commands go in one packet, so that the target does nothing else in between.
     """
     *others, last = slots
     own = ("NODE", target.id)
@@ -260,7 +261,7 @@ def _taking(target: View, slots: Slots) -> list[Command]:
 
 
 async def listed(fleet: Asker, asked: View, *nodes: View) -> list[Peer]:
-    """Return the lines about `nodes` in CLUSTER NODES of `asked`, which is one of them."""
+    """Return the lines for `nodes` from CLUSTER NODES on `asked`, which is one of them."""
     [reply] = await ask_or_raise(fleet, asked.name, CLUSTER_NODES)
     ids = tuple(node.id for node in nodes)
     try:
@@ -270,6 +271,6 @@ async def listed(fleet: Asker, asked: View, *nodes: View) -> list[Peer]:
 
 
 def changed(node: View, why: str) -> NodeFailed:
-    """Return the error for a node that is not what it was when slots began to move."""
-    message = f"{node.name} has changed while slots moved: {why}."
+    """Return the error for a node whose state has changed since the move began."""
+    message = f"{node.name} changed while slots were moving: {why}."
     return NodeFailed.of("role-changed", message, node=node.name, hint=_GO_ON)

@@ -1,8 +1,9 @@
-"""Reading what slots contain, for `plan/contents`: without changes, and without delaying clients.
+"""Measures the contents of slots for `plan/contents`, without changing anything or delaying clients.
 
-Redis 8.6 and later know the memory of each slot, if they were configured for it. On other servers a sample of
-keys stands for all keys of a slot. GETKEYSINSLOT always lists the same ones. A big key in the sample counts
-for itself alone; one outside it shows in the memory of the node, and then all keys of that node are read.
+Redis 8.6 and later track memory per slot if configured to. On other servers, a slot's memory is estimated
+from a sample of its keys. GETKEYSINSLOT always lists the same ones. A big key in the sample is not
+extrapolated. A big key outside the sample shows up in the node's total memory, in which case all of that
+node's keys are measured.
 """
 
 from __future__ import annotations
@@ -25,26 +26,26 @@ from clusterboot.topology.model import Balance
 from clusterboot.wire.ask import Asker, text
 from clusterboot.wire.replies import Command, items, words
 
-# Keys in the sample of a slot: with ten, shares were wrong by up to 24 points where one of them is big.
+# Keys sampled per slot. With ten, shares were off by up to 24 points when one of the keys was big.
 _SAMPLES = 30
-# A key that is this many times as big as the median of the sample counts for itself alone.
+# A key over this many times the sample's median size is counted once, not extrapolated.
 _BIG = 10
-# Max slots in one request, which bounds the memory for its replies.
+# Max slots per request, which limits the memory needed for the replies.
 _SLOTS = 500
-# Commands in one packet: the server has time for other clients after each.
+# Commands per packet. The server can serve other clients between packets.
 _AT_ONCE = 200
-# Max bytes per key that MEMORY USAGE leaves out: its part of the tables of keys and expiries.
+# Max bytes per key that MEMORY USAGE omits: the key's share of the key and expiry tables.
 _MAX_OVERHEAD = 100
-# How much memory may remain unexplained: a share of that of the node, and bytes per key.
+# How much memory may remain unexplained: a fraction of the node's total, plus bytes per key.
 _UNEXPLAINED, _VARIES = 0.1, 30
-# Characters of a key that are shown, and seconds in which the hottest one is found.
+# Max characters of a key name to show, and seconds spent finding the hottest key.
 _MAX_KEY, _HOT_SECONDS = 100, 2
 _MEMORY: Command = ("INFO", "memory")
 _HOTKEYS: Command = ("HOTKEYS", "GET")  # since Redis 8.6
 
 
 async def read_contents(fleet: Asker, owners: Sequence[View], by: Balance) -> Contents:
-    """Return what the slots of `owners` contain, but for their load. Raises NodeFailed."""
+    """Return the key count and memory, but not the load, of the slots of `owners`. Raises NodeFailed."""
     nodes = await asyncio.gather(*(_sample(fleet, view) for view in owners))
     overhead = _overhead(nodes)
     await asyncio.gather(*(_read_all(fleet, node) for node in nodes if node.unexplained(overhead)))
@@ -60,7 +61,7 @@ async def read_contents(fleet: Asker, owners: Sequence[View], by: Balance) -> Co
 
 
 async def slot_stats(fleet: Asker, view: View) -> dict[int, dict[str, int]]:
-    """Return what a node has counted of each of its slots; nothing where it cannot. Raises NodeFailed."""
+    """Return a node's statistics for each of its slots, or nothing if it has none. Raises NodeFailed."""
     starts = ((low, end) for start, end in view.me.slots.ranges for low in range(start, end + 1, _SLOTS))
     ranges = ((str(low), str(min(low + _SLOTS - 1, end))) for low, end in starts)
     commands = (("CLUSTER", "SLOT-STATS", "SLOTSRANGE", *bounds) for bounds in ranges)
@@ -77,7 +78,7 @@ async def slot_stats(fleet: Asker, view: View) -> dict[int, dict[str, int]]:
 async def count_load(
     fleet: Asker, owners: Sequence[View], minute: Callable[[], Awaitable[None]]
 ) -> dict[int, int]:
-    """Return the µs of CPU time that each slot takes within a `minute`. Raises Refused and NodeFailed."""
+    """Return the CPU time in µs that each slot uses during `minute`. Raises Refused or NodeFailed."""
 
     async def look() -> list[dict[int, int]]:
         stats = await asyncio.gather(*(slot_stats(fleet, view) for view in owners))
@@ -94,9 +95,9 @@ async def count_load(
 
 
 async def telling_key(fleet: Asker, view: View, slot: int, contents: Contents, *, only_look: bool) -> str:
-    """Return which key explains best why a slot has so much; empty if it has no keys now. Raises NodeFailed.
+    """Describe the key that best explains an oversized slot, or return "" if the slot is empty.
 
-    With `only_look` no server begins to look for its hottest key.
+    With `only_look`, hot key tracking is not started on the server. Raises NodeFailed.
     """
     slots, best = Slots(((slot, slot),)), ("", 0)
     if contents.by == "load" and not only_look and (hottest := await _hottest_key(fleet, view.name, slot)):
@@ -113,11 +114,11 @@ async def telling_key(fleet: Asker, view: View, slot: int, contents: Contents, *
 
 
 async def _hottest_key(fleet: Asker, name: str, slot: int) -> str:
-    """Return the key of a slot that takes the most CPU time now; empty if the server cannot tell."""
+    """Return the key in a slot that currently uses the most CPU time, or "" if the server cannot tell."""
     options = ("METRICS", "1", "CPU", "COUNT", "1", "DURATION", str(_HOT_SECONDS), "SLOTS", "1", str(slot))
     [others] = await fleet.ask(name, _HOTKEYS)
     if others is not None:
-        return ""  # a user has results there, which must stay, or the server is too old
+        return ""  # either a user's results are there and must be kept, or the server is too old
     [started] = await fleet.ask(name, ("HOTKEYS", "START", *options))
     if started != "OK":
         return ""
@@ -134,9 +135,9 @@ async def _hottest_key(fleet: Asker, name: str, slot: int) -> str:
 
 @dataclass
 class _Node:
-    """What is known of a node: its number of `keys` by database and slot, and the estimated `sizes` of slots.
+    """A node's number of `keys` by database and slot, and the estimated `sizes` of its slots.
 
-    `used` are the bytes that all keys take by INFO; 0: the sizes are exact, or INFO is refused.
+    `used` is the total size of all keys according to INFO. It is 0 if the sizes are exact or INFO is denied.
     """
 
     view: View
@@ -146,11 +147,11 @@ class _Node:
 
     @property
     def overhead(self) -> int:
-        """How many bytes each key takes in addition to its size, within reason."""
+        """The bytes that each key needs on top of its reported size, capped at a plausible value."""
         return min(_MAX_OVERHEAD, max(0, self.used - self.sizes.total()) // max(1, self._number))
 
     def unexplained(self, overhead: int) -> bool:
-        """Return whether the sample has missed a big key, or is unlike the other keys."""
+        """Return whether the sample has missed a big key or is not representative."""
         difference = abs(self.used - self.sizes.total() - overhead * self._number)
         return bool(self.used) and difference > _UNEXPLAINED * self.used + _VARIES * self._number
 
@@ -160,12 +161,12 @@ class _Node:
 
 
 def _overhead(nodes: Sequence[_Node]) -> int:
-    """Return the least overhead of all nodes: servers free the memory of moved keys bit by bit."""
+    """Return the lowest overhead of any node, because servers free the memory of moved keys gradually."""
     return min((node.overhead for node in nodes if node.used), default=0)
 
 
 async def _sample(fleet: Asker, view: View) -> _Node:
-    """Look at some keys of each slot."""
+    """Sample a few keys from each slot."""
     keys, stats = await by_database(fleet, view, view.me.slots), await slot_stats(fleet, view)
     if exact := {slot: fields["memory-bytes"] for slot, fields in stats.items() if "memory-bytes" in fields}:
         return _Node(view, keys, Counter(exact), 0)
@@ -185,7 +186,7 @@ async def _read_all(fleet: Asker, node: _Node) -> None:
 
 
 async def _sampled(fleet: Asker, name: str, database: int, keys: Mapping[int, int]) -> dict[int, int]:
-    """Return about how many bytes the keys of each slot take; `keys` are how many there are."""
+    """Estimate how many bytes each slot's keys use. `keys` has the key count of each slot."""
     samples: list[tuple[int, int]] = []
     for slots in batches([*keys], _SLOTS):
         lists = await ask_in(fleet, name, database, *listings(slots, _SAMPLES), at_once=_AT_ONCE)
@@ -194,13 +195,13 @@ async def _sampled(fleet: Asker, name: str, database: int, keys: Mapping[int, in
             asked = (key for _, key in batch)
             sizes = await ask_each(fleet, name, database, "MEMORY USAGE", asked, asking=False)
             sized = zip(batch, sizes, strict=True)
-            # None: the key has just been deleted.
+            # None means that the key has just been deleted.
             samples += [(slot, size) for (slot, _), size in sized if isinstance(size, int)]
     return {slot: _extended(sizes, keys[slot]) for slot, sizes in grouped(samples).items()}
 
 
 def _extended(samples: Sequence[int], number: int) -> int:
-    """Return about how many bytes `number` keys take, by the sizes of some of them."""
+    """Estimate how many bytes `number` keys use, given the sizes of some of them."""
     if len(samples) >= number:
         return sum(samples)
     usual = [size for size in samples if size <= _BIG * median(samples)]

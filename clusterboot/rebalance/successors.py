@@ -1,10 +1,10 @@
-"""Continuing a move after one of its ends has died, with the replica that takes over.
+"""Continues a move after its source or target has died, using the replica that takes over.
 
-On Redis this replica does not have the marks of half moved slots; on Valkey it does. Until the successor of a
-source has the marks, it says that keys which have moved do not exist, and takes new values for them. And the
-target refuses all its clients until it knows which node serves the slots now.
+On Valkey that replica has the marks of the open slots, but on Redis it does not. Until a source's successor
+has the marks, it reports moved keys as missing and accepts new values for them. The target, for its part,
+rejects all clients until it learns which node owns the slots.
 
-Then keys may have two values (`conflicting_values`).
+As a result, a key can end up with two values (see `conflicting_values`).
 """
 
 from __future__ import annotations
@@ -28,22 +28,22 @@ from clusterboot.slots import Slots
 from clusterboot.wire.ask import REPLICATION, SHORT_PAUSE, Asker, text
 from clusterboot.wire.replies import Command, Rejected
 
-# Writes to a replica that was just promoted wait until it has the marks, but no longer than these
-# milliseconds should clusterboot be killed. Since Redis 6.2.
+# Pauses writes to a newly promoted replica until it has the marks. The timeout (in milliseconds) ends the
+# pause if clusterboot is killed. Available since Redis 6.2.
 _PAUSE: Command = ("CLIENT", "PAUSE", "500", "WRITE")
 _UNPAUSE: Command = ("CLIENT", "UNPAUSE")
 _MYID: Command = ("CLUSTER", "MYID")
-# Max seconds for asking all members for their slots when a move ends early.
+# Max seconds for asking all members for their slots when a move stops early.
 _LOOK_SECONDS = 2.0
 
 FindOutdated = Callable[[str], Awaitable[Mapping[int, Sequence[str]]]]
-"""Finds the keys of a new primary, by name, that are outdated: they have moved to the target."""
+"""Given a new primary's name, finds its outdated keys: those that have already moved to the target."""
 
 
 class Successors:
-    """The members of a cluster while slots move, and which replicas have taken the place of dead primaries.
+    """Tracks a cluster's members during a move, and which replicas have replaced dead primaries.
 
-    `views` are of the living members, by name, as the last windows have found them.
+    `views` has the surviving members by name, as of the latest windows.
     """
 
     def __init__(self, fleet: Asker, views: Views, report: Reporter) -> None:
@@ -52,21 +52,21 @@ class Successors:
         self.views = dict(views)
         self._primaries = [view.name for view in views.values() if not view.me.replica]
         self._successors: dict[str, str] = {}
-        # The nodes of each shard as they were at the start, by the id of each primary that it has had since.
+        # Each shard's nodes at the start, under the ID of every primary that the shard has had since.
         self._shards = grouped((view.me.primary or view.id, view) for view in views.values())
 
     def current(self, name: str) -> View:
-        """Return the primary that a node is, or that has taken its place."""
+        """Return the named primary, or its successor if it has been replaced."""
         while name in self._successors:
             name = self._successors[name]
         return self.views[name]
 
     def original(self, name: str) -> str:
-        """Return the primary at the start whose place a primary has now."""
+        """Return the original primary that `name` has replaced, or `name` if it has replaced none."""
         return next(primary for primary in self._primaries if self.current(primary).name == name)
 
     async def own_lines(self) -> Views:
-        """Return new views of the members that answer soon, with their own lines of CLUSTER NODES alone."""
+        """Return fresh views of the members that answer quickly, with only their own CLUSTER NODES lines."""
 
         async def own_line(view: View) -> View | None:
             with suppress(NodeFailed, TimeoutError):
@@ -80,12 +80,13 @@ class Successors:
     async def follow(
         self, source: View, target: View, slots: Slots, copies: Container[tuple[int, str]], *, marks: bool
     ) -> tuple[View, View] | None:
-        """Return the primaries that have the places of two ends of a move now, with their present slots.
+        """Return the primaries that currently stand for a move's source and target, with their current slots.
 
-        None if neither end has died, or if one has died that has no replica. Waits for the dead end, or for
-        one of its replicas; the caller bounds the time. With `marks`, `slots` are open between the two, and
-        then between those that are returned. `copies` are keys that the target may have received late, while
-        the source still served them. Raises NodeFailed when a node refuses, or was replaced.
+        Returns None if neither has died, or if a dead one has no replica. Waits until the dead node is back
+        or one of its replicas takes over, so the caller must set a time limit. With `marks`, `slots` are open
+        between the two nodes and are reopened between the returned ones. `copies` are keys that the target
+        may have received late, while the source still served them. Raises NodeFailed if a node rejects a
+        command, or if a different node answers at its address.
         """
         ends = (source, target)
         dead = await self._dead(ends)
@@ -96,13 +97,13 @@ class Successors:
             commands = setslot(slots, "MIGRATING", target.id) if marks else []
             source = await self._successor(source, *commands, outdated=outdated)
             if ends[1] not in dead:
-                target = await self._loaded(target.name)  # some slots may be its own by now
+                target = await self._loaded(target.name)  # it may own some of the slots by now
                 if marks and source.id != ends[0].id:
-                    # It refuses the other slots until it has heard of the new primary.
+                    # The target rejects this for the remaining slots until it has heard of the new primary.
                     remaining = slots - target.me.slots
                     await set_slots(self._fleet, target, remaining, "NODE", source.id, insist=True)
         if ends[1] in dead:
-            # The source after the target: in the other order clients are sent in a circle.
+            # Mark the target first, then the source. The other order would redirect clients in a loop.
             target = await self._successor(target, *(setslot(slots, "IMPORTING", source.id) if marks else ()))
             if marks:
                 remaining = slots - target.me.slots
@@ -112,9 +113,10 @@ class Successors:
         return source, target
 
     async def replace_dead(self, primaries: Iterable[View]) -> bool:
-        """Wait for the successors of those of `primaries` that have died; returns whether any has.
+        """Wait until any dead nodes among `primaries` have successors, and return whether there were any.
 
-        The caller bounds the time. False if one of them has no replica: the others cannot continue then.
+        The caller must set a time limit. Returns False if a dead primary has no replica, because the other
+        primaries cannot continue in that case.
         """
         dead = await self._dead(tuple(primaries))
         for view in dead:
@@ -122,38 +124,38 @@ class Successors:
         return bool(dead)
 
     async def arrived(self, target: View, slots: Slots, tell: Tell | None = None) -> float:
-        """Wait until all primaries know that `target` serves `slots`, and its replicas have its new keys.
+        """Wait until all primaries know that `target` owns `slots`, and its replicas have the new keys.
 
-        Returns the seconds that the replicas needed. `tell` is that of `agreed`.
+        Returns how many seconds the replicas took. `tell` is passed to `agreed`.
         """
         views = Views(self.views)
         await agreed(self._fleet, [view.name for view in views.primaries], target, slots, tell)
         return await caught_up(self._fleet, target, views)
 
     def share_shard(self, name: str, other: str) -> bool:
-        """Return whether two members were in one shard at the start."""
+        """Return whether two members were in the same shard at the start."""
         return any({name, other} <= {view.name for view in shard} for shard in self._shards.values())
 
     def _take_place(self, old: View, new: View) -> None:
         self._shards[new.id] = self._shards.get(old.id, [])
-        self.views.pop(old.name, None)  # a window from another source may have noticed this before
+        self.views.pop(old.name, None)  # another source's window may have removed it already
         self.views[new.name] = new
-        self._successors.pop(new.name, None)  # it may have its old place again
+        self._successors.pop(new.name, None)  # it may be back in its old place
         if new.name != old.name:
             self._successors[old.name] = new.name
 
     async def _dead(self, primaries: Sequence[View]) -> list[View]:
-        """Return those of `primaries` that have died, whose successors follow; [] if one has no replica."""
+        """Return the dead nodes among `primaries`, or [] if any of them has no replica to succeed it."""
         dead = [*compress(primaries, await asyncio.gather(*map(self._has_died, primaries)))]
         if not all(len(self._shards.get(view.id, ())) > 1 for view in dead):
             return []
         if dead:
             names = " and ".join(view.name for view in dead)
-            self._report(Note(f"lost {names}: waiting until it or its replica serves"))
+            self._report(Note(f"lost {names}: waiting for a recovery or failover"))
         return dead
 
     async def _has_died(self, view: View) -> bool:
-        """Return whether a node has died, even if it runs again, or is a replica now."""
+        """Return whether a primary is down, has restarted or has become a replica."""
         try:
             server, roles = await self._fleet.ask(view.name, ("INFO", "server"), REPLICATION)
         except NodeFailed:
@@ -162,10 +164,10 @@ class Successors:
         return run_id != view.run_id or parse_fields(text(roles)).get("role") != "master"
 
     async def _successor(self, dead: View, *marks: Command, outdated: FindOutdated | None = None) -> View:
-        """Wait until `dead` is back as a primary, or one of its replicas is one; returns its view.
+        """Wait until `dead` is back as a primary or one of its replicas is promoted, and return that view.
 
-        The new primary gets `marks`. If its clients could be paused for that, it also loses the keys that are
-        `outdated` before they write again.
+        The `marks` commands are sent to the new primary. If its clients could be paused for that, its
+        `outdated` keys are also deleted before they write again.
         """
         shard = self._shards[dead.id]
         waiting = [asyncio.ensure_future(self._promoted(view, marks, outdated)) for view in shard]
@@ -178,7 +180,7 @@ class Successors:
         return await self._loaded(next(iter(done)).result())
 
     async def _loaded(self, name: str) -> View:
-        """Return a view of a node, once it has loaded its data."""
+        """Return a node's view once it has loaded its data."""
         while name not in (look := await look_at(self._fleet, [name])).views:
             if look.away[name].cause is not Cause.LOADING:
                 raise NodeFailed(look.away[name])
@@ -186,7 +188,7 @@ class Successors:
         return look.views[name]
 
     async def _promoted(self, view: View, marks: Sequence[Command], outdated: FindOutdated | None) -> str:
-        """Wait until a node is a primary, and prepare it; NodeFailed if another node has its address."""
+        """Wait until a node is a primary, and prepare it. Raises NodeFailed if its address is taken over."""
         name, pause = view.name, [_PAUSE] if marks else []
         while True:
             with suppress(NodeFailed):  # it may come back
@@ -206,5 +208,5 @@ class Successors:
     async def _delete(self, name: str, outdated: FindOutdated) -> None:
         with suppress(NodeFailed):  # the target may have died too
             for keys in (await outdated(name)).values():
-                # The pause holds up our writes too.
+                # The pause also blocks our own writes.
                 await self._fleet.ask(name, _UNPAUSE, ("DEL", *keys), _PAUSE)

@@ -1,9 +1,9 @@
-"""`--take-over`, the first stage of `--rebalance`: replicas take the place of primaries that will not return.
+"""`--take-over`, the first stage of `--rebalance`: promotes the replicas of permanently lost primaries.
 
-The operator has made sure that these are off: from here a network that is cut looks the same. All nodes are
-looked at again right before each step, and a node that answers, or that a member sees, is not dead. Replicas
-take over by their own decision only until there is a majority of the primaries. The others need its votes: a
-vote cannot split a cluster.
+The operator has to confirm that these primaries are down, because clusterboot cannot rule out a network
+partition. All nodes are polled again right before each step, and a node is not treated as dead if it answers
+or a member sees it. Replicas take over without a vote only until a majority of the primaries is up. The
+remaining replicas need that majority's votes, because a vote cannot split a cluster.
 """
 
 from __future__ import annotations
@@ -44,27 +44,27 @@ from clusterboot.topology import Node, Retire
 from clusterboot.wire.ask import now, until
 from clusterboot.wording import agree, it_or_them, join_words, shortened
 
-# Max seconds for nodes that did not answer the last time, and the pause between two looks.
+# Max seconds to wait for nodes that did not answer last time, and the pause between looks.
 _AGAIN_SECONDS, _PAUSE = 1.0, 0.1
-# Seconds after which servers have dropped an election (CLUSTER_MF_TIMEOUT).
+# Seconds after which servers have aborted an election (CLUSTER_MF_TIMEOUT).
 _ELECTION_SECONDS = 5.5
 
 
 class TakingOver:
-    """The first stage of a run with `--take-over`: finding the gone nodes, and replacing them."""
+    """The first stage of a run with `--take-over`: finds the lost nodes and replaces them."""
 
     def __init__(self, run: Run) -> None:
-        """Begin with the nodes of the file; these list the others."""
+        """Start with the nodes in the topology. Other members are discovered through them."""
         self._run = run
         self._own = run.members.own
         self._names = [node.name for node in self._own.reached]
-        self._gone: dict[str, str] = {}  # names by id
+        self._gone: dict[str, str] = {}  # names by ID
         self._latest = Look(Views(), {})
 
     async def goal(self) -> Goal | None:
-        """Return the goal that replicas take the place of gone primaries; None if there is no such step.
+        """Return a goal in which replicas replace the lost primaries, or None if no takeover is needed.
 
-        Raises UsageError for names that no member knows, and Refused for nodes that may be alive.
+        Raises UsageError for names that no member knows, and Refused for nodes that may still be running.
         """
         run = self._run
         await self._look()
@@ -74,8 +74,8 @@ class TakingOver:
         for given in named:
             ids = self._find(given)
             if not ids and (gone := [*map(_name, find_lost_primaries(self._latest.views))]):
-                message = f"--take-over {given}: no member knows such a node."
-                raise usage_error(message, f"nobody serves the slots of {join_words(gone)}: name these")
+                message = f"--take-over {given}: no member knows this node."
+                raise usage_error(message, f"name the primaries whose slots are unserved: {join_words(gone)}")
             self._gone |= ids
         if self._gone and not run.dry_run:
             await run.hold(self._members())
@@ -87,14 +87,14 @@ class TakingOver:
                 run.warn(problem._replace(exit=Exit.DONE) for problem in emptied)
             return self._goal(steps)
         if not self._lost_primaries():
-            message = f"nobody has to take over for {shortened(named)}: all slots are served."
-            run.warn([warning("all-served", message, named[0], hint="leave out --take-over")])
+            message = f"no takeover is needed for {shortened(named)}: all slots are served."
+            run.warn([warning("all-served", message, named[0], hint="omit --take-over")])
         self._leave_out()
         run.deadline.progress()
         return None
 
     def _leave_out(self) -> None:
-        """Continue without the gone nodes; NodeFailed if the topology lists them: it needs all its nodes."""
+        """Continue without the lost nodes. Raises NodeFailed if the topology still requires any of them."""
         run = self._run
         listed = {node.name for node in self._own.nodes} & {*self._gone.values()}
         if away := {name: problem for name, problem in self._latest.away.items() if name in listed}:
@@ -109,7 +109,7 @@ class TakingOver:
     async def _look(self) -> None:
         """Look at all members, including those that the topology does not list.
 
-        Nodes that did not answer the last time get less time.
+        Nodes that did not answer last time get a shorter timeout.
         """
         run, away = self._run, self._latest.away
         first, again = await asyncio.gather(
@@ -132,7 +132,7 @@ class TakingOver:
         run.looked(views, self._latest.away)
 
     def _members(self) -> Views:
-        """Return the views of the nodes that know a gone node: others may be new, or of another cluster."""
+        """Return the nodes that know a lost node. The rest may be new or belong to another cluster."""
         views = self._latest.views
         return views.only({name for name, view in views.items() if any(map(view.knows, self._gone))})
 
@@ -140,7 +140,7 @@ class TakingOver:
         return list(find_lost_primaries(self._members()))
 
     def _find(self, given: str) -> dict[str, str]:
-        """Return the name, by id, of the node with the `given` name, address or id; {} for none."""
+        """Return {ID: name} for the node with the `given` name, address or ID, or {} if there is none."""
         run, views = self._run, self._latest.views
         members = {view.id: view for view in views.values() if len(view.peers) > 1 or view.me.slots}
         places: defaultdict[str, set[tuple[str, int]]] = defaultdict(set)
@@ -149,7 +149,7 @@ class TakingOver:
                 if not peer.handshake:
                     places[peer.id].add((peer.ip or (view.ip if peer.myself else ""), peer.port))
             if view.me.primary and view.me.primary not in members:
-                # If another server has its address by now, only its replicas still know where it was.
+                # If another server has taken the primary's address, only its replicas know where it was.
                 place = view.info.get("master_host", ""), number(view.info.get("master_port", ""))
                 places[view.me.primary].add(place)
         nodes = [node for node in self._own.reached if given in (node.name, node.address)]
@@ -168,9 +168,9 @@ class TakingOver:
         return dict.fromkeys(gone or [node_id for node_id in matching if node_id in members], name)
 
     async def _next(self) -> list[TakeOver]:
-        """Look again, and return what is to be taken over now; raises Refused where a gone node may live."""
+        """Look again, and return the remaining takeovers. Raises Refused if a lost node may be running."""
         timeout = max((view.node_timeout for view in self._members().values()), default=0.0)
-        # The others see a dead node until its timeout is over.
+        # The other nodes keep seeing a dead node until the node timeout expires.
         if why := await until(self._why_alive, 2 * timeout, _PAUSE):
             raise why
         steps = [
@@ -184,28 +184,28 @@ class TakingOver:
         return steps
 
     async def _why_alive(self) -> Refused | None:
-        """Look, and return why a gone node may be alive, by its peers; raises that if it answers."""
+        """Look, and return a refusal if members still see a lost node. Raises it if the node answers."""
         await self._look()
-        # A node that comes back after it was replaced is a replica of its heir.
+        # A node that comes back after it was replaced becomes a replica of its heir.
         replaced = {done.step.peer for done in self._run.actor.done if isinstance(done.step, TakeOver)}
         for node_id, name in self._gone.items():
             if name in replaced:
                 continue
             if node_id in self._latest.views.names:
-                raise _alive(name, "answers")
+                raise _alive(name, "still answers")
             lines = self._members().lines_about(node_id)
             away = self._latest.away.get(name)
-            # If they list it without an address, another server has its address by now.
+            # If members list it without an address, another server has taken that address.
             moved = any("noaddr" in line.flags for line in lines.values())
             if away is not None and away.cause not in Cause.MAYBE_DEAD and not moved:
-                raise Refused(*_alive(name, "is there").problems, away._replace(exit=Exit.REFUSED))
+                raise Refused(*_alive(name, "is still running").problems, away._replace(exit=Exit.REFUSED))
             if tellers := [teller for teller, line in lines.items() if line.seen]:
-                self._run.report(Note(f"waiting until {shortened(tellers)} cannot see {name} any more"))
-                return _alive(name, f"is seen by {shortened(tellers)}", tellers[0])
+                self._run.report(Note(f"waiting until {name} is no longer seen by {shortened(tellers)}"))
+                return _alive(name, f"is still seen by {shortened(tellers)}", tellers[0])
         return None
 
     async def take(self, planned: Sequence[TakeOver]) -> None:
-        """Take the steps of the goal, wait until all members agree, and continue without the gone nodes."""
+        """Run the planned takeovers, wait until all members agree, and continue without the lost nodes."""
         run, steps, members = self._run, planned, self._members()
         run.follow(None)  # there is no verdict until all agree
         commands = [(step.node, command(step, members)) for step in planned]
@@ -215,7 +215,7 @@ class TakingOver:
         await run.boost.hold(spares, elections=True)
         while steps:
             step = steps[0]
-            what = f"{step.node} takes the place of {step.peer}, which is gone"
+            what = f"{step.node} takes over from the lost primary {step.peer}"
             run.report(Phase("move", what))
             run.rebalance.unfinished = not_rebalanced(what)
             run.report(Note("waiting until all members agree"))
@@ -223,10 +223,10 @@ class TakingOver:
             try:
                 await self._introduce(step.node)
                 await run.actor.send([step], members)
-                # It tells all others at once: a member that does not know it then gets no messages.
+                # It broadcasts its new role immediately. A member that does not know it misses the message.
                 await until(partial(self._why_not_agreed, step.node), _ELECTION_SECONDS, _PAUSE)
             except NodeFailed as failed:
-                refused = failed  # unless it was elected at this moment
+                refused = failed  # ignored below if the replica has just been elected
             steps = await self._next()
             if refused is not None and step.node in [pending.node for pending in steps]:
                 raise refused
@@ -241,7 +241,7 @@ class TakingOver:
                 run.actor.done.append(Done(step))
         await attach(run.fleet, run.actor, run.boost, self._way_home(spares), members, run.deadline.progress)
         await run.boost.release(spares)
-        await self._look()  # and see that they have their own settings
+        await self._look()  # also confirms that the original settings are back
         self._goal()
         run.rebalance.taken_over = outcome(run)
         run.follow(None)
@@ -249,15 +249,15 @@ class TakingOver:
         self._leave_out()
 
     async def _introduce(self, heir: str) -> None:
-        """Let a replica meet the members that have forgotten it, as they do before it is detached."""
+        """Have a replica meet the members that have forgotten it, which they do before it is detached."""
         members = self._members()
         for member in forgotten_by(members[heir], members):
             await greet(self._run.fleet, members[heir], member)
 
     def _spares(self) -> list[str]:
-        """Return the replicas without keys in the slots of their gone primary, which must not be elected.
+        """Return the replicas that have no keys in their lost primary's slots, and so must not be elected.
 
-        Their shard, and the primary if it comes back, would copy them and lose its keys.
+        The rest of the shard, and the primary if it comes back, would sync from them and lose the keys.
         """
         return [
             name
@@ -268,9 +268,9 @@ class TakingOver:
         ]
 
     def _way_home(self, spares: Sequence[str]) -> list[Replicate]:
-        """Return the steps back for spares that had just joined a primary which is gone and has no heir.
+        """Return steps that send spares back to their old shard, if their new primary is lost with no heir.
 
-        Now that there is a majority, they would be elected, and serve its slots without keys.
+        With the majority restored, they would otherwise be elected and serve its slots without the keys.
         """
         members, gone = self._members(), {primary.id for primary in self._lost_primaries()}
         homes = {
@@ -286,10 +286,10 @@ class TakingOver:
         ]
 
     async def _why_not_agreed(self, heir: str = "", *, serving: bool = False) -> str | None:
-        """Return why the members do not agree yet about roles and slots; `heir` is to be a primary.
+        """Return why the members do not yet agree on roles and slots. `heir` must have become a primary.
 
-        With `serving`, all have to answer clients too, and to find the gone nodes failing: only then can
-        these leave. A single primary never finds them failing.
+        With `serving`, all members must also serve clients and flag the lost nodes as failed, because only
+        then can those nodes be removed. A lone primary never flags them as failed.
         """
         await self._look()
         members = self._members()
@@ -299,17 +299,17 @@ class TakingOver:
         several = sum(bool(view.me.slots) for view in members.primaries) > 1
         places = {view.id: view.me.place for view in members.values()}
         if any(peer.place != places.get(peer.id, peer.place) for peer in members.lines):
-            return "not all have heard of all roles"
+            return "some members do not know all roles yet"
         for name, view in members.items():
             lines = filter(None, map(view.knows, self._gone))
             if serving and several and any(not line.flags & {"fail", "noaddr"} for line in lines):
-                return f"{name} does not find all dead nodes failing"
+                return f"{name} has not flagged all dead nodes as failed"
             if serving and served and not view.state_ok:
-                return f"{name} does not serve yet"
+                return f"{name} does not serve clients yet"
         return None
 
     def _goal(self, steps: Sequence[TakeOver] = ()) -> Goal:
-        """Return the goal of a run that ends here: the members as they are, after `steps`."""
+        """Return the goal of a run that stops here: the current members, with `steps` applied."""
         run, views = self._run, self._latest.views
         replaced = {step.node: step.peer for step in steps}
         successors = {peer: name for name, peer in replaced.items()}
@@ -343,15 +343,16 @@ def _name(gone: LostPrimary) -> str:
 
 
 def _alive(name: str, why: str, teller: str | None = None) -> Refused:
-    message = f"{name} {why}, so it is not off for good: nobody takes its place."
-    unless = "if it is to be replaced, power it off, stop its service or block its ports"
-    return Refused(refusal("not-dead", message, name, teller, "run this again", unless=unless))
+    message = f"{name} {why}, so it is not permanently lost and will not be replaced."
+    unless = "if you want to replace it, power it off, stop its service or block its ports"
+    return Refused(refusal("not-dead", message, name, teller, "rerun the same command", unless=unless))
 
 
 def _unnamed(others: Sequence[str]) -> Refused:
-    message = f"{shortened(others)} {agree('does', others)} not answer either, and --take-over does not name "
-    message += f"{it_or_them(others)}: if a majority still lives elsewhere, this would make a second cluster."
+    message = f"{shortened(others)} {agree('does', others)} not answer either, but --take-over does not name "
+    message += f"{it_or_them(others)}. If a majority is still running elsewhere, a takeover would create a "
+    message += "second cluster."
     flags = " ".join(f"--take-over {name}" for name in others)
     hint = f"name them too: {flags}"
-    unless = "make sure that they are off, and not only cut off"
+    unless = "make sure that they are stopped, not just cut off"
     return Refused(refusal("others-missing", message, others[0], hint=hint, unless=unless))

@@ -1,4 +1,4 @@
-"""Whether targets have enough memory for the keys that they get, before slots move and while they do."""
+"""Checks that targets have enough memory for the incoming keys, both before and during a move."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from clusterboot.slots import Slots
 from clusterboot.wire.ask import Asker
 from clusterboot.wording import megabytes
 
-# Keys need more room if their tables grow, and clients continue to write.
+# Allows for hash tables that grow and for clients that keep writing.
 _RESERVE = 1.1
 
 
 def too_little_memory(transfers: Sequence[Transfer], views: Views) -> list[Problem]:
-    """Return a refusal for every target that would use more memory than it may."""
+    """Return a refusal for each target that would exceed its maxmemory."""
     needed: defaultdict[str, float] = defaultdict(float)
     for transfer in transfers:
         step, source = transfer.step, views[transfer.step.node]
@@ -34,18 +34,18 @@ def too_little_memory(transfers: Sequence[Transfer], views: Views) -> list[Probl
     for name, extra in needed.items():
         used, most = (number(views[name].info.get(key, "")) for key in ("used_memory", "maxmemory"))
         if most and used + extra > most:
-            would = f"would use about {megabytes(used + extra)} of memory once the slots are there"
-            message = f"{name} {would}, and its maxmemory is {megabytes(most)}."
-            hint = f"raise maxmemory on {name}, or give it fewer slots (weight in the topology)"
+            would = f"would use about {megabytes(used + extra)} of memory after the move"
+            message = f"{name} {would}, but its maxmemory is {megabytes(most)}."
+            hint = f"raise maxmemory on {name}, or give it fewer slots ('weight' in the topology)"
             problems.append(refusal("too-little-memory", message, name, hint=hint))
     return problems
 
 
 @asynccontextmanager
 async def no_evictions(fleet: Asker, source: View, target: View, slots: Slots) -> AsyncIterator[None]:
-    """Raise NodeFailed if `target` evicts keys within the block, in which `slots` are copied there.
+    """Raise NodeFailed if `target` evicts keys while the block copies `slots` to it.
 
-    Does not ask if the target has no maxmemory. Atomic jobs check this themselves.
+    Sends no queries if the target has no maxmemory. Migration jobs have their own check.
     """
     if not number(target.info.get("maxmemory", "")):
         yield
