@@ -1,1 +1,1 @@
-"""How keys get out of a cluster and into one: the parts of `backup` and `restore`."""
+"""The building blocks of `backup` and `restore`: getting keys out of a cluster and into one."""

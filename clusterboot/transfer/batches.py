@@ -1,4 +1,4 @@
-"""Goes through the keys of one server in batches, several at a time."""
+"""Iterates over one server's keys in batches, with several batches in flight at a time."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ from clusterboot.wire.replies import Rejected, raise_errors
 
 # A server reads a batch in pieces, and serves its other clients in between.
 _MAX_KEYS, _MAX_BYTES, _MIN_BYTES = 2000, 2**20, 2**15
-# Batches under way at once, so that the source, this process and the target all have work.
+# Batches in flight at one time, enough to keep the source, this process and the target all busy.
 _AT_ONCE = 6
-# These batches count towards the maxmemory of the target, so they are smaller if it has little free memory.
+# Batches in flight count toward the target's maxmemory, so they are smaller if it has little free memory.
 _LITTLE_FREE, _MAX_KEYS_IF_LITTLE_FREE = 256 * 2**20, 250
 
 
 class Values(NamedTuple):
-    """Keys with their `slots`, their `dumps`, and when they expire: in Unix milliseconds, or -1 for never.
+    """Keys with their `slots`, `dumps` and `expiry` times (Unix milliseconds, or -1 for never).
 
-    A list for each is much faster than an object for each key, because `map` and `zip` do the loops.
+    Parallel lists are much faster than one object per key, because `map` and `zip` do the looping.
     """
 
     keys: list[bytes]
@@ -46,9 +46,9 @@ class Values(NamedTuple):
 
 
 class Origin(NamedTuple):
-    """A server that has the keys of some `slots` of a `source`. Its errors pass through `explained`.
+    """A server that holds the keys of some `slots` of a `source`. Its errors pass through `explained`.
 
-    Its clock is `ahead` of this machine's by that many seconds.
+    `ahead` is how many seconds its clock is ahead of this machine's.
     """
 
     source: str
@@ -60,22 +60,22 @@ class Origin(NamedTuple):
 
     @property
     def average_size(self) -> int:
-        """The bytes of memory per key."""
+        """The average memory per key, in bytes."""
         return max(1, data_size(self.view.info) // max(1, self.view.keys))
 
     @property
     def batch_bytes(self) -> int:
-        """How many bytes a batch may have: replies count towards the maxmemory of a server."""
+        """The max bytes per batch. It is limited because replies count toward the server's maxmemory."""
         return int(max(_MIN_BYTES, min(_MAX_BYTES, free_memory(self.view) / (2 * _AT_ONCE))))
 
     @property
     def expiry_command(self) -> str:
-        """The command that says when a key expires: Redis 6.2 has no PEXPIRETIME."""
+        """The command that returns a key's expiry. Redis 6.2 has no PEXPIRETIME."""
         return "PTTL" if self.view.version.major < 7 else "PEXPIRETIME"
 
 
 class Batch(NamedTuple):
-    """Some `keys` of one database with their `slots`, and connections to both sides that only it uses."""
+    """A batch of `keys` from one database, with their `slots` and its own connections to both sides."""
 
     scan: Scan
     database: int
@@ -89,7 +89,7 @@ class Batch(NamedTuple):
         return self._replace(keys=[*compress(self.keys, wanted)], slots=[*compress(self.slots, wanted)])
 
     async def sizes(self) -> list[int]:
-        """Return the bytes of memory that each key takes; 0 for a key that is gone."""
+        """Return each key's memory usage in bytes, or 0 if the key no longer exists."""
         return [size if isinstance(size, int) else 0 for size in await self.scan.ask(self, "MEMORY USAGE")]
 
     async def types(self) -> set[str]:
@@ -98,12 +98,12 @@ class Batch(NamedTuple):
         return {kind.decode(errors="replace") for kind in kinds if isinstance(kind, bytes)}
 
     async def values(self) -> Values:
-        """Return the values of the keys that are still there."""
+        """Return the values of the keys that still exist."""
         command = self.scan.origin.expiry_command
         replies = await self.scan.ask(self, "DUMP", command)
         dumps, times = replies[::2], replies[1::2]
         values = Values(self.keys, self.slots, cast("list[bytes]", dumps), cast("list[int]", times))
-        # A missing key has no dump, or the time -2.
+        # A missing key has no dump, or an expiry of -2.
         if {*map(type, dumps)} != {bytes} or {*map(type, times)} != {int} or -2 in times:
             pairs = zip(dumps, times, strict=True)
             values = values.only([type(dump) is bytes and type(at) is int and at != -2 for dump, at in pairs])
@@ -117,7 +117,7 @@ Work = Callable[[Batch], Awaitable[None]]
 
 
 class Scan:
-    """One pass over the keys of a server. It counts the `keys` in its `slots`, and the `others`."""
+    """One pass over a server's keys. `keys` counts those in its `slots`, and `others` counts the rest."""
 
     def __init__(self, origin: Origin) -> None:
         self.origin = origin
@@ -125,7 +125,7 @@ class Scan:
         self.keys = self.others = 0
 
     async def run(self, session: Session, views: Views, work: Work) -> None:
-        """Call `work` with the keys, in batches for the cluster of `views`."""
+        """Call `work` for each batch of keys. `views` are those of the target cluster."""
         origin = self.origin
         most = (
             _MAX_KEYS_IF_LITTLE_FREE if min(map(free_memory, views.primaries)) < _LITTLE_FREE else _MAX_KEYS
@@ -156,7 +156,7 @@ class Scan:
         view = self.origin.view
         with self.origin.explained():
             source = await connections.enter_async_context(self.origin.fleet.raw(view.name))
-            # The connections share a cursor, which means nothing to another process.
+            # The connections share a cursor, which is valid only within one server process.
             [info] = strings(source, await source.ask("INFO", packed(b"INFO", b"server"), 1))
             if parse_fields(info.decode(errors="replace")).get("run_id", "") != view.run_id:
                 raise NodeFailed(another_process(view.name))
@@ -179,7 +179,7 @@ class Scan:
         session.deadline.progress()
 
     async def ask(self, batch: Batch, *names: str) -> list[RawReply]:
-        """Send these commands for one key after the other, and return all replies."""
+        """Send these commands for each key in turn, and return all replies."""
         with self.origin.explained():
             commands = b"".join(for_each_key(names, batch.keys))
             replies = await batch.source.ask(names[0], commands, len(names) * len(batch.keys))
@@ -188,7 +188,7 @@ class Scan:
         return replies
 
     async def parts(self, batch: Batch) -> list[Batch]:
-        """Return a batch in parts whose values can be read at once.
+        """Split a batch into parts that are small enough to read in one request.
 
         SCAN returns keys in random order, so a batch rarely has several big ones.
         """
@@ -199,14 +199,14 @@ class Scan:
 
 
 def another_process(name: str) -> Problem:
-    """Return that a server of a source has another run_id than before."""
-    message = f"{name} has restarted during the restore, or its address leads to several servers."
-    hint = "check that it still has its keys, and that the address is not that of a load balancer"
+    """Return the problem for a source server whose run_id has changed."""
+    message = f"{name} restarted during the restore, or its address points to more than one server."
+    hint = "check that it still has its keys, and that the address is not a load balancer"
     return node_problem("primary-changed", message, name, hint=hint)
 
 
 def strings(source: RawConnection, replies: list[RawReply]) -> list[bytes]:
-    """Return replies that have to be strings; raises NodeFailed for others."""
+    """Return the replies as strings. Raises NodeFailed if any has another type."""
     if {*map(type, replies)} != {bytes}:
         raise_errors(source.node, *replies, Rejected("its reply has the wrong type", command="SCAN"))
     return cast("list[bytes]", replies)

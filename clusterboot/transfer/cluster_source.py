@@ -1,4 +1,4 @@
-"""A serving cluster as the source of `restore`: slots that move are read again at their new owners."""
+"""Reads a live cluster as the source of `restore`. Slots that move are read again from their new owners."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from clusterboot.transfer.shards import look_at_nodes, look_at_shards, owners
 from clusterboot.transfer.source import Totals
 from clusterboot.wire.ask import CLUSTER_NODES, until
 
-# A slot that is marked for this many seconds was probably left half moved.
+# A slot that stays open for this many seconds was probably left behind by an interrupted move.
 _MOVE_SECONDS = 10.0
 _PAUSE = 0.2
 
 
 class ClusterSource:
-    """The primaries of a cluster. Members that its topology lacks are asked at their announced addresses."""
+    """A cluster's primaries. Members missing from its topology are reached at their announced addresses."""
 
     def __init__(self, session: LiveSession) -> None:
         self.name = session.name
@@ -34,7 +34,7 @@ class ClusterSource:
         self._unreached: set[str] = set()
 
     async def origins(self) -> list[Origin]:
-        """Return the primaries; raises unless all slots can be read."""
+        """Return the primaries. Raises unless all slots can be read."""
         session, views = self._session, await self._look()
         marked = _marked(views)
 
@@ -52,7 +52,7 @@ class ClusterSource:
         return origins
 
     async def for_each_batch(self, target: Views, work: Work) -> Totals:
-        """Call `work` with the keys of one primary after the other, until all slots have been read."""
+        """Call `work` for each batch of keys, one primary at a time, until all slots have been read."""
         reading, unread, keys = Reading(), ALL, 0
         while unread:
             views, before = await self._look(), unread
@@ -65,22 +65,22 @@ class ClusterSource:
         return Totals(keys)
 
     async def _wait_for(self, slots: Slots) -> None:
-        """Say which slots cannot be read now, if any, and give them a moment."""
+        """If any slots cannot be read yet, report them and pause briefly."""
         run = self._session.run
-        waiting = f"waiting for the {slots.named} of {self.name} to stop moving" if slots else ""
+        waiting = f"waiting for {slots.named} of {self.name} to stop moving" if slots else ""
         if waiting != run.waiting:
             run.waiting = waiting
             run.report(Note(waiting))
         await asyncio.sleep(_PAUSE if slots else 0)
 
     async def _scan(self, view: View, slots: Slots, reading: Reading, target: Views, work: Work) -> NodeScan:
-        """Read some slots from a primary; the `slots` of the result are those that are complete."""
+        """Read slots from a primary. The result's `slots` are the ones that were read completely."""
         session = self._session
         scan = NodeScan(session.origin(view, slots), reading)
         try:
             with session.explained():
-                # INFO first, then the slots: its list of databases is valid only for slots that the node
-                # still serves afterwards.
+                # Read INFO before the slots, because its list of databases is valid only for slots that the
+                # node still owns afterward.
                 view = await session.with_info(view)
                 view = with_peers(session.fleet, view, "", *await session.fleet.ask(view.name, CLUSTER_NODES))
             scan = NodeScan(session.origin(view, slots & settled(view)), reading)
@@ -88,7 +88,7 @@ class ClusterSource:
         except NodeFailed as failed:
             if not failed.problems[0].source:
                 raise
-            # A node that has handed over its slots may be stopped or restarted at once.
+            # A node that has handed over its slots may be stopped or restarted immediately.
             later = (await self._look()).get(view.name)
             if later and later.me.slots & slots:
                 raise
@@ -101,11 +101,11 @@ class ClusterSource:
             return await look_at_shards(self._session, self._look_at_members)
 
     async def _look_at_members(self, session: Session) -> tuple[Views, dict[str, Problem]]:
-        """Return the views of all members that answer, and by id the problems of the others."""
+        """Return the views of the members that answer, and the other members' problems by ID."""
         views, away = await look_at_nodes(session)
         refuse(why for why in away.values() if why.cause is Cause.NO_CLUSTER_NODE)
         with_slots = {line.id for line in views.lines if line.slots}
-        # Trying a replica that is out of reach takes seconds, and it has nothing to read.
+        # Skip unreachable replicas. Each attempt takes seconds, and nothing is read from them.
         skipped = views.names.keys() | (self._unreached - with_slots)
         first = next(node for node in session.topology.reached if node.name in views)
         known = [views[first.name], *views.values()]
@@ -114,7 +114,7 @@ class ClusterSource:
         if (reached.keys() | failures.keys()) - away.keys():
             self._session.lists_all_members = False
         views = views.updated({view.name: view for _, view in reached.values()})
-        # A member that was just reached may be in the topology too, with an address that does not work.
+        # A member that was just reached may also be in the topology, under an address that does not work.
         unknown = away.keys() - views.outside.keys() if reached and views.served == ALL else ()
         dropped = {away.pop(id_).node for id_ in unknown if away[id_].cause in Cause.MAY_PASS}
         nodes = [node for node in session.topology.nodes if node.name not in dropped]
@@ -130,6 +130,6 @@ def _marked(views: Views) -> Slots:
 
 def _half_moved(slots: Slots, views: Views) -> Problem:
     name = next(view.name for view in views.primaries if view.me.marked & slots)
-    message = f"moving the {slots.named} to or from {name} has not finished."
-    hint = f"wait until the move is done; if it was interrupted, '{STATUS}' says how to finish it"
+    message = f"the move of {slots.named} to or from {name} has not finished."
+    hint = f"wait for the move to finish; if it was interrupted, '{STATUS}' explains how to complete it"
     return refusal("slots-open", message, name, hint=hint, commands=(STATUS,))

@@ -1,4 +1,4 @@
-"""What the sources contain, and what that means for the target: checked before a key is written."""
+"""Takes stock of the sources and checks that the target can hold their keys, before any key is written."""
 
 from __future__ import annotations
 
@@ -26,19 +26,19 @@ from clusterboot.wording import beginning, megabytes
 
 # Extra bytes per key on a cluster node, for its slot index.
 _PER_KEY = 16
-# Bytes of a RESTORE command beyond what its key takes in memory, at most.
+# Max bytes by which a RESTORE command exceeds its key's size in memory.
 _PER_COMMAND = 64
-# Tables grow in steps, and clients continue to write.
+# Allows for hash tables that grow in steps and for clients that keep writing.
 _RESERVE = 1.1
-# Smaller keys are never refused, and never block a server.
+# Smaller keys are never refused and never block a server.
 _BIG = 2**20
 
 
 class Inventory:
-    """The totals of all sources that were added.
+    """The totals of all sources added so far.
 
-    `existing` is how many of their `keys` the target already has, and `needed` the extra bytes per primary.
-    These two are known only if the keys were measured.
+    `existing` is how many of their `keys` the target already has, and `needed` is the extra bytes per
+    primary. Both are known only if the keys were measured.
     """
 
     def __init__(
@@ -59,9 +59,9 @@ class Inventory:
         self._seen: dict[Source, set[int]] = {}
 
     async def add(self, source: Source, later: Sequence[Source], *, may_overlap: bool) -> None:
-        """Add a source, and raise what forbids restoring it.
+        """Add a source. Raises if anything forbids restoring it.
 
-        The `later` sources are added after it. `may_overlap`: other sources may have its keys.
+        The `later` sources will be added after it. `may_overlap` means that other sources may share its keys.
         """
         session, views, origins = self._session, self._views, await source.origins()
         self.shards += len(origins)
@@ -79,12 +79,12 @@ class Inventory:
             self.keys += sum(origin.view.keys for origin in origins)
 
     def _has_to_measure(self, source: Source, size: int) -> bool:
-        """Return whether the sizes of the keys are needed, for a source with `size` bytes of them."""
+        """Return whether individual keys have to be measured, for a source with `size` bytes of data."""
         targets = owners(self._views)
         if isinstance(source, FileSource):
             blocks_at = min(view.node_timeout for view in targets) / 2 / MAX_SECONDS_PER_BYTE
             return self._measures_keys or size > min(blocks_at, self._max_value)
-        # A live source is spared a second pass if all its keys would easily fit into any one primary.
+        # Spare a live source the second pass if all its keys would easily fit on any single primary.
         return self._dry_run or any(free_memory(view) - backlog_growth(view) < 2 * size for view in targets)
 
     async def _add_keys(
@@ -113,7 +113,7 @@ class Inventory:
         self.keys += keys
         self.outdated += totals.outdated
         self.expired += max(0, totals.keys - keys)
-        # MEMORY USAGE leaves out the tables of a server and only samples big values, so INFO gives the total.
+        # MEMORY USAGE omits the server's tables and only samples big values, so take the total from INFO.
         size = sum(data_size(origin.view.info) for origin in origins)
         average = size / max(1, keys + totals.outdated) + _PER_KEY
         correction = max(1.0, keys * average / max(1, measured))
@@ -121,27 +121,27 @@ class Inventory:
 
     async def _add_libraries(self, origin: Origin) -> None:
         if not number(origin.view.info.get("number_of_libraries", "1")):
-            return  # so the user needs no permission for functions
+            return  # so that the user does not need FUNCTION permissions
         with origin.explained():
             incoming = await libraries(origin.fleet, origin.view)
         if not incoming and "number_of_libraries" in origin.view.info:
             message = (
-                f"the functions of {origin.source} are not restored: FUNCTION is renamed or disabled there."
+                f"the functions of {origin.source} are not restored: it has FUNCTION renamed or disabled."
             )
             self._session.warn(
-                [warning("functions-differ", message, hint="load them on all primaries yourself")]
+                [warning("functions-differ", message, hint="load them manually on all primaries")]
             )
         for name, library in incoming.items():
             if other := obstacle(name, library, self.libraries):
-                message = f"the library {name} in {origin.source} is not restored: "
-                message += f"an earlier shard has its own {other}."
-                hint = "the shards had different functions: check them after the restore"
+                message = f"the library {name} in {origin.source} is not restored, "
+                message += f"because it conflicts with the library {other} from an earlier shard."
+                hint = "check the functions after the restore, because they differed between shards"
                 self._session.warn([warning("functions-differ", message, hint=hint)])
             else:
                 self.libraries[name] = library
 
     def _refuse_overlap(self, source: Source, batch: Batch) -> None:
-        # hash(key) takes less memory than the key.
+        # Hashes need less memory than the keys themselves.
         hashes = {hash((batch.database, key)): key for key in batch.keys}
         for other, seen in self._seen.items():
             if other is not source and (both := seen.intersection(hashes)):
@@ -163,12 +163,12 @@ class Inventory:
         self.existing += len(replies) - replies.count(None)
         pairs = zip(sizes, replies, strict=True)
         if self._policy == "replace":
-            # A key that shrinks may come last, so it makes no room for others.
+            # A key that shrinks may be written last, so do not count on the memory that it frees.
             return [max(0, size - old) if isinstance(old, int) else size for size, old in pairs]
         return [size if old is None else 0 for size, old in pairs]
 
     async def _check_big_keys(self, batch: Batch, sizes: list[int]) -> None:
-        """Refuse a key that its owner does not take in one piece, and warn of one that blocks it for long."""
+        """Refuse keys too big for their owner to accept, and warn about keys that would block it too long."""
         for key, slot, size in zip(batch.keys, batch.slots, sizes, strict=True):
             if size <= _BIG:
                 continue
@@ -185,19 +185,19 @@ class Inventory:
                     self._session.warn([_blocks(key, weight.seconds, owner)])
 
     def refuse_too_long(self, values: Values) -> None:
-        """Raise Refused if a value has more bytes than the target takes in one command."""
+        """Raise Refused if a value is larger than the target accepts in one command."""
         if (size := max(map(len, values.dumps), default=0)) >= self._max_value:
             refuse([_too_long(values.keys[[*map(len, values.dumps)].index(size)], size)])
 
     def memory_after(self, view: View) -> int:
-        """Return about how many bytes a primary uses at most during the restore, with a reserve."""
+        """Estimate a primary's peak memory use during the restore, in bytes, including a reserve."""
         name = view.name
         backlog = min(self._sent[name], backlog_growth(view)) if has_backlog(view) else 0
         # A big key is in memory twice while it arrives.
         return int((memory(view)[0] or 0) + _RESERVE * self.needed[name] + backlog + self._largest[name])
 
     def fullest(self, views: Views) -> int | None:
-        """Return the highest percentage of its maxmemory that a primary reaches; None if none has a limit."""
+        """Return the highest percentage of maxmemory that any primary reaches, or None if none has one."""
         limits = ((view, memory(view)[1]) for view in owners(views))
         return max((percent(self.memory_after(view), limit) for view, limit in limits if limit), default=None)
 
@@ -220,9 +220,9 @@ def _too_long(key: bytes, size: int) -> Problem:
 
 
 def _blocks(key: bytes, seconds: float, owner: View) -> Problem:
-    message = f"restoring the key {_shown(key)} may block {owner.name} for about {seconds:.1f} s, and after "
-    message += f"{owner.node_timeout:g} s without an answer it would be failed over."
-    hint = f"for the restore, set cluster-node-timeout to {1000 * ceil(2 * seconds + 1)} on all nodes"
+    message = f"restoring the key {_shown(key)} may block {owner.name} for about {seconds:.1f} s, and a node "
+    message += f"that is silent for {owner.node_timeout:g} s is failed over."
+    hint = f"set cluster-node-timeout to {1000 * ceil(2 * seconds + 1)} on all nodes for the restore"
     return warning("key-too-big", message, owner.name, hint=hint)
 
 

@@ -24,12 +24,12 @@ from clusterboot.wire.replies import Rejected, explain
 
 _NOT_OK = Rejected("its reply is not OK", command="RESTORE")
 _PROGRESS_SECONDS = 0.1
-# Bytes of a command besides the value, and an upper bound for what one command adds to a backlog.
+# A command's size in bytes apart from the value, and the most that one command adds to a backlog.
 _OVERHEAD, _MAX_BACKLOG_SHARE = 150, 2**20
 
 
 def _restore_commands(values: Values, *options: bytes) -> list[bytes]:
-    """Return RESTORE for each value, as RESP."""
+    """Return a RESP-encoded RESTORE command for each value."""
     start, end = packed(b"RESTORE", b"", b"", b"", b"ABSTTL", *options).split(b"$0\r\n\r\n" * 3)
     ttls = [
         b"\r\n$1\r\n0\r\n" if at == -1 else b"\r\n$%d\r\n%d\r\n" % (len(str(at)), at) for at in values.expiry
@@ -40,17 +40,17 @@ def _restore_commands(values: Values, *options: bytes) -> list[bytes]:
 
 
 class KeyWriter:
-    """Counts the `keys` that it has written, with their bytes (`size`); some of these `replaced` others.
+    """Writes keys, and counts the `keys` written, their `size` in bytes, and how many `replaced` a key.
 
-    It leaves out `expired` and `outdated` keys, and those that the cluster has `kept`. `receivers` are the
-    nodes that it has written to.
+    It skips keys that are `expired` or `outdated`, and those whose existing value is `kept`. `receivers` are
+    the nodes that it has written to.
     """
 
     def __init__(self, session: Session, views: Views, policy: Existing | None, inventory: Inventory) -> None:
         self._session = session
         self._views = views
         self._limited = {name for name, view in views.items() if memory(view)[1]}
-        self._under_way: Counter[str] = Counter()  # bytes by node, of all batches
+        self._under_way: Counter[str] = Counter()  # bytes in flight per node, across all batches
         self.receivers: set[str] = set()
         self._policy = policy
         self._inventory = inventory
@@ -58,14 +58,14 @@ class KeyWriter:
         self.keys = self.size = self.outdated = self.expired = self.kept = self.replaced = 0
 
     async def copy(self, source: Source) -> None:
-        """Write all keys of a source. Raises NodeFailed at the first key that a node refuses."""
+        """Write all of a source's keys. Raises NodeFailed at the first key that a node rejects."""
         done = self.keys + self.kept
         totals = await source.for_each_batch(self._views, self._write)
         self.outdated += totals.outdated
         self.expired += max(0, totals.keys - (self.keys + self.kept - done))
 
     def report(self, expected: int = 0) -> None:
-        """Report the progress, as a share of the keys that are `expected`; without them, as complete."""
+        """Report progress against the `expected` number of keys, or as complete if none is given."""
         self._reported = now()
         done = self.keys + self.kept  # a live source may have more keys by now
         self._session.report(Copied(done, max(done, expected), self.size, now() - self._start))
@@ -81,7 +81,7 @@ class KeyWriter:
         self._under_way += incoming
         try:
             await self._check_memory({name: self._under_way[name] for name in incoming})
-            # Without REPLACE first: that is how the keys that exist are counted.
+            # Try without REPLACE first, in order to count the keys that already exist.
             existing = await self._restore(target, values)
             if self._policy == "replace":
                 await self._restore(target, existing, b"REPLACE")
@@ -94,7 +94,7 @@ class KeyWriter:
             self.report(self._inventory.keys)
 
     def _memory_for(self, batch: Batch, values: Values) -> Counter[str]:
-        """Return about how many bytes a batch takes on each primary that has a maxmemory."""
+        """Estimate how many bytes a batch needs on each primary that has a maxmemory."""
         sizes: Counter[str] = Counter()
         average = batch.scan.origin.average_size
         for slot, dump in zip(values.slots, values.dumps, strict=True):
@@ -105,7 +105,7 @@ class KeyWriter:
         return sizes
 
     async def _restore(self, target: Router, values: Values, *options: bytes) -> Values:
-        """Send RESTORE for each value, and return those whose keys exist."""
+        """Send RESTORE for each value, and return the values whose keys already exist."""
         replies = await target.ask("RESTORE", values.slots, _restore_commands(values, *options))
         self.receivers |= target.asked
         written = replies.count(b"OK")
@@ -132,7 +132,7 @@ class KeyWriter:
     async def _check_memory(self, incoming: Mapping[str, int]) -> None:
         """Raise NodeFailed if a node has evicted keys, or if its `incoming` bytes would not fit.
 
-        A node that evicts keys answers OK to every write, so only INFO shows the loss.
+        A node that evicts keys replies OK to every write, so only INFO shows the loss.
         """
 
         async def check(name: str) -> None:
@@ -142,11 +142,9 @@ class KeyWriter:
             evicted = number(view.info.get("evicted_keys", "")) - number(before.info.get("evicted_keys", ""))
             used, limit = memory(view)
             if evicted > 0 or (incoming[name] and used and limit and used + incoming[name] > limit):
-                lost = f" and has evicted {evicted:,} keys" if evicted > 0 else ""
-                message = f"{name} has reached its maxmemory{lost} during the restore."
-                raise NodeFailed(
-                    node_problem("too-little-memory", message, name, hint="raise maxmemory on it")
-                )
+                lost = f" and evicted {evicted:,} keys" if evicted > 0 else ""
+                message = f"{name} reached its maxmemory{lost} during the restore."
+                raise NodeFailed(node_problem("too-little-memory", message, name, hint="raise its maxmemory"))
 
         if problems := (await ask_all(incoming, check))[1]:
             raise NodeFailed(*problems.values())

@@ -1,4 +1,4 @@
-"""The function libraries of a source, for all primaries of the target."""
+"""Plans how a source's function libraries are loaded on all of the target's primaries."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from clusterboot.wire.replies import Command
 
 
 def obstacle(name: str, library: Library, present: Libraries) -> str | None:
-    """Return the library in the way: one with a function of the same name, or this one with other code."""
+    """Return the conflicting library: one that shares a function name, or this one with different code."""
     sharing = (other for other in present if other != name and present[other].functions & library.functions)
     return next(sharing, name if present.get(name, library) != library else None)
 
@@ -23,7 +23,7 @@ def obstacle(name: str, library: Library, present: Libraries) -> str | None:
 async def plan_libraries(
     session: Session, views: Views, incoming: Libraries, policy: Existing | None
 ) -> dict[str, list[Command]]:
-    """Return the FUNCTION LOAD commands by primary; `policy` decides about libraries that differ."""
+    """Return the FUNCTION LOAD commands for each primary. `policy` applies to libraries that differ."""
     if not incoming:
         return {}
     needed = [(view.name, ("FUNCTION", verb)) for view in views.primaries for verb in ("LIST", "LOAD")]
@@ -41,7 +41,7 @@ async def plan_libraries(
     if policy != "keep":
         refuse(_refusal(name, other, nodes) for (name, other), nodes in blocked.items())
     for (name, other), nodes in blocked.items():
-        message = f"the library {name} of the source is not restored: {nodes[0]} keeps its own {other}."
+        message = f"the source's library {name} is not restored, because {nodes[0]} keeps its own {other}."
         hint = "check that its functions work with the restored keys"
         session.warn([warning("functions-differ", message, nodes[0], hint=hint)])
     return commands
@@ -50,10 +50,10 @@ async def plan_libraries(
 def _refusal(name: str, other: str, nodes: list[str]) -> Problem:
     if other == name:
         message = f"the library {name} on {nodes[0]} differs from the one in the source."
-        hint = "use '--existing keep' to keep that code, or '--existing replace' to overwrite it"
+        hint = "use '--existing keep' to keep the cluster's code, or '--existing replace' to overwrite it"
         return refusal("functions-differ", message, nodes[0], hint=hint)
-    message = f"the library {other} on {nodes[0]} shares the name of a function with {name} in the source."
-    hint = f"use '--existing keep' to leave {name} out; or save the code of {other}, and delete it:"
+    message = f"the library {other} on {nodes[0]} shares a function name with the source's library {name}."
+    hint = f"use '--existing keep' to skip {name}, or save the code of {other} and then delete that library:"
     return refusal(
         "functions-differ",
         message,

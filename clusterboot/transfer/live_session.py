@@ -1,4 +1,4 @@
-"""The connections to a live source of `restore`, and messages that tell it from the target."""
+"""Connects to a live source of `restore`, and rewords its problems to distinguish it from the target."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from clusterboot.transfer.session import Session, refuse
 from clusterboot.wire.ask import Asker, ask_or_raise, text
 from clusterboot.wire.replies import loading
 
-# The usual hints are for the nodes of a cluster that clusterboot manages.
+# These replace the usual hints, which assume a cluster that clusterboot manages.
 _HINTS = {
     Cause.NOT_LISTENING: "check its host and port, and that it is running",
-    Cause.WRONG_LOGIN: "check 'auth' in its topology; --ask-pass is only for the target",
-    Cause.NO_CLUSTER_NODE: "name each standalone server as a source of its own",
-    Cause.NO_COMMAND: "save an RDB file of the source, and restore that",
+    Cause.WRONG_LOGIN: "check 'auth' in its topology file; --ask-pass applies only to the target",
+    Cause.NO_CLUSTER_NODE: "pass each standalone server as a separate source",
+    Cause.NO_COMMAND: "save the source as an RDB file, and restore from that file",
 }
 
 
 class LiveSession(Session):
-    """A source within the session of a `run`. Its `name` is a topology file, or its address."""
+    """The session of one source within a `run`. Its `name` is the source's topology file or address."""
 
     def __init__(self, run: Session, name: str, topology: Topology, fleet: Asker, *, has_file: bool) -> None:
         super().__init__(topology, fleet, run.report, run.deadline, run.warnings)
@@ -43,14 +43,14 @@ class LiveSession(Session):
         self._run_ids: dict[str, str] = {}
 
     def explain(self, problem: Problem) -> Problem:
-        """Return a problem that says that it is about the source, with advice that fits."""
+        """Return the problem, reworded to name the source and with advice that applies to it."""
         if problem.source:
             return problem
         if problem.advice and STATUS not in problem.advice:
             problem = self._with_own_hint(problem)
         problem = look_before_start(problem, self.views)
         if STATUS in problem.advice and self._has_file and not self.lists_all_members:
-            # To `status`, members that the file does not list are strangers that may be retired.
+            # `status` would treat the other members as unlisted nodes, and might suggest retiring them.
             step = f"add the other members to 'nodes' in {self.name}, at the addresses that clients use"
             problem = problem._replace(unless=steps(step, problem.unless or ""))
         start = "the source " if problem.message.startswith(self.name) else f"in the source {self.name}, "
@@ -58,23 +58,23 @@ class LiveSession(Session):
 
     def _with_own_hint(self, problem: Problem) -> Problem:
         if not self._has_file and problem.cause is Cause.WRONG_LOGIN:
-            problem = problem._replace(message=f"{problem.node} asks for a password.")
+            problem = problem._replace(message=f"{problem.node} requires a password.")
             return self._needs_file(problem, "put", "auth: {password_env: OLD_PASSWORD}")
-        # A port with TLS closes the first connection, or sends what is not a reply.
+        # A TLS port closes the first connection, or sends something that is not a valid reply.
         if not (self._has_file or self._run_ids) and problem.cause in Cause.NO_SERVER | Cause.HUNG_UP:
-            tls = "tls: {ca: ca.pem}  # and 'cert' and 'key', if it asks for a client certificate"
+            tls = "tls: {ca: ca.pem}  # add 'cert' and 'key' if it requires a client certificate"
             return self._needs_file(problem, "check the port; if it uses TLS, put", tls)
-        if UP in problem.advice and not problem.node:  # it was never formed
+        if UP in problem.advice and not problem.node:  # the source cluster was never formed
             return problem.with_hint("check that this is the right source")
         return problem.with_hint(_HINTS[problem.cause]) if problem.cause in _HINTS else problem
 
     def _needs_file(self, problem: Problem, start: str, login: str) -> Problem:
-        hint = f"{start} these lines into old.yaml, and name that file as the source:"
+        hint = f"{start} these lines in old.yaml, and pass that file as the source:"
         return problem.with_hint(hint, extra_lines=("version: 1", f'nodes: ["{self.name}"]', login))
 
     @contextmanager
     def explained(self) -> Iterator[None]:
-        """Let the errors of a block say that they are about the source."""
+        """Reword errors raised in the block so that they name the source."""
         try:
             yield
         except ClusterbootError as failed:
@@ -85,11 +85,11 @@ class LiveSession(Session):
         super().warn(map(self.explain, problems))
 
     async def away(self) -> list[Problem]:
-        """Return only the problems that may be temporary: a standalone server refuses CLUSTER INFO."""
+        """Return only problems that may be temporary, because a standalone server rejects CLUSTER INFO."""
         return [problem for problem in await super().away() if problem.cause in Cause.MAY_PASS]
 
     async def with_info(self, view: View) -> View:
-        """Return a view with fresh INFO; raises if the server has restarted since it was first asked."""
+        """Return the view with fresh INFO. Raises if the server has restarted since the first query."""
         [reply] = await ask_or_raise(self.fleet, view.name, ("INFO",))
         info, databases = parse_info(text(reply))
         view = replace(view, info=info, databases=databases)
@@ -99,24 +99,24 @@ class LiveSession(Session):
         return view
 
     def origin(self, view: View, slots: Slots) -> Origin:
-        """Return a server of the source that has the keys of these slots; its INFO has to be fresh."""
+        """Return the Origin for the source server that holds these slots. Its INFO must be fresh."""
         microseconds = number(view.info.get("server_time_usec", ""))
         ahead = microseconds / 1e6 - time.time() if microseconds else 0.0
         return Origin(self.name, self.fleet, view, slots, self.explained, ahead)
 
     async def read(self, scan: Scan, target: Views, work: Work) -> None:
-        """Run a scan, and warn if the server has evicted keys during it."""
+        """Run a scan, and warn if the server evicted keys during it."""
         await scan.run(self.run, target, work)
         before = scan.origin.view
         with self.explained():
             after = await self.with_info(before)
         if number(after.info.get("evicted_keys", "")) > number(before.info.get("evicted_keys", "")):
-            message = f"{before.name} has evicted keys while it was read, and the copy may lack these."
-            hint = "that is normal for a cache; otherwise raise its maxmemory"
+            message = f"{before.name} evicted keys while it was being read, so the copy may lack them."
+            hint = "this is normal for a cache; otherwise, raise its maxmemory"
             self.warn([warning("source-evicts", message, before.name, hint=hint)])
 
     async def refuse_unreadable(self, origins: Iterable[Origin]) -> None:
-        """Raise NodeFailed unless the user may read all keys of these servers."""
+        """Raise NodeFailed unless the user may read all keys on these servers."""
         needed, selects = [], []
         for origin in origins:
             name = origin.view.name

@@ -1,4 +1,4 @@
-"""A live source of `restore`: whether it is a cluster, and how a standalone server is read."""
+"""Detects whether a live source of `restore` is a cluster, and reads it if it is a standalone server."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from clusterboot.transfer.source import Source, Totals
 
 
 async def live_source(session: LiveSession) -> Source:
-    """Return the cluster or the standalone server of a session."""
+    """Return the source for a session: a cluster or a standalone server."""
     first, *others = session.topology.nodes
     if not others:
         with session.explained():
@@ -31,21 +31,21 @@ class ServerSource:
         self._view = view
 
     async def origins(self) -> list[Origin]:
-        """Return the server; raises unless its keys can be read."""
+        """Return the server. Raises if its keys cannot be read."""
         session = self._session
         with session.explained():
             origin = session.origin(await session.with_info(self._view), ALL)
             await session.refuse_unreadable([origin])
             if not origin.view.in_sync:
-                name, hint = origin.view.name, "name its primary as the source, if that is still running"
-                message = f"{name} is a replica that is not in sync, so its keys may be old or missing."
+                name, hint = origin.view.name, "use its primary as the source, if the primary is running"
+                message = f"{name} is a replica that is not in sync, so its keys may be outdated or missing."
                 if not origin.view.keys:
                     raise Refused(refusal("replica-behind", message, name, hint=hint))
                 session.warn([warning("replica-behind", message, name, hint=hint)])
         return [origin]
 
     async def for_each_batch(self, target: Views, work: Work) -> Totals:
-        """Call `work` with the keys of all databases."""
+        """Call `work` for each batch of keys, in all databases."""
         scan = Scan(*await self.origins())
         await self._session.read(scan, target, work)
         return Totals(scan.keys)

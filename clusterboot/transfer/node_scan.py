@@ -1,7 +1,7 @@
-"""Scans one primary of a live cluster, and notices which of its slots move during that time.
+"""Scans one primary of a live cluster, and detects which of its slots move during the scan.
 
-SCAN misses keys that arrive behind its cursor, or leave ahead of it. So a slot is complete only if the node
-served it, unmarked, at every SCAN.
+SCAN misses keys that arrive behind its cursor or leave ahead of it. So a slot counts as complete only if, at
+every SCAN call, the node owned it and it was not open.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from clusterboot.transfer.session import Session
 from clusterboot.wire.raw import RawConnection, RawReply, for_each_key, packed
 from clusterboot.wire.replies import Rejected, raise_errors
 
-# Keys with hash tags that are read at once if the user may not run MEMORY USAGE.
+# How many keys with hash tags are read per batch if the user may not run MEMORY USAGE.
 _UNMEASURED_KEYS = 20
 _ELSEWHERE = ("MOVED ", "ASK ", "TRYAGAIN ", "CLUSTERDOWN Hash slot not served")
 _CLUSTER_NODES = packed(b"CLUSTER", b"NODES")
@@ -32,7 +32,7 @@ class Reading:
 
 
 def settled(view: View) -> Slots:
-    """Return the slots that a node serves and that are not being moved."""
+    """Return the slots that a node owns and that are not being moved."""
     return view.me.slots - view.me.marked
 
 
@@ -44,15 +44,15 @@ class NodeScan(Scan):
         self._reading = reading
         self._own_line = b""
         self._redirected: set[tuple[int, int]] = set()
-        # By database, the slot and the hash of each key that is done: ten bytes per key.
+        # The slot and hash of each finished key, by database. This needs ten bytes per key.
         self._done = defaultdict[int, "tuple[array[int], array[int]]"](lambda: (array("H"), array("q")))
 
     async def _list(self, source: RawConnection, command: bytes) -> list[bytes]:
-        # In one packet, so that a slot cannot leave and come back between the two.
+        # Send both commands in one packet, so that a slot cannot leave and come back between them.
         *listed, nodes = strings(source, await source.ask("SCAN", command + _CLUSTER_NODES, 2))
         flags = nodes.find(b" myself,")
         line = nodes[nodes.rfind(b"\n", 0, max(0, flags)) + 1 :].partition(b"\n")[0]
-        if (state := line.split(b" ", 6)[-1]) != self._own_line:  # without the times of pings
+        if (state := line.split(b" ", 6)[-1]) != self._own_line:  # ignore the ping times
             origin, self._own_line = self.origin, state
             view = with_peers(origin.fleet, origin.view, "", line.decode(errors="replace"))
             self.slots.difference_update(origin.slots - settled(view))
@@ -73,7 +73,7 @@ class NodeScan(Scan):
         await super()._handle(batch, remembering)
 
     async def parts(self, batch: Batch) -> list[Batch]:
-        """Measure a batch that has hash tags: a node lists keys slot by slot, so all of them may be big."""
+        """Split a batch with hash tags by size. Keys are listed slot by slot, so they may all be big."""
         if b"{" not in b"".join(batch.keys):
             return [batch]
         with self.origin.explained():
@@ -85,7 +85,7 @@ class NodeScan(Scan):
         return [batch.only([number == part for number in numbers]) for part in dict.fromkeys(numbers)]
 
     def _progress(self, session: Session) -> None:
-        # Slots that move back and forth all the time must not keep the run going forever.
+        # Slots that keep moving back and forth must not keep the run going forever.
         this_pass = (self._reading, self.origin.view.name, self.origin.slots)
         session.deadline.progress(self.keys + self.others, of=this_pass)
 
@@ -99,7 +99,7 @@ class NodeScan(Scan):
                 raise_errors(batch.source.node, reply)
 
     def remember(self) -> None:
-        """Note which keys of the dropped slots are done, so that the next scan skips these."""
+        """Record which keys in the dropped slots are done, so that the next scan skips them."""
         self.keys -= len(self._redirected)
         if dropped := {*self.origin.slots} - self.slots:
             for database, (slots, hashes) in self._done.items():

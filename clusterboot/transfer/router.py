@@ -1,4 +1,4 @@
-"""Sends commands about keys to the owners of their slots, and follows slots that move."""
+"""Routes key commands to the owners of their slots, and follows slots that move."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from clusterboot.wire.ask import PAUSE, ask_all
 from clusterboot.wire.raw import RawConnection, RawReply, any_rejected
 from clusterboot.wire.replies import Rejected
 
-# A command with such a reply has not run, and is sent again once its slot has an owner that serves it.
+# These replies mean that the command did not run. It is retried once an owner serves its slot.
 _NOT_NOW = ("MOVED ", "ASK ", "TRYAGAIN ", "CLUSTERDOWN ")
-# Max bytes of the reply to one command.
+# Max bytes in the reply to one command.
 _MAX_REPLY = 2**16
 
 
@@ -32,7 +32,7 @@ def _not_now(reply: RawReply) -> bool:
 class Router:
     """Connections to the primaries, with one database selected.
 
-    `owners` has the primary of each slot, and `asked` the nodes that commands were sent to.
+    `owners` has each slot's primary. `asked` has the nodes that commands were sent to.
     """
 
     def __init__(self, session: Session, views: Views, database: int, stack: AsyncExitStack) -> None:
@@ -46,13 +46,13 @@ class Router:
         self._learn(views)
 
     def _learn(self, views: Views) -> None:
-        # Of two claims to a slot, the one with the higher epoch wins.
+        # If two nodes claim a slot, the higher epoch wins.
         for view in sorted(views.primaries, key=lambda view: view.me.epoch):
             for low, high in view.me.slots.ranges:
                 self.owners[low : high + 1] = [view.name] * (high + 1 - low)
 
     async def ask(self, name: str, slots: Sequence[int], commands: Sequence[bytes]) -> list[RawReply]:
-        """Send each command, all of this `name`, to the owner of its slot; return their replies in order."""
+        """Send each of the `name` commands to its slot's owner, and return the replies in order."""
         replies = await self._ask_owners(name, slots, commands)
         while any_rejected(replies) and (places := [*compress(count(), map(_not_now, replies))]):
             waiting = [slots[place] for place in places]
@@ -88,11 +88,9 @@ class Router:
         return await connection.ask(name, b"".join(commands[node]), number, number * _MAX_REPLY)
 
     async def _wait_for(self, slots: Slots, reply: RawReply) -> None:
-        """Give the cluster a moment, and read the owners again."""
+        """Pause briefly, then refresh the slot owners."""
         session = self._session
-        session.waiting = (
-            f"waiting for the {slots.named}: {self.owners[slots.ranges[0][0]]} answers {reply!s}"
-        )
-        session.report(Note("some keys wait for slots that are being moved or are not served"))
+        session.waiting = f"waiting for {slots.named}: {self.owners[slots.ranges[0][0]]} replies {reply!s}"
+        session.report(Note("waiting for slots that are moving or not served"))
         await asyncio.sleep(PAUSE)
         self._learn((await look_at(session.fleet, self._names)).views)

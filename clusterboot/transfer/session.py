@@ -1,4 +1,4 @@
-"""What a run of `backup` or `restore` works with, and its time limit."""
+"""The shared state and the timeout of a `backup` or `restore` run."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from clusterboot.wire.ask import Asker
 from clusterboot.wire.pauses import after_pauses
 from clusterboot.wording import duration
 
-# Seconds after the deadline for finding out which nodes do not answer.
+# Extra seconds after the deadline to find out which nodes do not answer.
 _LATE_SECONDS = 0.5
 
 
 @dataclass
 class Session:
-    """The connections to a cluster, the warnings so far, and what its nodes said last.
+    """The connections to a cluster, the warnings so far, and the latest views of its nodes.
 
-    The message at the deadline says what the run was `doing`, or what it was `waiting` for within that, and
-    which nodes do not answer: its own, and those of its live `sources`.
+    The timeout message says what the run was `doing` or, more specifically, what it was `waiting` for. It
+    also names the nodes that do not answer, both in this cluster and in the live `sources`.
     """
 
     topology: Topology
@@ -37,7 +37,7 @@ class Session:
     deadline: Deadline
     warnings: list[Problem] = field(default_factory=list)
     views: Views = field(default_factory=Views)
-    doing: str = "looking at the nodes"
+    doing: str = "checking the nodes"
     waiting: str = ""
     sources: list[Session] = field(default_factory=list)
 
@@ -55,7 +55,7 @@ class Session:
                 self.report(Warned(problem))
 
     def explain(self, problem: Problem) -> Problem:
-        """Return a problem with safe advice about a node that has stopped."""
+        """Return the problem, with safe advice if it is about a node that has stopped."""
         return problem if problem.source else look_before_start(problem, self.views, writes_keys=True)
 
     async def away(self) -> list[Problem]:
@@ -65,7 +65,7 @@ class Session:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Raise OutOfTime at the deadline; errors of the block get safe advice about stopped nodes."""
+        """Raise OutOfTime at the deadline, and add safe advice about stopped nodes to the block's errors."""
         try:
             with after_pauses(self.deadline.skip):
                 async with self.deadline.enforced():
@@ -75,7 +75,7 @@ class Session:
         except TimeoutError:
             limit = duration(self.deadline.seconds)
             late = f"not finished within {limit}" if self.deadline.bounded else f"no progress for {limit}"
-            hint = "--timeout sets a longer limit for the whole run"
+            hint = "use --timeout to set a longer limit for the whole run"
             away = chain(*await asyncio.gather(*(session.away() for session in (self, *self.sources))))
             timed_out = not_ready(
                 "out-of-time", f"{late}: stopped while {self.waiting or self.doing}.", hint=hint
@@ -84,7 +84,7 @@ class Session:
 
 
 async def run_all(jobs: Iterable[Coroutine[object, object, None]]) -> None:
-    """Run jobs at the same time; the first error stops the others, and is raised."""
+    """Run jobs concurrently. The first error cancels the other jobs and is raised."""
     try:
         async with asyncio.TaskGroup() as group:
             for job in jobs:

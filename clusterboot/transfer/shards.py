@@ -1,4 +1,4 @@
-"""The shards of a serving cluster: a look that makes sure that each slot has one owner, and its replicas."""
+"""Finds the shards of a live cluster and their replicas, and checks that each slot has exactly one owner."""
 
 from __future__ import annotations
 
@@ -23,26 +23,26 @@ from clusterboot.wire.ask import PAUSE, REPLICATION, Asker, text, until
 from clusterboot.wire.pauses import timeout_without_pauses
 
 _LOOKS = 10
-_ASK_STATUS = f"run '{STATUS}', which says what to do"
+_ASK_STATUS = f"run '{STATUS}' for the next step"
 
 _Look = Callable[[Session], Awaitable[tuple[Views, dict[str, Problem]]]]
 
 
 def owners(views: Views) -> list[View]:
-    """Return the primaries that serve slots, in the order of their slots."""
+    """Return the primaries that own slots, in slot order."""
     return sorted((view for view in views.primaries if view.me.slots), key=lambda view: view.me.slots.ranges)
 
 
 def replicas_of(primary: View, views: Views) -> list[View]:
-    """Return the replicas of a primary that answer."""
+    """Return a primary's reachable replicas."""
     return [view for view in views.values() if view.me.primary == primary.id]
 
 
 async def look_at_shards(session: Session, look: _Look | None = None) -> Views:
-    """Return the views of the nodes that answer; raises unless each slot has exactly one owner among them.
+    """Return the views of the nodes that answer. Raises unless each slot has exactly one owner among them.
 
-    Other nodes may be away, with a warning: a dead replica must not stop the nightly backup. The `look` is
-    `look_at_nodes` by default.
+    Other nodes that are unreachable only cause a warning, because a dead replica must not stop the nightly
+    backup. `look` defaults to `look_at_nodes`.
     """
     fleet = session.fleet
     for _ in range(_LOOKS):
@@ -50,7 +50,7 @@ async def look_at_shards(session: Session, look: _Look | None = None) -> Views:
         problems = [*_unserved(views, away)] or [*_disputed(views)]
         if not problems or any(problem.exit is Exit.NODE for problem in problems):
             break
-        # While slots move, nodes that are asked a moment apart may disagree about their owners.
+        # While slots are moving, nodes that are queried a moment apart may disagree about the owners.
         await asyncio.sleep(PAUSE)
     refuse(problems)
     # A primary that came back empty would make a backup without keys look complete.
@@ -66,12 +66,12 @@ async def look_at_shards(session: Session, look: _Look | None = None) -> Views:
 
 
 async def look_at_nodes(session: Session) -> tuple[Views, dict[str, Problem]]:
-    """Return the views of the members that answer, and by id the problems of the others."""
+    """Return the views of the members that answer, and the other members' problems by ID."""
     topology, fleet = session.topology, session.fleet
     look = await look_at(fleet, [node.name for node in topology.nodes])
     if not look.views:
         # After an outage, the order in which servers start decides whether keys survive.
-        hint = f"check its host and port; if all servers are down, run '{STATUS}' before you start any"
+        hint = f"check its host and port; if all servers are down, run '{STATUS}' before starting any of them"
         stopped = Cause.NOT_LISTENING | Cause.HUNG_UP
         raise NodeFailed(
             *(why.with_hint(hint) if why.cause in stopped else why for why in look.away.values())
@@ -82,33 +82,29 @@ async def look_at_nodes(session: Session) -> tuple[Views, dict[str, Problem]]:
 
 
 def _unserved(views: Views, away: Mapping[str, Problem]) -> Iterator[Problem]:
-    """Yield a problem for the slots that none of the nodes serves; `away` has the others by id."""
+    """Yield problems for slots that none of these nodes serves. `away` has the unreachable nodes by ID."""
     missing = ALL - views.served
     holders = {line.id: line for line in views.lines if line.slots & missing and line.id not in views.names}
     for node_id, line in holders.items():
         if node_id in away:
             name = away[node_id].node
-            message = (
-                f"the shard with the {line.slots.named} is not available: its primary {name} cannot be used."
-            )
+            message = f"the shard with {line.slots.named} is unavailable: its primary {name} cannot be used."
             yield node_problem("shard-unavailable", message, name, hint=_ASK_STATUS, commands=(STATUS,))
-            yield away[node_id].with_hint()  # its hint is to start it, which may cost keys
+            yield away[node_id].with_hint()  # drop the hint to start the node, which could lose keys
         else:
-            message = (
-                f"the shard with the {line.slots.named} is not available: its primary {line.address} is "
-            )
+            message = f"the shard with {line.slots.named} is unavailable: its primary {line.address} is "
             message += "not in the topology."
             hint = f"add it under 'nodes'; if it is dead, {_ASK_STATUS}"
             yield node_problem("shard-unavailable", message, line.address, hint=hint)
     if unassigned := missing - union(line.slots for line in holders.values()):
         hint = f"run '{UP}' first" if views.fresh else _ASK_STATUS
-        yield refusal("slots-missing", f"no node serves the {unassigned.named}.", hint=hint)
+        yield refusal("slots-missing", f"no node serves {unassigned.named}.", hint=hint)
         yield from (problem.with_hint() for node_id, problem in away.items() if node_id not in holders)
 
 
 def _disputed(views: Views) -> Iterator[Problem]:
-    """Yield a refusal for each primary with slots that another node claims too, or has taken over."""
-    # Gossip lags behind moves, so what others say of a node counts only if it has not answered itself.
+    """Yield a refusal for each primary with slots that another node also claims or has taken over."""
+    # Gossip lags behind moves, so use other nodes' lines about a node only if it has not answered itself.
     lines = (line for line in views.lines if line.slots and (line.myself or line.id not in views.names))
     claims = {
         (line.id, line.epoch, line.slots): line._replace(slots=line.slots - line.marked) for line in lines
@@ -118,20 +114,20 @@ def _disputed(views: Views) -> Iterator[Problem]:
         rivals = (line for line in rivals if line.epoch >= view.me.epoch and line.slots & own)
         if rival := next(rivals, None):
             name = views.names.get(rival.id, rival.address)
-            message = f"{view.name} and {name} both claim the {(rival.slots & own).named}."
+            message = f"{view.name} and {name} both claim {(rival.slots & own).named}."
             yield refusal("slots-disagree", message, view.name, name, _ASK_STATUS, commands=(STATUS,))
 
 
 async def refuse_moving_slots(fleet: Asker, views: Views) -> None:
-    """Raise Refused if slots are being moved, by copy or atomically, or were left half moved."""
+    """Raise Refused if slots are being moved (by copying or atomically), or were left open."""
     names = [view.name for view in views.primaries if view.me.moving or view.moves]
     if names := names or [job.node for job in await running_jobs(fleet, views)]:
-        hint = f"wait until the move is done; '{REBALANCE}' finishes one that was interrupted"
+        hint = f"wait for the move to finish; if it was interrupted, '{REBALANCE}' completes it"
         refuse([refusal("slots-open", f"slots are being moved to or from {names[0]}.", names[0], hint=hint)])
 
 
 async def caught_up(fleet: Asker, primary: View, replica: View, seconds: float) -> bool:
-    """Return whether a replica has, within `seconds`, all that its primary had when it was looked at."""
+    """Return whether a replica catches up, within `seconds`, to the offset in its primary's view."""
 
     async def behind() -> bool:
         [reply] = await fleet.ask(replica.name, REPLICATION)

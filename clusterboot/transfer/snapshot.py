@@ -1,6 +1,6 @@
-"""The RDB file of one shard: which node sends it, and how it gets into a file.
+"""Chooses the node that sends a shard's RDB file, and saves the file to disk.
 
-A node sends it as it does to a new replica (PSYNC). With `rdb-only` no writes follow the file.
+The node sends the file as it would to a new replica (PSYNC). With `rdb-only`, no writes follow the file.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from clusterboot.wire.raw import RawConnection, packed
 from clusterboot.wire.replies import Rejected, no_permission
 from clusterboot.wording import megabytes, shortened
 
-# Max seconds for a replica to catch up; otherwise its primary sends the file.
+# Max seconds for a replica to catch up. If it does not, its primary sends the file.
 _CATCH_UP_SECONDS = 2.0
-# The file is synced after this many bytes, so that no sync takes long enough to look like a standstill.
+# Flush the file to disk after this many bytes, so that no single flush takes long enough to look like a hang.
 _SYNC_BYTES = 64 * 2**20
 _PROGRESS_SECONDS = 0.25
-# How often a node is asked for a file that is new enough.
+# Max attempts to get a recent enough file from a node.
 _ATTEMPTS = 3
 
 
 class Snapshot:
-    """The keys of a `primary` on their way from `sender` to `file`. `keys` is about how many have arrived."""
+    """The transfer of a `primary`'s keys from `sender` to `file`. `keys` estimates how many have arrived."""
 
     def __init__(self, session: Session, primary: View, replicas: Sequence[View], file: PartialFile) -> None:
         self._session = session
@@ -48,7 +48,7 @@ class Snapshot:
 
     @property
     def size(self) -> int:
-        """The bytes that have arrived."""
+        """The bytes received so far."""
         return self._file.size
 
     @property
@@ -62,7 +62,7 @@ class Snapshot:
         )
 
     async def receive(self) -> None:
-        """Get the file from a replica that has caught up, or else from the primary.
+        """Get the file from a replica that has caught up or, failing that, from the primary.
 
         Raises NodeFailed, or UsageError if the file cannot be written.
         """
@@ -73,7 +73,7 @@ class Snapshot:
                 try:
                     return await self._receive_from(replica)
                 except NodeFailed as failed:
-                    # It may have lost its primary just now (NOMASTERLINK).
+                    # The replica may have just lost its primary (NOMASTERLINK).
                     if self.forked.is_set() or failed.problems[0].cause in Cause.FORBIDDEN:
                         raise
         _check_backlog(self._session, self._primary)
@@ -89,9 +89,9 @@ class Snapshot:
             # Without repl-diskless-sync, a node offers a file that it is already writing for another
             # reader. That file lacks the latest writes.
             await until(self._is_saving, pause=_PROGRESS_SECONDS)
-        message = f"{sender.name} only offers data from before the backup began: it may have restarted."
+        message = f"{sender.name} offers only data from before the backup started. It may have restarted."
         raise NodeFailed.of(
-            "primary-changed", message, node=sender.name, hint=f"run '{STATUS}', and follow it"
+            "primary-changed", message, node=sender.name, hint=f"run '{STATUS}' and follow its advice"
         )
 
     async def _is_saving(self) -> bool:
@@ -100,8 +100,8 @@ class Snapshot:
         return parse_fields(text(reply)).get("rdb_bgsave_in_progress") == "1"
 
     def _waiting(self) -> None:
-        # A node may need minutes for another save, or to write this file to its disk: that is progress. A
-        # delay beyond the time limit is not: operators raise it to an hour to hold back full syncs.
+        # A node may need minutes for another save, or to write this file to disk, so waiting counts as
+        # progress. A delay longer than the timeout does not: operators set an hour to put full syncs on hold.
         if self.forked.is_set() or self.delay < self._session.deadline.seconds:
             self._session.deadline.progress()
 
@@ -119,36 +119,36 @@ class Snapshot:
         self.keys, self.done = self.all_keys, True
 
     async def count_keys(self) -> None:
-        """Ask the sender how far it has got."""
-        with suppress(NodeFailed):  # only the progress depends on it
+        """Ask the sender how many keys it has sent so far."""
+        with suppress(NodeFailed):  # this only affects the progress display
             [reply] = await self._session.fleet.ask(self.sender.name, PERSISTENCE)
             sent = number(parse_fields(text(reply)).get("current_save_keys_processed", ""))
             self.keys = max(self.keys, min(sent, self.all_keys))
 
     def shard(self) -> Shard:
-        """Return the entry of the complete file in the manifest."""
+        """Return the manifest entry for the finished file."""
         sender, file = self.sender, self._file
         if (rdb := rdb_format(file.header)) is None:
             message = f"{sender.name} sent a reply that no Redis or Valkey node sends: it is not an RDB file."
-            hint = "check that the address is a node's own and not a proxy's"
+            hint = "check that the address points to the node itself, not to a proxy"
             raise NodeFailed.of("odd-reply", message, node=sender.name, hint=hint)
         slots, server, digest = self._primary.me.slots, server_title(sender), file.sha256.hexdigest()
         return Shard(file.path.name, slots, sender.name, server, rdb, file.size, digest, self.all_keys)
 
 
 async def report_progress(session: Session, snapshots: Sequence[Snapshot]) -> None:
-    """Report which nodes have not begun to send, and how much has arrived, until all files are complete."""
+    """Report which nodes have yet to start sending and how much has arrived, until all files are complete."""
     start, all_keys = now(), sum(snapshot.all_keys for snapshot in snapshots)
     while running := [snapshot for snapshot in snapshots if not snapshot.done]:
         waiting = [snapshot for snapshot in running if not snapshot.forked.is_set()]
         names = shortened([snapshot.sender.name for snapshot in waiting or running])
         delay = max((snapshot.delay for snapshot in waiting), default=0)
         why = f" (repl-diskless-sync-delay is {delay} s)" if delay else ""
-        session.doing = f"waiting for {names} to begin{why}" if waiting else f"receiving from {names}"
-        if all(snapshot.asked for snapshot in waiting):  # until then, their senders are not chosen yet
+        session.doing = f"waiting for {names} to start sending{why}" if waiting else f"receiving from {names}"
+        if all(snapshot.asked for snapshot in waiting):  # before that, the senders have not been chosen
             session.report(Note(session.doing if waiting else ""))
         if len(waiting) == len(snapshots):
-            start = now()  # the rate is that of the transfer, without the wait before it
+            start = now()  # exclude the initial wait from the transfer rate
         await asyncio.sleep(_PROGRESS_SECONDS)
         await asyncio.gather(*(snapshot.count_keys() for snapshot in running if snapshot not in waiting))
         if size := sum(snapshot.size for snapshot in snapshots):
@@ -158,14 +158,14 @@ async def report_progress(session: Session, snapshots: Sequence[Snapshot]) -> No
 
 
 def _check_backlog(session: Session, primary: View) -> None:
-    """Warn if PSYNC starts a backlog for which a primary has no room; refuse if that may cost keys."""
+    """Warn if PSYNC would create a backlog that a primary has no room for. Refuse if keys could be lost."""
     (used, limit), growth = memory(primary), backlog_growth(primary)
     if has_backlog(primary) or not (used and limit and used + growth > limit):
         return
     evicts = primary.info.get("maxmemory_policy") != "noeviction"
-    message = f"after a backup {primary.name} keeps a replication backlog of up to {megabytes(growth)}, for "
-    message += f"which its maxmemory has no room: it may {'evict keys' if evicts else 'refuse writes'}."
-    hint = "raise maxmemory or lower repl-backlog-size on it"
+    message = f"after a backup, {primary.name} keeps a replication backlog of up to {megabytes(growth)}. "
+    message += f"That does not fit in its maxmemory, so it may {'evict keys' if evicts else 'reject writes'}."
+    hint = "raise its maxmemory or lower its repl-backlog-size"
     problem = warning("backlog-too-big", message, primary.name, hint=hint)
     # A cache that evicts keys anyway can still be backed up.
     if evicts and not number(primary.info.get("evicted_keys", "")):
@@ -174,10 +174,10 @@ def _check_backlog(session: Session, primary: View) -> None:
 
 
 async def _introduce(connection: RawConnection, sender: View) -> None:
-    """Tell a node what this reader supports. Options that the node does not know are ignored."""
+    """Tell a node what this reader supports. Errors about unknown options are ignored."""
     options = ["capa eof capa psync2", "rdb-only 1"]
     if sender.kind == "valkey":
-        # Otherwise Valkey 9.1 sends an older format, and hangs up if a hash field has a TTL.
+        # Without this, Valkey 9.1 sends an older format, and disconnects if a hash field has a TTL.
         options.append(f"version {sender.version}")
     commands = b"".join(packed(b"REPLCONF", *option.encode().split()) for option in options)
     for reply in await connection.ask("REPLCONF", commands, len(options), max_bytes=2**16):

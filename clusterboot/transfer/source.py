@@ -1,4 +1,4 @@
-"""What `restore` needs of a source of keys, and the simplest one: an RDB file."""
+"""The interface for the sources that `restore` reads keys from, and the simplest source: an RDB file."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from clusterboot.transfer.session import Session
 
 
 class Totals(NamedTuple):
-    """How many `keys` a source had in its slots, with those that have expired, and its `outdated` keys."""
+    """The number of `keys` in a source's slots (including expired ones), and of its `outdated` keys."""
 
     keys: int
     outdated: int = 0
 
 
 class Source(Protocol):
-    """An RDB file, a standalone server or a cluster. Its `name` is what the user has called it."""
+    """An RDB file, a standalone server or a cluster. `name` is the name that the user gave for it."""
 
     name: str
 
     async def origins(self) -> list[Origin]:
-        """Return the servers that have its keys now, one per shard."""
+        """Return the servers that currently hold its keys, one per shard."""
 
     async def for_each_batch(self, target: Views, work: Work) -> Totals:
-        """Call `work` with all its keys."""
+        """Call `work` for each batch of its keys."""
 
 
 class FileSource:
-    """An RDB file, which a local server loads when it is needed."""
+    """An RDB file, which a local server loads on demand."""
 
     def __init__(self, session: Session, file: RdbFile, server: RdbServer) -> None:
         self.name = str(file.path)
@@ -45,7 +45,7 @@ class FileSource:
         return [Origin(self.name, loaded.fleet, loaded.view, self._file.slots)]
 
     async def for_each_batch(self, target: Views, work: Work) -> Totals:
-        """Call `work` with all keys in the slots of the file."""
+        """Call `work` for each batch of keys in the file's slots."""
         scan = Scan(*await self.origins())
         await scan.run(self._session, target, work)
         return Totals((await self._load()).keys - scan.others, scan.others)

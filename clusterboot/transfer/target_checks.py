@@ -1,4 +1,4 @@
-"""What forbids a restore into a cluster: its keys, its state, its versions, databases and modules."""
+"""Checks whether a cluster can accept a restore: its existing keys, state, versions, databases, modules."""
 
 from __future__ import annotations
 
@@ -20,13 +20,15 @@ from clusterboot.wire.ask import Asker
 from clusterboot.wire.replies import Rejected, settings
 from clusterboot.wording import count, join_words
 
-# The limits on the size of a command, with their defaults.
+# The settings that limit a command's size, with their defaults.
 SIZE_LIMITS = {"proto-max-bulk-len": 2**29, "client-query-buffer-limit": 2**30}
-_SAME_SERVER = "restore into a cluster with the same server as the source, in the same version or a newer one"
+_SAME_SERVER = (
+    "restore into a cluster that runs the same server as the source, in the same or a newer version"
+)
 
 
 def receivers(views: Views) -> list[View]:
-    """Return the nodes that get keys: a replica runs the same RESTORE commands as its primary."""
+    """Return the nodes that receive keys. Replicas count, because they run the same RESTORE commands."""
     return [view for primary in owners(views) for view in (primary, *replicas_of(primary, views))]
 
 
@@ -34,39 +36,39 @@ def has_keys(views: Views) -> Iterator[Problem]:
     """Yield a refusal if the cluster has keys."""
     if holders := [view for view in owners(views) if view.keys]:
         keys, first = sum(view.keys for view in holders), holders[0].name
-        message = f"the cluster already has {keys:,} {'key' if keys == 1 else 'keys'}, some on {first}."
+        message = f"the cluster already has {keys:,} {'key' if keys == 1 else 'keys'}, including on {first}."
         hint = (
             "check that this is the right cluster. Then add '--existing keep' to restore only the keys that "
         )
-        hint += "it lacks, or '--existing replace' to overwrite keys of the same name"
+        hint += "it lacks, or '--existing replace' to overwrite keys with the same name"
         yield refusal("target-has-keys", message, first, hint=hint)
 
 
 def takes_no_writes(views: Views) -> Iterator[Problem]:
-    """Yield a problem for each primary that refuses the writes of clients."""
+    """Yield a problem for each primary that rejects writes from clients."""
     for view in owners(views):
         if not (view.state_ok and view.writable) or view.lacks_replicas:
-            message, hint = f"{view.name} does not accept writes now.", f"run '{STATUS}' for the reason"
+            message, hint = f"{view.name} is currently rejecting writes.", f"run '{STATUS}' to see why"
             yield node_problem("target-not-writable", message, view.name, hint=hint, commands=(STATUS,))
 
 
 def too_old(files: Sequence[RdbFile], views: Views) -> Iterator[Problem]:
-    """Yield a refusal if a node cannot read the format of a file."""
+    """Yield a refusal if a node cannot read a file's RDB format."""
     pairs = ((file, view) for file in files for view in receivers(views))
     if pair := next(((file, view) for file, view in pairs if not reads(file.format, format_of(view))), None):
         file, view = pair
-        origin = f" of {file.shard.server}" if file.shard else ""
+        origin = f" from {file.shard.server}" if file.shard else ""
         message = f"{view.name} runs {server_title(view)}, which cannot read {file.path} "
         message += f"(RDB format {file.format}{origin})."
         yield refusal("versions-cannot-load", message, view.name, hint=_SAME_SERVER)
 
 
 def choose_server(binaries: Iterable[Binary], files: Sequence[RdbFile], views: Views) -> Binary:
-    """Return the first server that reads all files, and whose DUMP all nodes read; raises UsageError."""
+    """Return the first server that loads all files and whose DUMP all nodes can read. Raises UsageError."""
     oldest = min(receivers(views), key=lambda view: format_of(view) or 0)
     reasons = []
     for binary in binaries:
-        # A view of the program, as if it had answered INFO.
+        # Build the view that this binary would give if it had answered INFO.
         own = format_of(View("", "", (), {f"{binary.kind.lower()}_version": binary.version}))
         if unread := next((file for file in files if not reads(file.format, own)), None):
             reasons.append(f"{binary.title} cannot load {unread.path}")
@@ -74,18 +76,18 @@ def choose_server(binaries: Iterable[Binary], files: Sequence[RdbFile], views: V
             reasons.append(f"{binary.title} writes a format that {server_title(node)} cannot read")
         else:
             return binary
-    message = f"there is no suitable server on this machine to read the files: {join_words(reasons)}."
-    hint = f"install {server_title(oldest)}, which the cluster has, and name its program with --server PATH"
+    message = f"no server on this machine is suitable for reading the files: {join_words(reasons)}."
+    hint = f"install {server_title(oldest)}, which the cluster runs, and pass its binary with --server PATH"
     raise UsageError.of("server-not-found", message, hint=hint)
 
 
 def too_new(origin: Origin, views: Views) -> Problem | None:
-    """Return a refusal if a node cannot read the DUMP of a live server."""
+    """Return a refusal if a node cannot read a live server's DUMP format."""
     written = format_of(origin.view)
     for view in receivers(views):
         if not reads(written, format_of(view)):
             message = f"{view.name} runs {server_title(view)}, which cannot read {origin.source} "
-            message += f"(RDB format {written} of {server_title(origin.view)})."
+            message += f"(RDB format {written} from {server_title(origin.view)})."
             return refusal("versions-cannot-load", message, view.name, hint=_SAME_SERVER)
     return None
 
@@ -93,13 +95,13 @@ def too_new(origin: Origin, views: Views) -> Problem | None:
 def named_twice(origin: Origin, others: Mapping[str, Iterable[View]]) -> Problem | None:
     """Return a refusal if a live server belongs to one of the `others`, or replicates it.
 
-    Copying a cluster onto itself would overwrite new values with the ones that were read just before.
+    Copying a cluster onto itself would overwrite new values with those read a moment earlier.
     """
     ids = {origin.view.run_id, origin.view.info.get("master_replid", "")} - {""}
     for other, views in others.items():
         if any(ids & {view.run_id, view.info.get("master_replid")} for view in views):
             message = f"{origin.source} and {other} are the same server or cluster."
-            hint = "name each source once, and the target last: one member stands for its whole cluster"
+            hint = "list each source only once, and the target last; one member stands for its whole cluster"
             return refusal("named-twice", message, origin.view.name, hint=hint)
     return None
 
@@ -109,7 +111,7 @@ async def lacks_databases(
 ) -> list[Problem]:
     """Return a refusal if a source has keys in a database that a node does not have.
 
-    Its hint is enough for the `later` sources too, which are read only in this case.
+    The hint also covers the `later` sources, which are read only if there is a refusal.
     """
     last = max(origin.view.last_database for origin in origins)
     if not last:
@@ -124,26 +126,26 @@ async def lacks_databases(
             others = [origin for source in later for origin in await source.origins()]
             needed = databases_needed([*views.values(), *(origin.view for origin in (*origins, *others))])
             hint = f"restore into Valkey 9 or later, with 'cluster-databases {needed}' on all nodes. "
-            hint += "Valkey cannot read keys of Redis 7.4 or later: move those to database 0 instead"
+            hint += "Valkey cannot read keys from Redis 7.4 or later; move such keys to database 0 instead"
             return [refusal("other-databases", message, view.name, hint=hint)]
     return []
 
 
 def lacking_modules(views: Views, origins: Sequence[Origin]) -> dict[str, str]:
-    """Return by node the modules of a source that it lacks."""
+    """Return, for each node, the source's modules that it lacks."""
     sources = [origin.view for origin in origins]
     return {view.name: lacks for view in receivers(views) if (lacks := missing_modules(view, sources))}
 
 
 def module_missing(source: str, kind: str, name: str, lacks: str) -> Problem:
-    """Return the refusal of a source with keys of a module, for a node that `lacks` modules."""
-    message = f"{source} has keys of the type {kind}, and {name} lacks the {lacks}."
-    hint = "load the same modules on all nodes (loadmodule in their configuration), and restart them"
+    """Return the refusal for a source with module keys when a node `lacks` modules."""
+    message = f"{source} has keys of type {kind}, but {name} lacks the {lacks}."
+    hint = "load the same modules on all nodes (loadmodule in their config files), and restart them"
     return refusal("module-missing", message, name, hint=hint).as_server_step()
 
 
 async def max_value_size(fleet: Asker, views: Views) -> int:
-    """Return the most bytes that all primaries take in one command; the default where CONFIG is refused."""
+    """Return the largest command size that all primaries accept. Assumes the defaults if CONFIG is denied."""
     questions = [("CONFIG", "GET", setting) for setting in SIZE_LIMITS]
     answers = await asyncio.gather(*(fleet.ask(view.name, *questions) for view in owners(views)))
     configs = [settings(*replies) for replies in answers]
