@@ -1,1 +1,1 @@
-"""What must not happen? What forbids a change, and what to do first where keys are in danger. Pure."""
+"""What must not happen? Rules that forbid a change, and what to do first when keys are in danger. Pure."""

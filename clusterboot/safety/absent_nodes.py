@@ -1,8 +1,8 @@
-"""How nodes that do not answer come back without costing a key. Pure.
+"""Advice on bringing back nodes that do not answer, without losing a key. Pure.
 
-Nobody can see whether the disk of a stopped server has older or newer data than the nodes that run. So a
-server starts only while all copies are held, unless it is a replica whose primary has run ever since. A
-former primary starts last, and without nodes.conf: with it, it would copy its successor.
+There is no way to tell whether a stopped server's disk has older or newer data than the running nodes. So a
+server is started only while all full syncs are on hold, unless it is a replica whose primary has been running
+ever since. A former primary starts last, and without nodes.conf, which would make it sync from its successor.
 """
 
 from __future__ import annotations
@@ -30,25 +30,26 @@ from clusterboot.safety.held_copies import (
 )
 from clusterboot.wording import agree, duration, join_words
 
-# Valkey's log suggests --fix for the file of a newer version too, and that would cut it off.
+# Valkey's log also suggests --fix for a file written by a newer version, and --fix would truncate that file.
 READ_LOG = (
-    "if a server exits right after it starts, its log says why: an older version than before, a missing "
-    "module, a 'corrupted cluster config file' (delete nodes.conf, and nothing else), or a damaged AOF (copy "
-    "the folder, then run redis-check-aof or valkey-check-aof with --fix on the .aof file that the log "
-    "names, but never after a downgrade); correct that, and start it again with its data and the same options"
+    "if a server exits right after it starts, check its log for the cause: a downgraded server, a missing "
+    "module, a 'corrupted cluster config file' (delete nodes.conf and nothing else), or a damaged AOF (never "
+    "repair it after a downgrade; otherwise copy the data directory, then run redis-check-aof or "
+    "valkey-check-aof with --fix on the .aof file named in the log). Fix the cause, then start the server "
+    "again with its data and the same options"
 )
-STOP_IF_STARTED = f"if any of them is running now, stop here and {LOOK_AGAIN}"
+STOP_IF_STARTED = f"if any of these servers is now running, stop here and {LOOK_AGAIN}"
 HOLD_BEFORE_START = (
-    "do not start any server yet: one with older data would overwrite newer keys. If a server has exited "
-    "right after its start, its log says why; if that is a corrupted nodes.conf, delete this file when you "
-    "are told to start the server. First hold all copies, so that no replica begins a full sync"
+    "do not start any server yet, because a server with older data would overwrite newer keys. If a server "
+    "exited right after it started, check its log. If the cause is a corrupted nodes.conf, delete that file "
+    "when a later step tells you to start the server. First, put all full syncs on hold"
 )
-# Seconds after the delay of its primary by which a replica has asked for its sync, and has got it.
+# A replica has requested and received its sync within this many seconds after its primary's sync delay.
 _SYNCED_SECONDS = 5
 
 
 class _Away(NamedTuple):
-    """A node that does not answer, and why; its id, and how the others list it."""
+    """A node that does not answer: the reason, its ID, and the other nodes' CLUSTER NODES lines about it."""
 
     name: str
     problem: Problem
@@ -57,27 +58,27 @@ class _Away(NamedTuple):
 
     @property
     def down(self) -> bool:
-        """Whether nothing listens at its address."""
+        """Whether nothing is listening at its address."""
         return self.problem.cause in Cause.NOT_LISTENING
 
     @property
     def standalone(self) -> bool:
-        """Whether it is a member that runs without cluster support."""
+        """Whether it is a member that is running without cluster support."""
         return self.problem.cause is Cause.NO_CLUSTER_NODE and bool(self.lines)
 
     @property
     def stopped(self) -> bool:
-        """Whether it may be off, and not only out of the reach of clusterboot."""
+        """Whether it may be stopped, rather than just unreachable from this machine."""
         unseen = bool(self.lines) and not any(line.seen for line in self.lines)
         return self.down or (self.problem.cause in Cause.MAYBE_DEAD and unseen)
 
     def former_primary(self, views: Views) -> bool:
-        """Whether it was a primary, and others have its slots by now."""
+        """Whether it was a primary whose slots now belong to other nodes."""
         owns = any(line.replica or line.slots - views.served for line in self.lines)
         return all_lost(self.lines) and not owns and bool(views.served)
 
     def followers(self, views: Views) -> list[View]:
-        """Return the replicas with keys that would copy any server at its address."""
+        """Return the replicas that have keys and would sync from any server at this node's address."""
         return [
             view
             for view in views.values()
@@ -86,16 +87,16 @@ class _Away(NamedTuple):
         ]
 
     def stranded(self, views: Views) -> list[str]:
-        """Return its replicas with keys that do not list its slots: promoted, they would get none.
+        """Return its replicas that have keys but do not list its slots, and so would get none if promoted.
 
-        A cut-off primary ends up so if it hears of its successor only after that has died.
+        This happens to a partitioned primary that learns of its successor only after the successor has died.
         """
         owns = any(line.slots - views.served for line in self.lines) and all_lost(self.lines)
         lines = ((view.name, view.knows(self.id)) for view in self.followers(views))
         return [name for name, line in lines if owns and line and not line.slots]
 
     def outdated(self, views: Views) -> bool:
-        """Whether it is a replica that was in sync with its primary, which has run ever since."""
+        """Whether it is a replica that was in sync with a primary that has been running ever since."""
         primaries = {views.names.get(line.primary or "") for line in self.lines}
         if len(primaries) != 1 or (name := primaries.pop()) is None or not views[name].me.slots:
             return False
@@ -104,7 +105,7 @@ class _Away(NamedTuple):
 
 
 def with_way_out(away: Mapping[str, Problem], ids: Mapping[str, str], views: Views) -> dict[str, Problem]:
-    """Return the problems in `away`, with the next steps for servers that may be off; these come first."""
+    """Return the problems in `away`, with next steps for servers that may be stopped; those come first."""
     nodes = [_Away(name, why, ids[name], views.lines_about(ids[name]).values()) for name, why in away.items()]
     stopped = [node for node in nodes if node.stopped or node.standalone]
     if not stopped:
@@ -115,24 +116,24 @@ def with_way_out(away: Mapping[str, Problem], ids: Mapping[str, str], views: Vie
     first = [node for node in stopped if node not in former] or former
     first = [node for node in first if node.standalone] or first
     remedy = _next_steps(first, stopped, views)
-    later: Remedy = {"hint": "leave it as it is for now: the steps above come first"}
+    later: Remedy = {"hint": "leave it alone for now, and follow the steps above first"}
     problems = {node.name: _advised(node, remedy, views) for node in first}
     problems |= {node.name: _advised(node, later, views) for node in stopped if node not in first}
     return problems | {name: problem for name, problem in away.items() if name not in problems}
 
 
 def look_before_start(problem: Problem, views: Views, *, writes_keys: bool = False) -> Problem:
-    """Return the problem of a member that has stopped during a run, without the plain advice to start it.
+    """Return the problem of a member that stopped during a run, without the usual advice to start it.
 
-    `views` are from before it stopped, so only a new look can tell how it comes back without costing a key.
-    If the run `writes_keys`, replicas that were empty then may have some now.
+    `views` predate the stop, so only a new look can show how to bring the node back without losing a key.
+    If the run `writes_keys`, replicas that were empty in `views` may have keys by now.
     """
     stopped = problem.cause in Cause.NOT_LISTENING | Cause.HUNG_UP and problem.node in views
     advised = problem.unless or problem.urgency is Urgency.SERVER_STEP
     copied = any(view.me.replica and (view.keys or writes_keys) for view in views.values())
     if not (stopped and copied) or advised:
         return problem
-    hint = "do not start it yet: with older data it would overwrite newer keys. Run this for the next step:"
+    hint = "do not start it yet: if its data is older, it would overwrite newer keys. For the next step, run:"
     return problem.with_hint(hint, commands=(STATUS,))
 
 
@@ -140,21 +141,21 @@ def _advised(node: _Away, remedy: Remedy, views: Views) -> Problem:
     problem = node.problem
     for primary in find_lost_primaries(views) if node.stopped else ():
         if primary.id == node.id and not node.followers(views):
-            lost = f"no living node has the keys of its slots {primary.slots.short}"
+            lost = f"no surviving node has the keys in its slots {primary.slots.short}"
             problem = problem._replace(message=f"{problem.message.removesuffix('.')}, and {lost}.")
     return problem.with_hint(**remedy).with_remarks(*problem.remarks)._replace(urgency=Urgency.SERVER_STEP)
 
 
 def _maybe_new(nodes: Sequence[_Away], views: Views) -> dict[str, Problem]:
-    """Return the problems while no node knows of any slots: a new cluster, or one that has lost power."""
+    """Return the problems for when no node knows of any slots: the cluster is new, or has lost power."""
     names = [node.name for node in nodes]
     if len(nodes) + len(views) < 2:
         return {node.name: node.problem.as_server_step() for node in nodes}
-    has_data = f"if {'this node has' if len(names) == 1 else 'these nodes have'} data of a cluster"
-    # A replica among them would copy an empty server at the address of its primary.
+    has_data = f"if {'this node has' if len(names) == 1 else 'these nodes have'} data from a cluster"
+    # If one of them is a replica, it would sync from an empty server at its primary's address.
     holds = "".join(f"\n  {line}" for line in hold_lines(not_held(views.values())))
     unless = steps(
-        f"{has_data}, hold the copies of the empty nodes first:{holds}" if holds else "",
+        f"{has_data}, first put full syncs on hold on the empty nodes:{holds}" if holds else "",
         f"{'then' if holds else f'{has_data},'} {start_held(names, views.values())}",
         READ_LOG,
         STOP_IF_STARTED,
@@ -163,7 +164,7 @@ def _maybe_new(nodes: Sequence[_Away], views: Views) -> dict[str, Problem]:
 
 
 def _next_steps(nodes: Sequence[_Away], stopped: Sequence[_Away], views: Views) -> Remedy:
-    """Return what to do about `nodes`, which come back before the others that have `stopped`."""
+    """Return what to do about `nodes`, which must come back before the rest of the `stopped` nodes."""
     if all(node.outdated(views) and node.stopped for node in stopped):
         return _start(nodes, views, held=False)
     former = all(node.former_primary(views) and not node.standalone for node in nodes)
@@ -175,7 +176,7 @@ def _next_steps(nodes: Sequence[_Away], stopped: Sequence[_Away], views: Views) 
         return detach(stranded, views)
     if nodes[0].standalone:
         names = [node.name for node in nodes]
-        enable = f"set 'cluster-enabled yes' in the configuration of {join_words(names)}"
+        enable = f"set 'cluster-enabled yes' in the config file of {join_words(names)}"
         unless = steps(
             enable, stop_with_data(names, views.values()), start_held(names, views.values()), READ_LOG
         )
@@ -184,7 +185,7 @@ def _next_steps(nodes: Sequence[_Away], stopped: Sequence[_Away], views: Views) 
 
 
 def _failover_first(nodes: Sequence[_Away], views: Views) -> Remedy | None:
-    """Return the advice to wait if replicas are about to be elected: they are newer than an RDB file."""
+    """Return advice to wait if replicas are about to be elected, because they are newer than an RDB file."""
     lost = [primary for primary in find_lost_primaries(views) if primary.id in {node.id for node in nodes}]
     heirs = [primary.heir for primary in lost if primary.heir and electable(primary.heir, views)]
     undecided = [primary for primary in lost if not all_lost(views.outside[primary.id].values())]
@@ -194,34 +195,35 @@ def _failover_first(nodes: Sequence[_Away], views: Views) -> Remedy | None:
         return None
     names, wait = join_words([heir.name for heir in heirs]), duration(2 * heirs[0].node_timeout + 2)
     return {
-        "hint": f"do not start any server yet: wait up to {wait} for {names} to take over, then {LOOK_AGAIN}"
+        "hint": f"do not start any server yet. Wait up to {wait} for {names} to take over, then {LOOK_AGAIN}"
     }
 
 
 def _if_running(nodes: Sequence[_Away], views: Views) -> str:
-    """Return the steps for servers that may still run: they are stuck, or cut off."""
+    """Return the steps for servers that may still be running, but are stuck or unreachable."""
     silent = join_words([node.name for node in nodes if node.problem.cause is Cause.SILENT])
     return steps(
         silent
-        and f"if {silent} may only be paused or overloaded, resume or wait for the process, and stop here",
-        silent and f"only if it stays stuck, kill {silent} with 'kill -9', which loses what is not on disk",
+        and f"if {silent} may just be paused or overloaded, resume the process or wait for it, and stop here",
+        silent
+        and f"only if the process stays stuck, kill {silent} with 'kill -9'. Data not yet on disk is lost",
         repair_network([node.name for node in nodes if not node.down], views),
     )
 
 
 def _start(nodes: Sequence[_Away], views: Views, *, held: bool = True) -> Remedy:
-    """Return how members start with their nodes.conf, and how those are replaced whose data is lost."""
+    """Return how to start members with their nodes.conf, and how to replace those whose data is lost."""
     names = [node.name for node in nodes]
     start = f"start {join_words(names)} with {agree('its', names)} data"
     modules = missing_modules(None, views.values())
     needs = (
-        f"load the {modules} of the other nodes (loadmodule) on {join_words(names)} too" if modules else ""
+        f"load the {modules} on {join_words(names)}, as on the other nodes (loadmodule)" if modules else ""
     )
     uncertain = held and not all(view.config for view in views.values())
-    backup = "some nodes refuse CONFIG and cannot hold copies: back up the data folders first"
-    # Replicas with keys would copy an empty server.
+    backup = "back up the data directories first, because some nodes reject CONFIG and cannot hold full syncs"
+    # Replicas that have keys would sync from the empty server.
     replaceable = [node.name for node in nodes if not node.followers(views)]
-    empty = f"only if the data of {' or '.join(replaceable)} is lost, start an empty server in its place"
+    empty = f"only if {' or '.join(replaceable)} has lost its data, start an empty server in its place"
     unless = steps(
         _if_running(nodes, views),
         backup if uncertain else "",
@@ -234,24 +236,25 @@ def _start(nodes: Sequence[_Away], views: Views, *, held: bool = True) -> Remedy
 
 
 def _start_former(nodes: Sequence[_Away], views: Views) -> Remedy:
-    """Return how former primaries come back as new nodes: nobody can know whether they have late writes."""
+    """Return how to bring former primaries back as new nodes, since they may have unreplicated writes."""
     names = [node.name for node in nodes]
     if followers := [*{view.name: view for node in nodes for view in node.followers(views)}.values()]:
         if any(not line.flags & {"fail"} for node in nodes for line in node.lines):
-            return {"hint": f"leave it off while a replica still connects to its address, and {LOOK_AGAIN}"}
+            hint = f"leave it stopped while a replica is still trying to connect to it, and {LOOK_AGAIN}"
+            return {"hint": hint}
         return detach([view.name for view in followers], views)
     unless = steps(
         _if_running(nodes, views),
-        f"{delete_nodes_conf(names)}: otherwise a former primary drops writes that its successor lacks",
+        f"{delete_nodes_conf(names)}. With that file, a former primary drops writes that its successor lacks",
         f"start {join_words(names)} with {agree('its', names)} data",
         READ_LOG,
-        f"only if the data of {' or '.join(names)} is lost, start an empty server in its place",
+        f"only if {' or '.join(names)} has lost its data, start an empty server in its place",
     )
     if any(map(delays_copies, views.values())):
-        return {"unless": unless, "hint": LOOK_AGAIN}  # `up` would wait for a copy that is held
+        return {"unless": unless, "hint": LOOK_AGAIN}  # `up` would wait for a held sync
     ids = tuple(node.id for node in nodes)
     entries = '", "'.join(ids)
-    old_ids = "its old id" if len(ids) == 1 else "their old ids"
-    hint = f"""in any case, write 'retire: ["{entries}"]' ({old_ids}) into the topology"""
-    hint += f", and run '{REBALANCE}'"
+    old_ids = "its old ID" if len(ids) == 1 else "their old IDs"
+    hint = f"""in all cases, add 'retire: ["{entries}"]' ({old_ids}) to the topology"""
+    hint += f", then run '{REBALANCE}'"
     return {"unless": unless, "hint": hint, "retire": ids, "commands": (REBALANCE,)}

@@ -1,7 +1,7 @@
-"""The members that are to leave: which nodes the entries under `retire` mean, and how they stand. Pure.
+"""Retiring members: which nodes the entries under `retire` refer to, and what state they are in. Pure.
 
-An entry names an address or an id. Its member may serve, be dead, be forgotten by some members or by all (a
-run that was cut off), or have left already, which is no problem: a file may keep its entries.
+An entry is an address or an ID. Its member may be live, dead, or forgotten by some or all members (after an
+interrupted run). It may also have left already, which is fine: a topology may keep old entries.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from clusterboot.wording import agree, clause
 
 
 class Leaver(NamedTuple):
-    """A member that is to leave: its `name` in messages, its `id`, and its `node` where it can be asked.
+    """A retiring member: its `name` for messages, its `id`, and its `node` if it can be queried.
 
-    `alive` is a full member that takes part until it is drained; any other only has to be forgotten, and
-    reset where it answers.
+    `alive` means a full member that takes part in the cluster until it is drained. Any other member only has
+    to be forgotten, and reset if it answers.
     """
 
     name: str
@@ -38,9 +38,9 @@ class Leaver(NamedTuple):
 
 
 class Leaving(NamedTuple):
-    """Every member that is to leave, and warnings about entries that mean no node.
+    """All retiring members, plus warnings about entries that match no node.
 
-    `refusals` forbid every run, `maybe_alive` only those that let members leave.
+    `refusals` forbid every run; `maybe_alive` forbids only runs that remove members.
     """
 
     leavers: tuple[Leaver, ...] = ()
@@ -49,7 +49,7 @@ class Leaving(NamedTuple):
     warnings: tuple[Problem, ...] = ()
 
     def extend(self, topology: Topology) -> Topology:
-        """Return `topology` with the members that take part until they are drained."""
+        """Return `topology` plus the retiring members that take part until they are drained."""
         alive = [leaver.node for leaver in self.leavers if leaver.alive and leaver.node is not None]
         return topology._replace(
             nodes=(*topology.nodes, *alive),
@@ -58,14 +58,14 @@ class Leaving(NamedTuple):
         )
 
     def pending(self) -> Iterator[Problem]:
-        """Yield a warning if members are still to leave."""
+        """Yield a warning if any retiring member has not been removed yet."""
         if names := [leaver.name for leaver in self.leavers]:
             yield warning(
                 "retire-pending",
-                f"{clause(names, 'is')} to leave the cluster (retire) and "
-                f"{agree('has', names)} not left yet.",
+                f"{clause(names, 'is')} listed under 'retire' but {agree('has', names)} not left the "
+                "cluster yet.",
                 names[0],
-                hint=f"run '{REBALANCE}': it drains, forgets and resets what is listed under retire",
+                hint=f"run '{REBALANCE}' to drain, forget and reset the nodes under 'retire'",
                 kind=Kind.FOR_REBALANCE,
             )
 
@@ -78,11 +78,11 @@ def find_leaving(
     away: Mapping[str, Problem] | None = None,
     gone: Collection[str] = (),
 ) -> Leaving:
-    """Return the members that the entries under `retire` mean.
+    """Return the members that the entries under `retire` refer to.
 
-    `views` are of the nodes of the topology, `answers` of the entries that answered (by entry name),
-    `addresses` the numeric addresses of the others, where they are known, and `away` why they did not answer.
-    `gone` are the ids of nodes that are off for good, as a person knows.
+    `views` are those of the topology's nodes, and `answers` those of the entries that answered, by entry
+    name. For the other entries, `addresses` has their numeric addresses where known, and `away` the reason
+    why they did not answer. `gone` has the IDs of nodes that the operator has declared permanently lost.
     """
     away = away or {}
     members = _members(views, answers)
@@ -103,7 +103,7 @@ def find_leaving(
             continue
         if own and own.me.slots:
             warnings.append(_elsewhere(entry, views))
-        # Without an answer of the member; what answers at its address may have come after it was lost.
+        # The member itself did not answer. A server that answers at its address may have replaced it.
         known = addresses if view is None else {**addresses, entry.name: view.ip}
         by_id = _by_id(entry, members, known)
         why = away.get(entry.name)
@@ -120,10 +120,10 @@ def find_leaving(
 
 
 def _members(views: Views, answers: Views) -> Views:
-    """Return the views whose lines tell who is a member.
+    """Return the views whose CLUSTER NODES lines determine who is a member.
 
-    If no node of the topology knows a node that serves, those that serve now are all to leave: the others
-    take their places, once they have met.
+    If no node in the topology knows a node that owns slots, all current owners are retiring. The topology's
+    nodes take their places once they have met.
     """
     serving = answers.only({name for name, view in answers.items() if any(peer.slots for peer in view.peers)})
     joined = any(peer.slots for peer in views.lines)
@@ -131,10 +131,10 @@ def _members(views: Views, answers: Views) -> Views:
 
 
 def _without_orphans(leavers: Sequence[Leaver], views: Views, answers: Views) -> Iterator[Leaver]:
-    """Yield the leavers; replicas that nothing can be in sync with only have to be forgotten.
+    """Yield the leavers, marking replicas that can never get in sync as only needing to be forgotten.
 
-    Their primary has left already: a run was killed in between, or the members that have forgotten both heard
-    of the replica again. Or it is newer since a failover, and they cannot read the full sync that they need.
+    Either their primary has already left: a run was killed halfway, or members that had forgotten both nodes
+    heard of the replica again. Or a failover gave them a newer primary, whose full sync they cannot read.
     """
     primaries = {view.id: view for view in views.values()}
     primaries |= {leaver.id: answers[leaver.name] for leaver in leavers if leaver.alive}
@@ -148,7 +148,7 @@ def _without_orphans(leavers: Sequence[Leaver], views: Views, answers: Views) ->
 
 
 def nodes_to_ask(topology: Topology, views: Views) -> Iterator[Node]:
-    """Yield a node for every entry that can be asked: at its own address, or where members list its id."""
+    """Yield a node for every entry that can be queried, at its own address or where members list its ID."""
     for entry in topology.retire:
         if entry.node is not None:
             yield entry.node._replace(name=entry.name)
@@ -158,7 +158,7 @@ def nodes_to_ask(topology: Topology, views: Views) -> Iterator[Node]:
 
 
 def _listed_at(entry: Retire, views: Views) -> Peer | None:
-    """Return a line with the address of an entry that has only an id; None where no member is connected."""
+    """Return a line with the address of an ID-only entry, or None if no member is connected to it."""
     lines = list(_by_id(entry, views, {}).get(entry.id or "", {}).values())
     where = next((line for line in lines if line.ip and line.port), None)
     return where if any(line.connected for line in lines) else None
@@ -170,8 +170,8 @@ def _of_view(entry: Retire, view: View, views: Views) -> Leaver | None:
         return None
     members = [name for name, member in views.items() if len(member.peers) > 1]
     served = view.me.slots or any(line.slots for line in lines.values())
-    # What serves is a member until it is drained, even if others forgot it: it has the keys of its slots.
-    # Forgotten by some and without slots: what is left is to forget it everywhere and to reset it.
+    # A node that owns slots has their keys, so it stays a member until drained, even if others forgot it.
+    # A node without slots that some members forgot only has to be forgotten everywhere, and reset.
     alive = bool(served) or (bool(lines) and all(name in lines for name in members))
     asked = _listed_at(entry, views)
     port = asked.port if asked else view.me.port
@@ -180,7 +180,7 @@ def _of_view(entry: Retire, view: View, views: Views) -> Leaver | None:
 
 
 def _by_id(entry: Retire, views: Views, addresses: Mapping[str, str]) -> dict[str, dict[str, Peer]]:
-    """Return what members list of an entry, by its id or its address: by the id, then by the member."""
+    """Return the members' lines that match an entry's ID or address, keyed by node ID, then by member."""
     if entry.id is not None:
         lines = views.lines_about(entry.id)
         return {entry.id: lines} if lines else {}
@@ -193,26 +193,26 @@ def _by_id(entry: Retire, views: Views, addresses: Mapping[str, str]) -> dict[st
 
 
 def _in_both_lists(entry: Retire, name: str) -> Problem:
-    message = f"{entry.name} under retire is the node {name}, which is listed under nodes."
-    hint = "take it out of one of the two lists"
+    message = f"{entry.name} under 'retire' is the same node as {name} under 'nodes'."
+    hint = "remove it from one of the two lists"
     return refusal("retire-listed", message, name, hint=hint, exit=Exit.USAGE)
 
 
 def _unknown(entry: Retire) -> Problem:
     message = (
-        f"{entry.name} under retire does not answer, and no node knows it: it has left already, or its "
-        "address is wrong."
+        f"{entry.name} under 'retire' does not answer, and no node knows it. Either it has already left, or "
+        "its address is wrong."
     )
     return warning("retire-unknown", message, entry.name, hint="delete the entry, or correct its address")
 
 
 def _elsewhere(entry: Retire, views: Views) -> Problem:
-    """Warn of an entry that serves in another cluster; the nodes `views` may have formed a second one."""
+    """Warn about an entry that owns slots in another cluster; the nodes in `views` may form a second one."""
     move = (
-        f"; or, if its data is to move here: run '{DOWN} --reset --yes', which frees these "
+        f". To move its data here instead, run '{DOWN} --reset --yes' to free these "
         f"nodes while they are empty, then '{REBALANCE}'"
     )
-    message = f"{entry.name} under retire serves slots, but not of this cluster: its data stays where it is."
+    message = f"{entry.name} under 'retire' owns slots in a different cluster, so its data is not moved."
     hint = f"delete the entry{'' if any(view.keys for view in views.values()) else move}"
     return warning("retire-unknown", message, entry.name, hint=hint)
 
@@ -220,30 +220,30 @@ def _elsewhere(entry: Retire, views: Views) -> Problem:
 def _maybe_alive(
     entry: Retire, node_id: str, lines: Mapping[str, Peer], why: Problem | None, *, given_up: bool
 ) -> Iterator[Problem]:
-    """Refuse a member that does not answer, for the reason `why`, and that others have not lost.
+    """Refuse to retire a member that does not answer (`why`) but that other nodes have not marked as lost.
 
-    Where a person has given it up that is enough: a single primary that is left never finds others failing.
+    The operator's word (`given_up`) is enough, because a sole surviving primary never marks others as failed.
     """
     doubtful = [name for name, line in lines.items() if not line.flags & LOST]
     if doubtful and why is not None and why.cause not in Cause.MAYBE_DEAD:
         yield why
     elif doubtful and not given_up:
         message = (
-            f"{entry.name} is to leave and does not answer, but {clause(doubtful, 'does')} not find it "
-            f"failing: it may still be alive (id {node_id})."
+            f"{entry.name} is listed under 'retire' and does not answer, but {clause(doubtful, 'does')} not "
+            f"report it as failing. It may still be running (ID {node_id})."
         )
         hint = "run this again once cluster-node-timeout has passed"
-        unless = f"make sure that {entry.name} is off, or that clusterboot can reach it"
+        unless = f"make sure that {entry.name} is stopped, or that clusterboot can reach it"
         yield refusal("retire-not-answering", message, doubtful[0], entry.name, hint, unless=unless)
 
 
 def _slots_lost(entry: Retire, node_id: str, lines: Mapping[str, Peer], views: Views) -> Iterator[Problem]:
-    """Refuse to forget a node that is gone and still owns slots; `views` are of all that answer."""
-    # A node that imports a slot keeps its old line about the source, though a replica has taken over.
+    """Refuse to forget a lost node that still owns slots; `views` covers every node that answers."""
+    # A node that is importing a slot keeps its old line about the source, even after a replica takes over.
     slots = union(line.slots for line in lines.values()) - views.served
     if not slots or not all_lost(lines.values()):
         return
-    # A member that was started with a backup imports the slots of its keys (verifyClusterConfigWithData).
+    # A member started from a backup marks the slots of its keys as importing (verifyClusterConfigWithData).
     importers = (
         name for name, view in views.items() if view.keys and node_id in dict(view.me.importing).values()
     )
@@ -254,21 +254,23 @@ def _slots_lost(entry: Retire, node_id: str, lines: Mapping[str, Peer], views: V
         else f"if you can start {entry.name} with its data, list it under 'nodes' instead, and stop here"
     )
     if replica:
-        copies = f"{replica.name}, its replica, has their keys and takes over by itself"
-        remedy: Remedy = {"hint": "run this again in half a minute"}
+        copies = f"Its replica {replica.name} has their keys and will take over automatically"
+        remedy: Remedy = {"hint": "run this again in 30 seconds"}
     elif holder := next(importers, None):
-        copies = f"{holder} has keys of them, maybe not all"
-        remedy = give_up(node_id, views, f"give {holder} these slots, without the keys that it lacks:")
+        copies = f"{holder} has keys in these slots, but maybe not all of them"
+        remedy = give_up(node_id, views, f"assign these slots to {holder}, giving up any keys that it lacks:")
     elif heir := next((name for name, view in views.items() if was_promoted(view) and view.keys), None):
-        # Its replica knows nothing of slots that came to it by a SETSLOT NODE at their source only.
-        copies = f"{heir}, which was a replica, may have their keys"
-        remedy = give_up(node_id, views, "give the slots to who has their keys, without those that it lacks:")
+        # Its replica does not know about slots that were assigned by a SETSLOT NODE sent only to the source.
+        copies = f"The former replica {heir} may have their keys"
+        remedy = give_up(
+            node_id, views, "assign the slots to the node that has their keys, giving up any that it lacks:"
+        )
     else:
-        copies = "no living node has their keys"
+        copies = "No surviving node has their keys"
         remedy = give_up(node_id, views)
         unless = f"{unless}\n{BACKUP}"
-    member = entry.name if entry.name == node_id else f"{entry.name} (id {node_id})"
-    message = f"{member} is gone and still owns the slots {slots.short}: {copies}."
+    member = entry.name if entry.name == node_id else f"{entry.name} (ID {node_id})"
+    message = f"{member} is gone but still owns slots {slots.short}. {copies}."
     teller = next(iter(lines))
     remedy["unless"] = unless
     yield refusal("slots-lost", message, teller, entry.name, passes=bool(replica), **remedy)

@@ -1,7 +1,8 @@
-"""Replicas that would lose keys by copying their primary: hold the copy, then promote them or merge. Pure.
+"""Advice for replicas that would lose keys in a full sync: hold the sync, then promote them or merge. Pure.
 
-A replica is promoted only if no other copy has writes that it lacks. Its own copies are held too, because
-clients may write to the old primary until then: the next look finds those writes.
+A replica is promoted only if no other node in its shard has writes that it lacks. Its own full syncs are put
+on hold as well, because clients may write to the old primary until the promotion. The next look finds those
+writes.
 """
 
 from __future__ import annotations
@@ -22,12 +23,12 @@ from clusterboot.safety.held_copies import detach, hold_first, hold_lines, not_h
 from clusterboot.wording import agree, clause, count, duration, it_or_them, join_words, shortened
 
 danger = partial(refusal, urgency=Urgency.KEYS_IN_DANGER, replaces=frozenset())
-# Waiting for these problems to pass costs keys.
+# Waiting for these problems to clear loses keys.
 costs_keys = partial(danger, lasting=Lasting.COSTS_KEYS)
 
 
 class _Shard(NamedTuple):
-    """A server, all `members` of its shard, and the replicas `at_risk` that will copy it."""
+    """A server, all `members` of its shard, and the replicas `at_risk` that will sync from it."""
 
     source: View
     members: list[View]
@@ -40,10 +41,10 @@ class _Shard(NamedTuple):
 
     @property
     def promotable(self) -> bool:
-        """Whether the best replica has every write that another copy has."""
+        """Whether the best replica has every write that any other node in the shard has."""
         source, best = self.source, self.best
         if best.me.primary != source.id:
-            return True  # the server at that address is not a member: it is merged when it joins
+            return True  # the server at that address is not a member; its keys are merged when it joins
         if not all(replica.difference is None or replica.difference.in_newest for replica in self.at_risk):
             return False
         difference = best.difference or Difference()
@@ -52,7 +53,7 @@ class _Shard(NamedTuple):
 
 
 def replicas_in_danger(views: Views) -> Iterator[Problem]:
-    """Yield the problems of replicas that would lose keys by their next full sync, the most urgent first."""
+    """Yield the problems of replicas that would lose keys in their next full sync, most urgent first."""
     shards = []
     for name, waiting in waiting_replicas(views).items():
         if at_risk := [replica for replica in waiting if _at_risk(replica, views[name])]:
@@ -62,16 +63,16 @@ def replicas_in_danger(views: Views) -> Iterator[Problem]:
     emptied = [shard for shard in shards if not shard.source.keys and shard.promotable]
     unheld = [shard for shard in shards if not_held(shard.members)]
     if any(shard not in emptied for shard in unheld):
-        # A single command holds all shards, because the copies begin within seconds.
-        yield _newer(unheld, hold_first(_unheld(unheld), "hold the copies at once"))
+        # One command covers all shards, because the syncs start within seconds.
+        yield _newer(unheld, hold_first(_unheld(unheld), "put full syncs on hold immediately"))
     elif emptied:
         yield _emptied(emptied, views)
     elif promotable := [shard for shard in shards if shard.promotable]:
         names = [shard.best.name for shard in promotable]
-        why = f"no other copy has a write that {agree('it lacks', names)}"
+        why = f"no other node has a write that {agree('it lacks', names)}"
         if any(silent_seconds(shard.best) is None for shard in promotable):
-            why += " (after a restart a merge may follow, because the servers forget their common history)"
-        yield _newer(promotable, promote(names, [], f"promote {join_words(names)}, since {why}"))
+            why += " (you may have to merge keys later, because restarted servers lose their shared history)"
+        yield _newer(promotable, promote(names, [], f"promote {join_words(names)}, because {why}"))
     elif unfinished := [shard for shard in shards if all(map(_unfinished, shard.at_risk))]:
         longer = f"{STATUS} --timeout 3000"
         yield _newer(unfinished, {"hint": "allow more time to compare all keys:", "commands": (longer,)})
@@ -86,7 +87,7 @@ def _at_risk(replica: View, source: View) -> bool:
     if difference is None or not source.keys:
         return bool(replica.shard_keys or replica.given_away)
     if difference.down and is_held(source) and replica.me.primary == source.id:
-        # Values cannot be read until the cluster serves again, and the hold leaves time for that.
+        # Values cannot be read until the cluster is back up, and the hold leaves time for that.
         return outlived(replica, source)
     if difference.down and replica.me.primary != source.id and source.info.get("aof_enabled") == "1":
         return bool(replica.shard_keys or replica.given_away)
@@ -94,7 +95,7 @@ def _at_risk(replica: View, source: View) -> bool:
 
 
 def _unfinished(replica: View) -> bool:
-    """Whether only the time limit has kept a replica from being cleared."""
+    """Whether the time limit is the only reason why a replica has not been found safe to sync."""
     difference = replica.difference
     return difference is not None and not (difference.missing or difference.changed or difference.refused)
 
@@ -104,31 +105,31 @@ def _unheld(shards: Sequence[_Shard]) -> list[View]:
 
 
 def promote(names: Sequence[str], unheld: Sequence[View], what: str) -> Remedy:
-    """Return the advice to hold the copies of `unheld`, and then to promote replicas; `what` says why."""
+    """Return advice to put full syncs on hold on `unheld`, then promote replicas; `what` opens the hint."""
     commands = (*hold_lines(unheld), *(call([name], TAKEOVER) for name in names))
     return {"hint": f"{what}{old_settings(unheld)}. Run this, then {LOOK_AGAIN}:", "commands": commands}
 
 
 def _when(source: View) -> str:
-    """Return when a server begins a copy; its delay counts only for syncs without a disk."""
+    """Return when a server will start a full sync; its delay applies only to diskless syncs."""
     if is_held(source):
-        return "once the copy is no longer held"
+        return "once the hold is released"
     delay = number(source.config.get(DELAY, ""))
     return f"within {duration(delay)}" if source.config.get(SYNC) == "yes" else "now"
 
 
 def _emptied(shards: Sequence[_Shard], views: Views) -> Problem:
-    """Return the problem of servers that have started without data, or at the address of a lost primary."""
+    """Return the problem of servers that started empty, whether as themselves or in a primary's place."""
     heirs = [heir_of(shard.best.me.primary or "", views) or shard.best for shard in shards]
     heirs = [shard.best if shard.best.difference else heir for shard, heir in zip(shards, heirs, strict=True)]
     emptied, replicas = [shard.source.name for shard in shards], [heir.name for heir in heirs]
     keys = count(sum(heir.shard_keys or heir.given_away for heir in heirs), "key")
     unheld = _unheld(shards)
-    what = f"{'hold the copies and ' if unheld else ''}promote {join_words(replicas)} at once"
+    what = f"{'put full syncs on hold and ' if unheld else ''}promote {join_words(replicas)} immediately"
     return costs_keys(
         "primary-emptied",
-        f"{clause(emptied, 'has started without its')} data, and {shortened(replicas)}, which still "
-        f"{agree('has', replicas)} {keys}, will copy {it_or_them(emptied)} {_when(shards[0].source)}.",
+        f"{clause(emptied, 'has started without its')} data. {shortened(replicas)}, which still "
+        f"{agree('has', replicas)} {keys}, will sync from {it_or_them(emptied)} {_when(shards[0].source)}.",
         emptied[0],
         replicas[0],
         **promote(replicas, unheld, what),
@@ -136,16 +137,18 @@ def _emptied(shards: Sequence[_Shard], views: Views) -> Problem:
 
 
 def _newer(shards: Sequence[_Shard], remedy: Remedy) -> Problem:
-    """Return the problem of replicas with data that their sources lack.
+    """Return the problem of replicas that have data that their sources lack.
 
-    `redis-cli --cluster fix --cluster-fix-with-unreachable-masters` gives slots away without their keys.
+    `redis-cli --cluster fix --cluster-fix-with-unreachable-masters` reassigns slots without their keys.
     """
     replicas = [replica for shard in shards for replica in shard.at_risk]
     facts = [_facts(replica, shard.source) for shard in shards for replica in shard.at_risk]
     source = shards[0].source
     given_away = replicas[0].given_away and bytes_ahead(replicas[0], source) == inf
-    message = f"{'; '.join(facts[:3])}{f'; and {len(facts) - 3} more replicas' if facts[3:] else ''}"
-    message += f": a full sync will overwrite {agree('its', replicas)} data {_when(source)}."
+    more = count(len(facts) - 3, "more replica")
+    message = f"{'; '.join(facts[:3])}{f'; and {more}' if facts[3:] else ''}"
+    whose = "the replica's" if len(replicas) == 1 else "the replicas'"
+    message += f". A full sync will overwrite {whose} data {_when(source)}."
     if given_away:
         return costs_keys("keys-given-away", message, replicas[0].name, source.name, **remedy)
     return costs_keys("replica-newer", message, replicas[0].name, source.name, **remedy)
@@ -156,7 +159,7 @@ def _facts(replica: View, source: View) -> str:
     missing = max(difference.missing, 0 if difference.complete else replica.shard_keys + replica.given_away)
     facts = [f"{count(missing, 'key')} that {source.name} lacks"] if missing else []
     if difference.changed:
-        facts.append(f"other values than {source.name} for {count(difference.changed, 'key')}")
+        facts.append(f"different values from {source.name} for {count(difference.changed, 'key')}")
     if facts:
         return f"{replica.name} has {' and '.join(facts)}"
     why = difference.refused.removesuffix(".") or f"only {count(difference.compared, 'key')} compared in time"

@@ -1,7 +1,8 @@
-"""Everything that forbids changing these nodes, found before the first change. Pure.
+"""Checks that run before the first change and find everything that forbids changing these nodes. Pure.
 
-All checks run, so that a user sees all problems at once. None can be overridden. Ids that nodes list and the
-topology does not have are refused, since MEET would bring them in. Members that do not answer get a way out.
+All checks run, so that the user sees every problem in one go. None can be overridden. IDs that nodes list but
+the topology does not are refused, because MEET would spread them. Advice for members that do not answer is in
+`absent_nodes`.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from clusterboot.wording import clause, join_words, shortened
 
 
 def node_refusals(topology: Topology, views: Views, away: Iterable[str] = ()) -> tuple[Problem, ...]:
-    """Return every problem of the nodes themselves; `away` are ids of the topology's nodes without a view."""
+    """Return every problem with the nodes themselves; `away` has the IDs of listed nodes without a view."""
     return (
         *_one_server_twice(views),
         *_one_id_twice(views),
@@ -45,10 +46,10 @@ def _databases(views: Views) -> dict[str, int]:
 
 
 def databases_needed(views: Iterable[View]) -> int:
-    """Return the `cluster-databases` that hints name: the largest among these nodes.
+    """Return the `cluster-databases` value that hints recommend: the largest among these nodes.
 
-    Clients may write to a database that is still empty, so a lower value could need another restart. The keys
-    show the least that is needed where CONFIG is refused.
+    Clients may write to a database that is still empty, so a lower value could require another restart. If a
+    node rejects CONFIG, its keys show the minimum that is needed.
     """
     settings = (
         max(number(view.config.get("cluster-databases", "")), view.last_database + 1) for view in views
@@ -57,10 +58,10 @@ def databases_needed(views: Iterable[View]) -> int:
 
 
 def too_few_databases(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
-    """Yield the replicas, now or by `primary_of`, that lack a database in which others have keys.
+    """Refuse current or planned (`primary_of`) replicas that lack a database in which other nodes have keys.
 
-    Such a replica writes these keys over those of the same name in another database, and calls its link up.
-    Free nodes that lack it too are named as well: they may get such keys later.
+    Such a replica writes those keys over keys of the same name in another database, and still reports its
+    link as up. Free nodes that lack the database are also named, because they may receive such keys later.
     """
     last, holder = max(((view.last_database, name) for name, view in views.items()), default=(0, ""))
     short = [name for name, databases in _databases(views).items() if databases <= last]
@@ -73,19 +74,19 @@ def too_few_databases(primary_of: Mapping[str, str], views: Views) -> Iterator[P
         if names:
             yield refusal(
                 "too-few-databases",
-                f"{clause(names, 'lacks')} database {last}, in which {holder} has keys: a replica without it "
-                "mixes them up with others.",
+                f"{clause(names, 'lacks')} database {last}, in which {holder} has keys. A replica without "
+                "that database mixes those keys into another one.",
                 names[0],
                 holder,
-                unless=f"set 'cluster-databases {databases_needed(views.values())}' in the configuration of "
-                f"{join_words(names)}, {first}and start each again",
+                unless=f"on {join_words(names)}, set 'cluster-databases {databases_needed(views.values())}' "
+                f"in the config file, {first}and start the server again",
             )
 
 
 def warnings(views: Views, primary_of: Mapping[str, str], nodes: Iterable[Node] = ()) -> Iterator[Problem]:
-    """Yield the warnings about nodes that may be changed all the same.
+    """Yield the warnings about nodes; none of them forbids a change.
 
-    `primary_of` says which node replicates which, or is to; `nodes` say where their passwords are.
+    `primary_of` maps each current or planned replica to its primary. `nodes` show where the passwords are.
     """
     yield from locked_out_after_failover(primary_of, views, nodes) if _ask_for_passwords(views) else ()
     yield from () if views.fresh else copies_held(views)
@@ -103,17 +104,17 @@ def _mixed_majors(views: Views) -> Iterator[Problem]:
     majors = {(view.kind, view.version.major): name for name, view in views.items() if view.version.major}
     if len(majors) > 1:
         versions = ", ".join(f"{kind} {major} on {name}" for (kind, major), name in sorted(majors.items()))
-        hint = "a replica must not be older than its primary; finish the upgrade soon"
+        hint = "finish the upgrade soon: a replica must not run an older version than its primary"
         yield warning("mixed-versions", f"the nodes run different major versions: {versions}.", hint=hint)
 
 
 def _info_refused(views: Views) -> Iterator[Problem]:
     if names := [name for name, view in views.items() if view.hides_info]:
         message = (
-            f"{clause(names, 'does')} not answer INFO: clusterboot cannot check the version, the memory and "
-            "keys outside of database 0, nor tell one server that is listed twice from a copied nodes.conf."
+            f"{clause(names, 'rejects')} INFO, so clusterboot cannot check the version, memory or keys "
+            "outside database 0, or tell a server that is listed twice from a copied nodes.conf."
         )
-        yield warning("info-refused", message, names[0], hint="allow INFO to the user if possible")
+        yield warning("info-refused", message, names[0], hint="if possible, allow the user to run INFO")
 
 
 def _modules_differ(views: Views) -> Iterator[Problem]:
@@ -123,17 +124,17 @@ def _modules_differ(views: Views) -> Iterator[Problem]:
         newest = max(versions.values())
         if older := [name for name, version in versions.items() if version < newest]:
             message = (
-                f"{clause(older, 'has')} an older version of the module {module} than other nodes: a replica "
-                "ends if it gets data that its module cannot read."
+                f"{clause(older, 'has')} an older version of the module {module} than other nodes. A replica "
+                "exits when it receives data that its module cannot read."
             )
-            upgrade = "finish the upgrade of the module soon, replicas first"
+            upgrade = "finish upgrading the module soon, replicas first"
             yield warning("modules-differ", message, older[0], unless=upgrade)
         if without := [name for name in modules_of if name not in versions]:
             message = (
-                f"{clause(without, 'lacks')} the module {module} of other nodes: a replica that gets its "
-                "data ends, and its keys cannot move there."
+                f"{clause(without, 'lacks')} the module {module}, which other nodes have. Without it, a node "
+                "cannot accept the module's keys, and a replica exits when it receives them."
             )
-            load = "load the module on all nodes (loadmodule in their configuration), and start them again"
+            load = "load the module on all nodes (loadmodule in their config files), and restart them"
             yield warning("modules-differ", message, without[0], unless=load)
 
 
@@ -142,10 +143,10 @@ def _databases_differ(views: Views) -> Iterator[Problem]:
     most = max(databases.values(), default=0)
     if names := [name for name, count in databases.items() if count < most]:
         message = (
-            f"{clause(names, 'has')} fewer databases than other nodes: once clients use these, a replica "
-            "without them mixes up keys."
+            f"{clause(names, 'has')} fewer databases than other nodes. Once clients use the extra databases, "
+            "a replica without them mixes up keys."
         )
-        hint = f"set 'cluster-databases {most}' in the configuration of all nodes"
+        hint = f"set 'cluster-databases {most}' in every node's config file"
         yield warning("databases-differ", message, names[0], hint=hint)
 
 
@@ -153,37 +154,37 @@ def _keys_unchecked(views: Views) -> Iterator[Problem]:
     if unchecked := {name: view.unchecked for name, view in views.items() if view.unchecked}:
         names = list(unchecked)
         message = (
-            f"{shortened(names)} may have keys that the primary lacks, and loses them when it copies it: "
+            f"{shortened(names)} may have keys that the primary lacks, which a full sync would delete: "
             f"{unchecked[names[0]]}"
         )
-        hint = "allow the user of clusterboot to run CLUSTER COUNTKEYSINSLOT and CLUSTER GETKEYSINSLOT"
+        hint = "allow clusterboot's user to run CLUSTER COUNTKEYSINSLOT and CLUSTER GETKEYSINSLOT"
         yield warning("keys-unchecked", message, names[0], hint=hint)
 
 
 def _not_saved(views: Views) -> Iterator[Problem]:
-    # A node that refuses writes because of it is a reason, not a warning (`diagnosis.reasons`).
+    # If the node rejects writes as a result, that is a reason (`diagnosis.reasons`) rather than a warning.
     if names := [name for name, view in views.items() if view.cannot_save and view.writable]:
         message = (
-            f"the last save failed on {shortened(names)} (INFO persistence): the newest data may be in "
-            "memory alone."
+            f"the last save failed on {shortened(names)} (INFO persistence), so the newest data may exist "
+            "only in memory."
         )
-        hint = "look at the log there: the cause is mostly a full disk or missing permissions"
+        hint = "check the server log; the usual cause is a full disk or missing permissions"
         yield warning("not-saved", message, names[0], hint=hint)
 
 
 def _slots_open(views: Views) -> Iterator[Problem]:
-    # Replicas of Valkey also list the open slots of their primaries.
+    # Valkey replicas also list their primary's open slots.
     if names := [view.name for view in views.primaries if view.me.moving]:
         message = (
-            f"{clause(names, 'has')} slots that are being migrated or imported: "
-            f"{shortened(_open_slots(views))}. They are being moved, or that was interrupted."
+            f"{clause(names, 'has')} slots in migrating or importing state: "
+            f"{shortened(_open_slots(views))}. A move is in progress or was interrupted."
         )
-        hint = f"wait until it is done; '{REBALANCE}' finishes what an interrupted run left"
+        hint = f"wait for the move to finish; if it was interrupted, '{REBALANCE}' completes it"
         yield warning("slots-open", message, names[0], hint=hint, kind=Kind.FOR_REBALANCE)
 
 
 def _open_slots(views: Views) -> list[str]:
-    """Return the open slots as "12-14 from a to b", by the marks of both ends."""
+    """Return the open slots as "12-14 from a to b", based on the state of both source and target."""
     moves: dict[tuple[str, str], set[int]] = defaultdict(set)
     for view in views.primaries:
         for slot, other in view.me.migrating:
@@ -197,46 +198,46 @@ def _open_slots(views: Views) -> list[str]:
 
 
 def stale_marks_left(marks: Mapping[str, Slots]) -> Iterator[Problem]:
-    """Yield a warning of replicas with marks that their primaries do not have (`open_slots.stale_marks`)."""
+    """Warn about replicas that list open slots that their primaries do not (`open_slots.stale_marks`)."""
     if marks:
         which = shortened([f"{slots.named} on {name}" for name, slots in marks.items()])
         message = (
-            f"replicas still mark slots as half moved, and their primaries do not: {which}. If such a "
-            "replica takes over, it can send clients to the wrong node."
+            f"replicas still list slots as open, although their primaries do not: {which}. If such a "
+            "replica takes over, it can redirect clients to the wrong node."
         )
-        hint = f"run '{REBALANCE}': it clears these marks"
+        hint = f"run '{REBALANCE}' to clear this state"
         yield warning("slots-open", message, next(iter(marks)), hint=hint, kind=Kind.FOR_REBALANCE)
 
 
-# What the others say of a node that is listed twice follows from that.
+# Whatever other nodes report about a node that is listed twice is only a consequence of that.
 _listed_twice = partial(refusal, urgency=Urgency.CLONE, replaces=frozenset({Exit.NOT_READY}))
 
 
 def _one_server_twice(views: Views) -> Iterator[Problem]:
-    """Refuse one process at two addresses: each start of a server has a new random run_id."""
+    """Refuse one process listed at two addresses; a server gets a new random run_id at every start."""
     for run_id, names in grouped((view.run_id, name) for name, view in views.items()).items():
         if run_id and len(names) > 1:
             message = (
                 f"{shortened(names)} are the same server: one process answers at all of these addresses."
             )
-            hint = "list every server once; behind a load balancer use the servers' own addresses"
+            hint = "list each server only once; if there is a load balancer, use the servers' own addresses"
             yield _listed_twice("same-server", message, names[0], names[1], hint)
 
 
 def _one_id_twice(views: Views) -> Iterator[Problem]:
     for node_id, names in grouped((view.id, name) for name, view in views.items()).items():
-        # One name for each process, where it is known: `same-server` is about one process twice.
+        # Keep one name per process, if its run_id is known: `same-server` covers a process listed twice.
         processes = list({views[name].run_id or name: name for name in reversed(names)}.values())[::-1]
         if len(processes) > 1:
-            # The original has been running for longer, or has more keys. Its address shows nothing: the other
-            # nodes take the latest one for an id.
+            # The original has been running longer, or has more keys. Its address proves nothing, because
+            # other nodes use the latest address that they saw for an ID.
             original = max(processes, key=lambda name: (views[name].uptime, views[name].keys))
             copies = [name for name in processes if name != original]
             loaded = any(views[name].keys for name in copies)
             renew = start_empty(copies) if loaded else f"run CLUSTER RESET HARD on {join_words(copies)}"
             message = (
-                f"{shortened(processes)} have the same node id {node_id}, as after copying nodes.conf or a "
-                "whole data folder."
+                f"{shortened(processes)} have the same node ID {node_id}. This happens when nodes.conf or a "
+                "whole data directory is copied."
             )
             yield _listed_twice(
                 "same-id", message, processes[0], processes[1], "run this again", unless=renew
@@ -244,20 +245,20 @@ def _one_id_twice(views: Views) -> Iterator[Problem]:
 
 
 def _old(topology: Topology, views: Views) -> Iterator[Problem]:
-    """Refuse a bus port other than the default before Redis 4.0, where CLUSTER MEET does not take any."""
+    """Refuse a non-default bus port before Redis 4.0, whose CLUSTER MEET does not accept a bus port."""
     for node in topology.nodes:
         view = views.get(node.name)
         if view and node.bus_port and node.bus_port != node.port + BUS_OFFSET and 0 < view.version.major < 4:
             server = f"{node.name} runs {view.kind} {view.version}"
-            message = f"{server}, which has no other bus port than port + 10000."
-            hint = "take bus_port out of the topology or upgrade the server to 4.0 or later"
+            message = f"{server}, in which the bus port is always port + 10000."
+            hint = "remove bus_port from the topology, or upgrade the server to 4.0 or later"
             yield refusal("bus-port-too-old", message, node.name, hint=hint)
 
 
 def replication_refusals(
     primary_of: Mapping[str, str], views: Views, nodes: Iterable[Node] = ()
 ) -> tuple[Problem, ...]:
-    """Return what keeps replicas from their primaries: a missing masterauth, versions, databases."""
+    """Return the problems that prevent replication: missing masterauth, versions or too few databases."""
     return (
         *(locked_out(primary_of, views, nodes) if _ask_for_passwords(views) else ()),
         *(cannot_follow(primary_of, views) if views.mixed else ()),
@@ -270,9 +271,9 @@ def _ask_for_passwords(views: Views) -> bool:
 
 
 def met_at_loopback(topology: Topology, meets: Iterable[Meet], views: Views) -> tuple[Problem, ...]:
-    """Return a problem for every node to be met at a loopback address though others have real ones.
+    """Return a problem for every node that would be met at a loopback address while others have real ones.
 
-    A node that hears of 127.0.0.1 by gossip takes it for its own host.
+    A node that learns of 127.0.0.1 through gossip assumes that this means its own host.
     """
     hosts = {node.name: meeting_point(node, views[node.name])[0] for node in topology.nodes}
     remote = next((name for name, host in hosts.items() if not is_loopback_address(host)), None)
@@ -281,11 +282,12 @@ def met_at_loopback(topology: Topology, meets: Iterable[Meet], views: Views) -> 
     return tuple(
         refusal(
             "loopback-among-others",
-            f"{meet.peer} would be met at {meet.host}, which only its own host reaches; "
+            f"{meet.peer} would be introduced as {meet.host}, which only its own host can reach, but "
             f"{remote} is at {hosts[remote]}.",
             meet.peer,
             remote,
-            "list it by an address that all nodes reach, or give it cluster-announce-ip and 'announce'",
+            "list it at an address that all nodes can reach, or set cluster-announce-ip and 'announce' "
+            "for it",
         )
         for meet in meets
         if is_loopback_address(meet.host)
@@ -295,10 +297,10 @@ def met_at_loopback(topology: Topology, meets: Iterable[Meet], views: Views) -> 
 def ids_of_away(
     topology: Topology, views: Views, away: Container[str], ip: Callable[[str], str]
 ) -> dict[str, str]:
-    """Return the ids of the nodes in `away`, as the others list them at their addresses.
+    """Return the IDs of the nodes in `away`, found by their addresses in the other nodes' lists.
 
-    `ip` returns the address of a node, as far as its name has one. A single id without a node and without a
-    link belongs to the single node without an id: the others may have it at a former address.
+    `ip` returns a node's address, if its name resolves. If exactly one unmatched, disconnected ID and exactly
+    one node without an ID remain, they belong together: other nodes may still list it at a former address.
     """
     lines = _outsiders(views)
     id_at = {(peer.ip, peer.port): peer.id for peer in lines if peer.ip}
@@ -306,7 +308,7 @@ def ids_of_away(
     for node in topology.nodes:
         if node.name in away:
             node_id = next(filter(None, map(id_at.get, listed_at(node, ip(node.name)))), None)
-            ids[node.name] = node_id or Unlisted(f"?{node.name}")  # no id looks like this
+            ids[node.name] = node_id or Unlisted(f"?{node.name}")  # no real ID looks like this
     free = {peer.id for peer in lines} - set(ids.values())
     unknown = [name for name, node_id in ids.items() if isinstance(node_id, Unlisted)]
     linked = any(peer.connected for peer in lines if peer.id in free)
@@ -318,7 +320,7 @@ def ids_of_away(
 def know_only_members(views: Views, ids: Mapping[str, str]) -> bool:
     """Return whether the nodes in `views` list only each other and the nodes that are away.
 
-    `ids` are those of the nodes that are away, as `ids_of_away` returns them.
+    `ids` has the IDs of the nodes that are away, as returned by `ids_of_away`.
     """
     others = [peer for peer in _outsiders(views) if peer.id not in ids.values()]
     unknown = sum(isinstance(node_id, Unlisted) for node_id in ids.values())

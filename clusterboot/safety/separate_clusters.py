@@ -1,8 +1,8 @@
-"""Groups of nodes that own slots and do not know each other: whether a MEET may join them. Pure.
+"""Decides whether a MEET may join groups of nodes that own slots but do not know each other. Pure.
 
-A MEET leaves one owner to each slot, the one with the highest config epoch; the other deletes its keys of the
-slot (cluster_legacy.c, clusterUpdateSlotsConfigWith). So only groups without a common slot are joined: parts
-of one cluster, half-built or restored from backups.
+After a MEET, each slot has one owner: the node with the highest config epoch. The other node deletes its keys
+in that slot (cluster_legacy.c, clusterUpdateSlotsConfigWith). So groups are joined only if they share no
+slot, like the parts of one cluster that is half built or was restored from backups.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from clusterboot.slots import COUNT, NONE, Slots, union
 from clusterboot.topology import Topology
 from clusterboot.wording import agree, clause, count, it_or_them, join_words, shortened
 
-_ONE_EACH = "give each cluster a topology of its own"
+_ONE_EACH = "give each cluster its own topology"
 
 
 class _Group(NamedTuple):
-    """Nodes that know each other, and own `slots`; `keys` includes those of replicas."""
+    """Nodes that know each other and own `slots`; `keys` includes the replicas' keys."""
 
     names: Sequence[str]
     owners: Sequence[str]
@@ -49,14 +49,14 @@ def _owning_groups(views: Views) -> list[_Group]:
 def split_refusals(
     topology: Topology, views: Views, fresh: Placement, *, rebalance: bool
 ) -> Iterator[Problem]:
-    """Refuse groups that own slots, unless they are one half-built cluster, or with `rebalance` its parts."""
+    """Refuse separate groups that own slots, except a half-built cluster or (with `rebalance`) its parts."""
     groups = _owning_groups(views)
     if len(groups) < 2 or (rebalance and not any(_overlapping(groups))):
         return
     with_keys = [cluster for cluster in groups if cluster.keys]
-    # `strangers` reports lost nodes that are not to leave yet, and which nodes have their data.
+    # `strangers` reports lost nodes that are not yet under `retire`, and which nodes have their data.
     heirs = {backup.name for lost, backup in backups(views).items() if lost not in topology.gone}
-    # Without any key, the largest group that serves all slots is the cluster.
+    # If no group has keys, the largest group that serves all slots is the cluster.
     largest, second = sorted(groups, key=lambda cluster: cluster.size, reverse=True)[:2]
     serves = len(largest.slots) == COUNT and largest.size > second.size
     main = with_keys[0] if with_keys else largest if serves else None
@@ -66,7 +66,7 @@ def split_refusals(
     if strays := [stray for stray in groups if not stray.keys and stray is not main]:
         yield _strays(main, strays, views)
     if pairs := [*_overlapping(with_keys)]:
-        # `up --rebalance` joins copies only once no other groups overlap.
+        # `up --rebalance` joins nodes with duplicated keys only once no other groups overlap.
         distinct = [pair for pair in pairs if not any(views[group.names[0]].copy_of for group in pair)]
         merge = _merge(topology, with_keys, views)
         yield (None if distinct else _copies(views)) or _both_have_keys(distinct or pairs, views, merge)
@@ -75,9 +75,9 @@ def split_refusals(
 
 
 def without_copies(views: Views) -> tuple[Views, tuple[DropSlots, ...]]:
-    """Return the views once nodes that have a copy of another one's keys have given up its slots; the steps.
+    """Return the views after nodes with a copy of another node's keys drop their slots, and the steps for it.
 
-    With the others, such a node has keys and no slots: what only it has is brought to the owner then.
+    Such a node then joins with keys but no slots, and the keys that only it has are moved to the owner.
     """
     copies = {name: view for name, view in views.items() if view.copy_of}
     freed = {name: replace(view, peers=(view.me._replace(slots=NONE),)) for name, view in copies.items()}
@@ -90,9 +90,9 @@ def _keys(views: Views, names: Sequence[str]) -> int:
 
 
 def _overlapping(groups: Sequence[_Group]) -> Iterator[tuple[_Group, _Group]]:
-    """Yield every group that owns a slot of an earlier one, after the first such one.
+    """Yield (earlier, later) for every group that shares a slot with an earlier one, using the first match.
 
-    Not every pair: 100 nodes that were started with one dump have 4,950, of thousands of ranges each.
+    Not every pair: 100 nodes started from one dump make 4,950 pairs, each with thousands of ranges.
     """
     if len(union(owners.slots for owners in groups)) == sum(len(owners.slots) for owners in groups):
         return
@@ -103,9 +103,9 @@ def _overlapping(groups: Sequence[_Group]) -> Iterator[tuple[_Group, _Group]]:
 
 
 def outranked_owners(views: Views) -> Iterator[Problem]:
-    """Refuse to join parts of a cluster if a node would lose slots: others list a higher epoch for them.
+    """Refuse to join parts of a cluster if a node would lose slots that others list with a higher epoch.
 
-    A node that is alone with epoch 0 gets a higher one before (`plan`).
+    A lone node with epoch 0 is given a higher epoch first (`plan.steps`).
     """
     groups = _owning_groups(views)
     if len(groups) < 2 or any(_overlapping(groups)):
@@ -119,32 +119,34 @@ def outranked_owners(views: Views) -> Iterator[Problem]:
                 listers = list(views.lines_about(line.id))
                 yield refusal(
                     "slots-held",
-                    f"{clause(listers, 'lists')} the {taken.named} of {name} as those of {line.id}: {name} "
-                    "would lose them, and its keys.",
+                    f"{clause(listers, 'lists')} node {line.id} as the owner of {taken.named}, which {name} "
+                    f"owns. {name} would lose these slots and their keys.",
                     listers[0],
                     name,
-                    "let them forget it:",
+                    "make the cluster forget that node:",
                     commands=(call(listers, f"CLUSTER FORGET {line.id}"), REBALANCE),
                 )
 
 
 def _left_over(topology: Topology, views: Views, fresh: Placement, groups: list[_Group]) -> Iterator[Problem]:
-    """Refuse slots that fresh nodes would not have there, or that two groups own; no node has keys."""
-    hint = f"{_ONE_EACH}; if this is left over from another attempt, '{DOWN} --reset --yes' empties the nodes"
+    """Refuse slots that differ from a fresh layout, or that two groups own; no node has keys here."""
+    hint = (
+        f"{_ONE_EACH}. If this is left over from an earlier attempt, '{DOWN} --reset --yes' empties the nodes"
+    )
     for cluster in groups if topology.slots == "auto" else ():
         for name in cluster.owners:
-            # A node that is to leave gets no slots.
+            # A retiring node gets no slots.
             if extra := views[name].me.slots - (fresh.spots[name].slots if name in fresh.spots else NONE):
                 others = [other.owners[0] for other in groups if other is not cluster]
                 message = (
-                    f"{name} already owns the {extra.named}, which this topology does not give it, and it "
-                    f"does not know {shortened(others)}: two clusters would be merged."
+                    f"{name} does not know {shortened(others)} and already owns {extra.named}, which this "
+                    "topology does not assign to it. Two clusters would be merged."
                 )
                 yield refusal("two-clusters", message, name, hint=hint)
     for pair in _overlapping(groups):
         owner, peer, shared = _owners(*pair, views)
         message = (
-            f"{owner} and {peer} do not know each other and both own the {shared.named}: two clusters would "
+            f"{owner} and {peer} do not know each other, and both own {shared.named}. Two clusters would "
             "be merged."
         )
         yield refusal("slots-overlap", message, owner, peer, hint)
@@ -153,15 +155,15 @@ def _left_over(topology: Topology, views: Views, fresh: Placement, groups: list[
 def _strays(main: _Group, strays: Sequence[_Group], views: Views) -> Problem:
     names = [name for stray in strays for name in stray.names]
     holder = next((name for name in main.names if views[name].keys), main.owners[0])
-    hint = f"take {it_or_them(names)} out of 'nodes'"
-    # Nodes that know others outside the topology may belong to a cluster that serves.
+    hint = f"remove {it_or_them(names)} from 'nodes'"
+    # Nodes that know nodes outside the topology may belong to a live cluster.
     if all(peer.id in views.names for name in names for peer in views[name].peers):
         reset = f"run CLUSTER RESET HARD on {join_words(names)}, which {agree('has', names)} no keys"
         hint = f"{reset}, then run this again; or {hint}"
     return refusal(
         "two-clusters-with-keys" if main.keys else "two-clusters",
-        f"{clause(names, 'owns')} the {union(stray.slots for stray in strays).named} without any key, and "
-        f"{agree('does', names)} not know the cluster of {holder}, which "
+        f"{clause(names, 'owns')} {union(stray.slots for stray in strays).named} but {agree('has', names)} "
+        f"no keys, and {agree('does', names)} not know the cluster of {holder}, which "
         f"{'has keys' if main.keys else 'serves all slots'}.",
         holder,
         hint=hint,
@@ -169,27 +171,27 @@ def _strays(main: _Group, strays: Sequence[_Group], views: Views) -> Problem:
 
 
 def _copies(views: Views) -> Problem | None:
-    """Return the problem that nodes which know no other have the keys of another one, if that is so."""
+    """Return the problem of lone nodes that have a copy of another node's keys, or None."""
     copies = {name: view.copy_of for name, view in views.items() if view.copy_of}
     if not copies:
         return None
     keys = {name: count(view.keys, "key") for name, view in views.items()}
-    pairs = [f"{name} ({keys[name]}) has keys of {owner} ({keys[owner]})" for name, owner in copies.items()]
+    pairs = [f"{name} ({keys[name]}) has keys from {owner} ({keys[owner]})" for name, owner in copies.items()]
     first, originals = next(iter(copies)), list(dict.fromkeys(copies.values()))
     return refusal(
         "slots-overlap",
-        f"some keys are on two separate nodes, as after the loss of nodes.conf: {shortened(pairs)}.",
+        f"some keys exist on two separate nodes, as happens when nodes.conf is lost: {shortened(pairs)}.",
         first,
         copies[first],
-        f"join them: {join_words(originals)} {agree('keeps its', originals)} keys, and "
-        f"{agree('gets', originals)} what only the others have; where two values differ, the other "
-        "node's goes into a file:",
+        f"join the nodes. {join_words(originals)} {agree('keeps its', originals)} keys and "
+        f"{agree('receives', originals)} those that only the other nodes have. If two values differ, the "
+        "other node's value is saved to a file:",
         commands=(REBALANCE,),
     )
 
 
 def _owners(first: _Group, second: _Group, views: Views) -> tuple[str, str, Slots]:
-    """Return a node of each group that owns slots of the other one, and all slots that both groups own."""
+    """Return one node from each group that owns a shared slot, and all slots that both groups own."""
     shared = first.slots & second.slots
     owner, peer = (
         next(name for name in cluster.owners if views[name].me.slots & shared) for cluster in (first, second)
@@ -205,14 +207,14 @@ def _both_have_keys(pairs: Sequence[tuple[_Group, _Group]], views: Views, merge:
     lone = {
         group.names[0]: views[group.names[0]] for group in smaller if len(views[group.names[0]].peers) == 1
     }
-    # Only a person knows whose keys they are.
+    # Only the operator knows which cluster these keys belong to.
     names, keys = [*lone], count(sum(view.keys for view in lone.values()), "key")
     nodes = join_words(names)
     remedy: Remedy = {
-        "unless": f"if the {keys} of {nodes} belong to another cluster, take {it_or_them(names)} out of "
-        "'nodes' and stop here",
-        "hint": f"let {nodes} give up {agree('its', names)} slots and join: every key is kept, and where two "
-        "values differ, the cluster's stays and the other goes into a file:",
+        "unless": f"if the data on {nodes} ({keys}) belongs to another cluster, remove {nodes} "
+        "from 'nodes' and stop here",
+        "hint": f"make {nodes} give up {agree('its', names)} slots and join the cluster. Every key is kept. "
+        "If two values differ, the cluster keeps its own, and the other is saved to a file:",
         "commands": (*(call([name], _give_up_slots(view)) for name, view in lone.items()), REBALANCE),
     }
     return _one_loses(owner, peer, shared, remedy)
@@ -226,21 +228,21 @@ def _give_up_slots(view: View) -> str:
 
 def _one_loses(owner: str, peer: str, shared: Slots, remedy: Remedy) -> Problem:
     message = (
-        f"{owner} and {peer} do not know each other, and both have keys and own the {shared.named}: one of "
+        f"{owner} and {peer} do not know each other, but both own {shared.named} and have keys. One of "
         "them would lose its keys."
     )
     return refusal("slots-overlap", message, owner, peer, **remedy)
 
 
 def _take_out(names: Sequence[str]) -> Remedy:
-    return {"hint": f"take {join_words(names)} out of 'nodes': each cluster needs a topology of its own"}
+    return {"hint": f"remove {join_words(names)} from 'nodes', because each cluster needs its own topology"}
 
 
 def _merge(topology: Topology, clusters: Sequence[_Group], views: Views) -> Remedy | None:
-    """Return how `restore` copies all other clusters into the largest one that can read their keys.
+    """Return how to copy all other clusters, with `restore`, into the largest one that can read their keys.
 
-    None where it would refuse: it needs clusters that serve all slots. The copy is not among the `commands`,
-    which scripts may run: only a person knows whether the clusters are meant to be merged.
+    Returns None if `restore` would refuse: it needs clusters that serve all slots. The restore is not among
+    the `commands`, which scripts may run, because only the operator knows whether a merge is intended.
     """
     if any(len(union(peer.slots for peer in views[group.owners[0]].peers)) < COUNT for group in clusters):
         return None
@@ -253,7 +255,7 @@ def _merge(topology: Topology, clusters: Sequence[_Group], views: Views) -> Reme
     members = [name for group in sources for name in group.names]
     hint = f"{_take_out(members)['hint']}. To merge the clusters, do that first, then "
     arguments = [nodes[group.owners[0]].address for group in sources]
-    # An address as a source has neither a login nor TLS.
+    # A source given as a plain address has neither a login nor TLS.
     if topology.tls or any(nodes[name].auth or views[name].config.get("requirepass") for name in members):
         arguments = [f"source-{number}.yaml" for number, _ in enumerate(sources, 1)]
         files = [
@@ -261,20 +263,20 @@ def _merge(topology: Topology, clusters: Sequence[_Group], views: Views) -> Reme
             for group, file in zip(sources, arguments, strict=True)
         ]
         hint += f"list {'; '.join(files)}, with the 'auth' and 'tls' that they need, and "
-    hint += f"copy the keys into the cluster of {target.owners[0]}, which keeps its value if both have a key:"
+    hint += f"copy the keys into the cluster of {target.owners[0]} (if both have a key, it keeps its value):"
     return {"hint": hint, "extra_lines": tuple(map(restore, arguments))}
 
 
 def _reads_all(target: _Group, clusters: Sequence[_Group], views: Views) -> bool:
-    """Return whether each node of `target` can read the keys of all other clusters."""
+    """Return whether every node in `target` can read the keys of all other clusters."""
     written = {format_of(views[name]) for group in clusters if group is not target for name in group.owners}
     return all(reads(sent, format_of(views[name])) for sent in written for name in target.names)
 
 
 def _served_outside(parts: Sequence[_Group], views: Views) -> Problem | None:
-    """Return the problem that a living node outside the topology has the slots of one of `parts`, if any.
+    """Return the problem that a live node outside the topology owns slots of one of the `parts`, or None.
 
-    So it is after starting a node with the backup of one that has come back.
+    This happens when a node is started from the backup of a node that has since come back.
     """
     peers = {peer.id: peer for part in parts for peer in views[part.names[0]].peers if peer.connected}
     for peer in peers.values():
@@ -292,8 +294,8 @@ def _parts(parts: Sequence[_Group], views: Views) -> Problem:
         f"{holder} has {count(views[holder].keys, 'key')} and does not know {shortened(others)}, which "
         f"{agree('has', others)} keys in other slots.",
         holder,
-        hint=f"run '{REBALANCE}': no slot has two owners, so all keys stay",
-        unless="make sure that they are parts of one cluster, as after restoring its backups, and if not, "
-        f"{_ONE_EACH}",
+        hint=f"run '{REBALANCE}'. No slot has two owners, so all keys are kept",
+        unless="make sure that these nodes belong to one cluster (for example, restored from its backups). "
+        f"If they do not, {_ONE_EACH}",
         commands=(REBALANCE,),
     )

@@ -45,10 +45,8 @@ _UNPLAYABLE = {
 _SERVER = re.compile(r"[\w.]+:\d{4,5}")
 _COMMAND = re.compile(r"(clusterboot|redis-cli|REDISCLI_AUTH=)")
 # There is no backup, all nodes of a cluster are in its file, and each start has cluster-enabled yes.
-_NOTHING_TO_DO = re.compile(
-    r"(if|add|run this again in) .*stop here|make sure that|set 'cluster-enabled yes'|correct what"
-)
-_URGENT = re.compile(r"in seconds|within \d+ s\.|now\.|no longer held")
+_NOTHING_TO_DO = re.compile(r"if .*stop here|make sure that|set 'cluster-enabled yes'|correct what")
+_URGENT = re.compile(r"in seconds|within \d+ s\.|now\.|once the hold is released")
 
 
 class Advice(NamedTuple):
@@ -250,11 +248,11 @@ class Person:
             cut = any(index in world.cut and world.runs(index) for index in named) or "between" in sentence
             world.heal() if cut else None
             return cut and stop
-        if re.match(r"(if .* data of a cluster, |then )?start .* with (its|their) data", sentence):
-            older = "Redis 6.2 without the last" in sentence and self.servers.kind == "redis62"
+        if re.match(r"(if .* data from a cluster, |then )?start .* with (its|their) data", sentence):
+            older = "Redis 6.2, omit the last" in sentence and self.servers.kind == "redis62"
             self.options = below.split()[: -2 if older else None]
             self.start(index for index in named if index not in world.lost_disks)
-        elif "its log says why" in sentence:
+        elif "exits right after it starts" in sentence:
             broken = [index for index in self.tried if index in world.repairs]
             for index in broken:
                 world.repairs.pop(index)()
@@ -264,7 +262,7 @@ class Person:
             for index in (dead := [index for index in named if not world.runs(index)]):
                 world.lose(index)
             self.start(dead)
-        elif sentence.startswith("if any of them is running now"):
+        elif sentence.startswith("if any of these servers is now running"):
             return self.started
         elif sentence.startswith("delete nodes.conf"):
             for index in (index for index in named if not world.runs(index)):
@@ -282,7 +280,7 @@ class Person:
             self.think()
             self.type(command)
             wait_until(lambda: "SHUTDOWN" not in command or not any(map(self.world.runs, named)), "stopped")
-        elif re.match(r"(only if it stays stuck, )?kill |make sure that .* off", sentence):
+        elif re.match(r"(only if .* stuck, )?kill |make sure that .* (off|stopped)", sentence):
             for index in named:
                 self.servers.kill(index)
         elif sentence == "wait a minute":
