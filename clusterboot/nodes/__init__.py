@@ -1,1 +1,1 @@
-"""What do the nodes say? Their replies become views, and what follows from these alone. Pure."""
+"""What do the nodes say? Turns their replies into views, and draws conclusions from the views alone. Pure."""

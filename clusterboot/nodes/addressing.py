@@ -1,10 +1,10 @@
-"""The address at which other nodes reach a node, and addresses that cannot be right. Pure.
+"""Finds the address at which other nodes reach a node, and detects addresses that cannot be right. Pure.
 
-What a node announces soon replaces the address at which it was met (cluster_legacy.c,
-nodeUpdateAddressIfNeeded), so MEET cannot enforce another address from the topology.
+A node's announced address soon replaces the address at which it was met (cluster_legacy.c,
+nodeUpdateAddressIfNeeded), so MEET cannot enforce a different address from the topology.
 
-MOVED and CLUSTER SLOTS send clients to announced addresses, and replicas look for their primary there. Nodes
-that announce the same address, or port 0, still see each other, as long as each has its own bus port.
+MOVED and CLUSTER SLOTS direct clients to announced addresses, and replicas use them to find their primary.
+Nodes that announce the same address, or port 0, still see each other as long as their bus ports differ.
 """
 
 from __future__ import annotations
@@ -23,25 +23,25 @@ from clusterboot.wording import agree, clause, join_words, shortened
 
 _CLIENT_IP, _HOSTNAME = "cluster-announce-client-ipv4", "cluster-announce-hostname"
 _ENDPOINT_TYPE = "cluster-preferred-endpoint-type"
-_PERSIST = "and write it into the configuration files; then run this again"
-PUBLISH = "publish the bus ports too, each as client port + 10000"
-_ANNOUNCE_OWN = f"let each node announce its own, {_PERSIST}"
+_PERSIST = "and make the same change in the config files, then run this again"
+PUBLISH = "also publish the bus ports, each as client port + 10000"
+_ANNOUNCE_OWN = f"make each node announce its own address, {_PERSIST}"
 
 IP, PORT, BUS_PORT = "cluster-announce-ip", "cluster-announce-port", "cluster-announce-bus-port"
 
 
 def meeting_point(node: Node, view: View | None) -> tuple[str, int, int | None]:
-    """Return host, port and bus port (None: the default) at which other nodes are to meet `node`.
+    """Return the host, port and bus port (None for the default) at which other nodes should meet `node`.
 
-    The announcement in the topology comes first, then the topology's own values, then what the node says. A
-    node dialled at a loopback address is met at the address in its own line, if that is not loopback: after
-    a restart at another loopback address its own line still has the old one. The host is a name where a node
-    or the topology announces a name, until `resolve_announced` has put its address into the topology.
+    The topology's `announce` takes precedence, then the topology's other values, then what the node reports.
+    A node reached at a loopback address is met at the address in its own line, unless that is also loopback:
+    after a restart at another loopback address, its own line still has the old one. If the node or the
+    topology announces a hostname, the host is that name until `resolve_announced` has resolved it.
     """
     host, port, bus_port = node.host, node.port, node.bus_port
     if view is not None:
         host = view.config.get(IP) or view.ip
-        # Where CONFIG is refused, an address that a node has before it knows another node is announced.
+        # If CONFIG is refused: a node that has an address before it knows any other node is announcing it.
         announces = IP not in view.config and len(view.peers) == 1
         own = "" if view.shows_client_address(view.ip) else view.me.ip
         if own and (announces or (is_loopback_address(host) and not is_loopback_address(own))):
@@ -56,7 +56,7 @@ def meeting_point(node: Node, view: View | None) -> tuple[str, int, int | None]:
 
 
 def listed_at(node: Node, ip: str | None) -> tuple[tuple[str, int], ...]:
-    """Return where others may list a node that does not answer; `ip` is the address of its host, if known."""
+    """Return the addresses at which others may list a node that does not answer; `ip` is its IP, if known."""
     hosts = [(node.host, node.port), (ip or node.host, node.port)]
     if node.announce is not None:
         hosts.append((node.announce.host, node.announce.port or node.port))
@@ -64,7 +64,7 @@ def listed_at(node: Node, ip: str | None) -> tuple[tuple[str, int], ...]:
 
 
 def contradictions(topology: Topology, views: Views) -> Iterator[Problem]:
-    """Yield a problem for every node that announces something else, or has another bus port."""
+    """Yield a problem for every node whose announced address or bus port contradicts the topology."""
     for node in topology.nodes:
         view = views.get(node.name)
         if view is not None and node.announce is not None:
@@ -77,7 +77,7 @@ def _other_announcement(node: Node, announce: Announce, view: View) -> Iterator[
     expected = {IP: announce.host, PORT: announce.port, BUS_PORT: announce.bus_port or node.bus_port}
     announced = announcement(view)
     if announced[IP] == "" and _same(view.ip, announce.host):
-        del announced[IP]  # the others take the address that its packets come from
+        del announced[IP]  # other nodes use the source address of its packets
     wrong = {
         setting: value
         for setting, value in announced.items()
@@ -89,10 +89,10 @@ def _other_announcement(node: Node, announce: Announce, view: View) -> Iterator[
         settings = {_name_at(setting, view): expected[setting] for setting in wrong}
         yield refusal(
             "announce-contradiction",
-            f"{node.name} announces {announces}, the topology says {says}: what the node announces wins.",
+            f"{node.name} announces {announces}, but the topology says {says}. The node's setting wins.",
             node.name,
-            hint=f"let {node.name} announce that, also in its configuration file, or correct 'announce' in "
-            "the topology",
+            hint=f"make {node.name} announce the topology's address (also in its config file), or correct "
+            "'announce' in the topology",
             commands=configure({node.name: settings}),
         )
 
@@ -100,8 +100,8 @@ def _other_announcement(node: Node, announce: Announce, view: View) -> Iterator[
 def announcement(view: View) -> dict[str, str | None]:
     """Return what a node announces, by setting: "" for nothing, None if unknown.
 
-    Its own line has the ports that it announces or really has. The address there may come from other nodes,
-    so only CONFIG is certain.
+    Its own line shows the announced ports, or else the real ones. The address in that line may come from
+    other nodes, so only CONFIG is reliable.
     """
     values = {IP: view.config.get(IP)}
     for setting, actual in ((PORT, view.me.port), (BUS_PORT, view.me.bus_port)):
@@ -111,14 +111,14 @@ def announcement(view: View) -> dict[str, str | None]:
 
 
 def _name_at(setting: str, view: View) -> str:
-    """Return the name of `setting` at a node: the port for clients with TLS has its own setting."""
+    """Return the name of `setting` on a node: the TLS client port has a separate setting."""
     clients = view.config.get("tls-port", "0") != "0" and view.me.port == port(view, tls=True)
     tls = clients or view.config.get("tls-cluster") == "yes"
     return "cluster-announce-tls-port" if tls and setting == PORT else setting
 
 
 def _same(value: str, other: str) -> bool:
-    """Whether two values may be the same; a name may stand for any address: nodes resolve it themselves."""
+    """Whether two values may be the same. A hostname may match any address, since the nodes resolve it."""
     from ipaddress import ip_address
 
     if value == other or not (value and other):
@@ -129,21 +129,21 @@ def _same(value: str, other: str) -> bool:
 
 
 def _other_bus_port(node: Node, wanted: int, view: View) -> Problem:
-    instead = f", or set cluster-port {wanted} in its configuration, run 'SHUTDOWN SAVE' and start it again"
-    # cluster-port came with Redis 7.0; Valkey always had it.
+    instead = f", or set cluster-port {wanted} in the config file, run 'SHUTDOWN SAVE' and restart the node"
+    # cluster-port was added in Redis 7.0; Valkey has always had it.
     if view.kind == "redis" and 0 < view.version.major < 7:
         default = node.port + BUS_OFFSET
-        instead = f": before Redis 7.0 the bus port is always port + 10000, here {default}"
-    message = f"{node.name} has its cluster bus at port {view.me.bus_port}, the topology says {wanted}."
-    hint = f"take bus_port out of the topology{instead}"
+        instead = f". Before Redis 7.0, the bus port is always port + 10000, in this case {default}"
+    message = f"{node.name} uses bus port {view.me.bus_port}, but the topology says {wanted}."
+    hint = f"remove bus_port from the topology{instead}"
     return refusal("bus-port-contradiction", message, node.name, hint=hint)
 
 
 class _Place(NamedTuple):
-    """Where others look for a node, and the setting that gives it another place than other nodes have.
+    """An address at which others look for a node, and the setting that can make that address unique.
 
-    Without an announced address `hosts` are the one that clusterboot reached and the one in its own line:
-    behind NAT nodes may share the first, and after a move the second is outdated.
+    If no address is announced, `hosts` are the one that clusterboot reached and the one in the node's own
+    line. Behind NAT, nodes may share the first; after a change of address, the second is outdated.
     """
 
     setting: str
@@ -152,16 +152,16 @@ class _Place(NamedTuple):
 
 
 def unusable_announcements(topology: Topology, views: Views) -> Iterator[Problem]:
-    """Yield a problem for nodes that announce the same address, no port, or no host name if they need one."""
+    """Yield a problem for nodes that announce the same address, no port, or no hostname if one is needed."""
     nodes = [node for node in topology.nodes if node.name in views]
     yield from _shared_places(nodes, views)
     if portless := [node for node in nodes if _lacks_port(views[node.name])]:
         names = [node.name for node in portless]
         yield refusal(
             "announce-unusable",
-            f"{clause(names, 'tells')} clients and other nodes port 0, where nobody reaches "
-            f"{agree('it', names)}: {agree('it has', names)} a port for TLS alone, and before Redis 7.2 that "
-            "counts only with tls-cluster.",
+            f"{clause(names, 'announces')} port 0, which clients and other nodes cannot reach. "
+            f"{agree('it has', names).capitalize()} only a TLS port, and before Redis 7.2 that port is "
+            "announced only with tls-cluster.",
             names[0],
             hint=_ANNOUNCE_OWN,
             commands=configure({node.name: {PORT: node.port} for node in portless}),
@@ -170,10 +170,10 @@ def unusable_announcements(topology: Topology, views: Views) -> Iterator[Problem
     if by_name and (nameless := [node.name for node in nodes if not views[node.name].me.hostname]):
         yield refusal(
             "announce-unusable",
-            f"{clause(by_name, 'sends')} clients to host names ({_ENDPOINT_TYPE}), and "
-            f"{clause(nameless, 'has')} none: clients get a question mark.",
+            f"{clause(by_name, 'redirects')} clients to hostnames ({_ENDPOINT_TYPE}), but "
+            f"{clause(nameless, 'has')} no hostname, so clients get a question mark instead.",
             nameless[0],
-            hint=f"let {join_words(by_name)} send clients to addresses, or set {_HOSTNAME} on "
+            hint=f"make {join_words(by_name)} redirect clients to IP addresses, or set {_HOSTNAME} on "
             f"{join_words(nameless)}, {_PERSIST}",
             commands=(call(by_name, f"CONFIG SET {_ENDPOINT_TYPE} ip"),),
         )
@@ -204,7 +204,7 @@ def _shared_places(nodes: Iterable[Node], views: Views) -> Iterator[Problem]:
     for node in nodes:
         view = views[node.name]
         for place in _places(node, view):
-            # A process or an id that is listed twice is another problem.
+            # A process or an ID that is listed twice is a separate problem.
             at[place].setdefault(view.run_id or view.id, node)
     shared = grouped(
         (tuple(sharers.values()), place)
@@ -216,8 +216,8 @@ def _shared_places(nodes: Iterable[Node], views: Views) -> Iterator[Problem]:
         what = "bus address" if place.setting == BUS_PORT else "address"
         yield refusal(
             "announce-unusable",
-            f"{shortened(names)} tell clients and other nodes the same {what}, "
-            f"{Endpoint(place.hosts[0], place.port)}: only one of them can be there.",
+            f"{shortened(names)} announce the same {what}, "
+            f"{Endpoint(place.hosts[0], place.port)}, but only one of them can be reached there.",
             names[0],
             names[1],
             **_remedy(sharers, [place.setting for place in places], views),
@@ -225,29 +225,29 @@ def _shared_places(nodes: Iterable[Node], views: Views) -> Iterator[Problem]:
 
 
 def _remedy(nodes: Sequence[Node], settings: Sequence[str], views: Views) -> dict[str, Any]:
-    """Return, as fields of a problem, how each of `nodes` gets an address of its own."""
+    """Return how to give each of `nodes` its own address, as fields of a problem."""
     view = views[nodes[-1].name]
     ips = {node.name: {IP: views[node.name].ip} for node in nodes}
     if settings[0] == _HOSTNAME:
-        hint = f"give each node a {_HOSTNAME} of its own, or let them send clients to addresses, {_PERSIST}"
+        hint = f"give each node its own {_HOSTNAME}, or redirect clients to IP addresses, {_PERSIST}"
         return {"hint": hint, "commands": (call(ips, f"CONFIG SET {_ENDPOINT_TYPE} ip"),)}
     if settings[0] == _CLIENT_IP:
-        return {"hint": f"give each node a {_CLIENT_IP} or a client port of its own, {_PERSIST}"}
+        return {"hint": f"give each node its own {_CLIENT_IP} or its own client port, {_PERSIST}"}
     if view.config.get(IP) and len({views[name].ip for name in ips}) == len(nodes):
         return {"hint": _ANNOUNCE_OWN, "commands": configure(ips)}
     announced = {node.name: _announced(node, settings, views) for node in nodes}
     if any(announced.values()):
         return {"hint": _ANNOUNCE_OWN, "commands": configure(announced)}
     if not is_loopback_address(view.ip):
-        # Published ports, as those of containers.
+        # Published ports, such as a container's.
         commands = configure({node.name: {**ips[node.name], **_ports(node)} for node in nodes})
         return {"hint": _ANNOUNCE_OWN, "commands": commands, "unless": PUBLISH}
-    hint = f"set {IP} on each node to an address where the other nodes and clients reach it, and with "
-    return {"hint": f"{hint}published ports {PORT} and {BUS_PORT} too, {_PERSIST}"}
+    hint = f"set {IP} on each node to an address that other nodes and clients can reach (with "
+    return {"hint": f"{hint}published ports, also set {PORT} and {BUS_PORT}), {_PERSIST}"}
 
 
 def _announced(node: Node, settings: Sequence[str], views: Views) -> dict[str, int]:
-    """Return the right values of the `settings` that a node announces."""
+    """Return the correct values for those `settings` that a node announces."""
     view = views[node.name]
     ports = {_name_at(setting, view): port for setting, port in _ports(node).items() if setting in settings}
     return {name: port for name, port in ports.items() if view.config.get(name, "0") != "0"}
@@ -258,13 +258,13 @@ def _ports(node: Node) -> dict[str, int]:
 
 
 def _prefers_names(view: View) -> bool:
-    """Whether a node sends clients to host names instead of addresses (since Redis 7.0)."""
+    """Whether a node redirects clients to hostnames instead of IP addresses (since Redis 7.0)."""
     return view.config.get(_ENDPOINT_TYPE) == "hostname"
 
 
 def _lacks_port(view: View) -> bool:
-    """Whether a node tells others port 0: before Redis 7.2 with `port 0` and a bus without TLS.
+    """Whether a node announces port 0, as it does before Redis 7.2 with `port 0` and no TLS on the bus.
 
-    Its own line keeps the 0 when tls-cluster is switched on later.
+    Its own line still shows 0 if tls-cluster is turned on later.
     """
     return not view.me.port and view.config.get("tls-cluster") != "yes" and announcement(view)[PORT] is None

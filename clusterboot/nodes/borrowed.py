@@ -1,23 +1,23 @@
-"""Settings that a run lowers or holds on nodes, and the mark in which a node keeps its own values. Pure.
+"""Settings that a run lowers or holds on nodes, and the mark that stores a node's original values. Pure.
 
-While a cluster forms, the boost lowers timers. Gossip waits for cluster-node-timeout. A first sync waits for
-the primary's repl-diskless-sync-delay, and on Valkey 9 for the replica's once-a-second cron, unless it loads
-from the socket (repl-diskless-load). While timeouts are low elections are off: a node that stalls briefly
-would count as failed.
+While a cluster forms, the boost lowers timers. Gossip depends on cluster-node-timeout. A first sync waits for
+the primary's repl-diskless-sync-delay. On Valkey 9 it also waits for the replica's once-a-second cron, unless
+the replica loads from the socket (repl-diskless-load). Elections are off while timeouts are low, because a
+node that stalls briefly would count as failed.
 
-On a cluster that serves, only a new primary has low timers, while it joins (`loop/new_primaries`). Four more
-settings are held:
-    elections off    on a replica that is sent to another shard, until its sync is done: what it holds until
-                     then is the old shard's (cluster-replica-no-failover, since Redis 5.0)
-    migration off    on a primary that loses its last slot, and its replicas: they would become replicas of
-                     the last taker, with a full sync each (cluster-allow-replica-migration, since Redis 6.2)
+In a live cluster, only a new primary has low timers, and only while it joins (`loop/new_primaries`). Four
+more settings are held:
+    elections off    on a replica that moves to another shard, until its sync is done, because until then it
+                     has the old shard's data (cluster-replica-no-failover, since Redis 5.0)
+    migration off    on a primary that loses its last slot, and on its replicas: otherwise each would start a
+                     full sync from that slot's target (cluster-allow-replica-migration, since Redis 6.2)
     load counted     on all primaries with slots, for a minute (cluster-slot-stats-enabled, since Redis 8.2
                      and Valkey 8.0)
-    short job log    on the source of a large move by jobs of Valkey 9: it goes through its list of ended jobs
-                     for each key that it deletes (cluster-slot-migration-log-max-len)
+    short job log    on the source of a large atomic move on Valkey 9, which walks its list of finished jobs
+                     for every key that it deletes (cluster-slot-migration-log-max-len)
 
-A node's own values are packed into one number, the mark, which is set as its cluster-migration-barrier: any
-later run on any machine can restore them. The only effect of such a high barrier is that no replica migrates.
+A node's original values are packed into one number, the mark, which is set as its cluster-migration-barrier.
+So any later run, on any machine, can restore them. Such a high barrier only prevents replica migration.
 """
 
 from __future__ import annotations
@@ -38,35 +38,35 @@ MIGRATION = "cluster-allow-replica-migration"
 COUNTING = "cluster-slot-stats-enabled"
 JOB_LOG = "cluster-slot-migration-log-max-len"
 
-# Set in this order, restored in reverse, where a server cannot set all in one step: a node never has a low
-# timeout without the mark or with elections on.
+# If a server cannot set them all in one step, they are set in this order and restored in reverse, so that a
+# node never has a low timeout without the mark or with elections on.
 SETTINGS = (BARRIER, JOB_LOG, COUNTING, MIGRATION, NO_FAILOVER, DELAY, LOAD, TIMEOUT)
 
-# The servers' defaults, in the order in which a user should set them.
+# The server defaults, in the order in which a user should set them.
 DEFAULTS = {TIMEOUT: "15000", DELAY: "5", LOAD: "disabled", NO_FAILOVER: "no"}
 
-# The timeout in ms with which a new primary answers clients 0.5 s after it knows the slots of another
-# primary, the shortest possible; and the seconds after which it gets that timeout: it looks every 100 ms.
+# With this timeout (ms), a new primary serves clients 0.5 s after it learns another primary's slots, which is
+# the minimum. The second value is how many seconds pass before it gets that timeout; it checks every 100 ms.
 REJOIN, REJOIN_SECONDS = 400 + ENDING, 0.45
 
 Settings = Mapping[str, str]
 
-# The values that a run sets, in the order of `SETTINGS`. Those of the other settings depend on the node.
+# The values that a run sets, in the order of `SETTINGS`. For the other settings, they depend on the node.
 _LOW = {NO_FAILOVER: "yes", DELAY: "0", LOAD: "on-empty-db"}
 _BORROWED = {JOB_LOG: "10", MIGRATION: "no", **_LOW}
 
-# What a server may count for its slots except load, and the value with which it counts load too, both as the
-# server spells them. Memory can only be counted from the server's start: once switched off, it stays off.
+# Maps the slot statistics that a server may collect without load to the value that adds load, both as the
+# server spells them. Memory can only be counted from startup: once turned off, it stays off.
 _COUNTED = {"no": "", "net": "cpu net", "mem": "cpu mem", "net mem": "yes"}
 
-# The mark has a field for each of these settings, with all own values that it can keep. `_LOWERED_MARK` is
-# for nodes whose timers are lowered, `_HELD_MARK` for nodes that serve. None: the run has not changed it.
-# The positions of the own values in their fields make up the mark, as digits make up a number, and the first
-# field counts most. A lowered node with the servers' defaults has
+# The mark has one field per setting, listing every original value that it can store. `_LOWERED_MARK` is for
+# nodes with lowered timers, `_HELD_MARK` for live nodes. None means that the run did not change the setting.
+# The positions of the original values in their fields form the mark, as digits form a number, with the first
+# field the most significant. A lowered node with the server defaults has
 #     1_100_000_000 + (((15_000 * 32 + 5) * 8 + 1) * 2 + 1) * 2 + 1 = 1_115_360_167
 #
-# Earlier versions may have left marks on nodes, so a new setting gets a new kind of mark in a range of its
-# own, as `_JOB_LOG_MARK` has. Marks stay below 2**31, the limit of cluster-migration-barrier.
+# Earlier versions may have left marks on nodes, so a new setting needs a new kind of mark in its own range,
+# like `_JOB_LOG_MARK`. Marks stay below 2**31, the limit of cluster-migration-barrier.
 _Values = range | tuple[str | None, ...]
 _LOWERED_MARK: dict[str, _Values] = {
     TIMEOUT: range(1_000_000),
@@ -82,21 +82,21 @@ _HELD_MARK: dict[str, _Values] = {
     NO_FAILOVER: (None, "no"),
 }
 _JOB_LOG_MARK: dict[str, _Values] = {JOB_LOG: ("1000",), **_HELD_MARK}
-# The lowest mark of each kind: far above any barrier that has an effect. No range has a number that users
-# choose to mean 'never', such as 99,999,999 or 1,000,000,000.
+# The lowest mark of each kind is far above any barrier that has an effect. No range includes a number that
+# users choose to mean 'never', such as 99,999,999 or 1,000,000,000.
 _LOWEST = 1_100_000_000
 _MARKS = ((_LOWEST, _LOWERED_MARK), (60_000_000, _HELD_MARK), (620_000_000, _JOB_LOG_MARK))
 
 
 def _position(value: str | None, values: _Values) -> int | None:
-    """Return the position of `value` among the `values` that a mark can keep, or None where it cannot."""
+    """Return the position of `value` among the `values` that a mark can store, or None if it is not one."""
     if isinstance(values, range):
         return number(value) if value and value.isdigit() and number(value) in values else None
     return values.index(value) if value in values else None
 
 
 def encode_mark(own: Settings) -> str | None:
-    """Return the mark that `own` values are packed into, or None where one is missing or does not fit."""
+    """Pack the original values `own` into a mark; return None if a value is missing or does not fit."""
     lowest, fields = _MARKS[0 if TIMEOUT in own else 2 if JOB_LOG in own else 1]
     own = {DELAY: "0", **own}  # a node that does not report its delay keeps it
     packed = 0
@@ -109,14 +109,14 @@ def encode_mark(own: Settings) -> str | None:
 
 
 def _unpack(mark: str) -> dict[str, str]:
-    """Return the own values that are packed into `mark`; empty if it is not a mark."""
+    """Return the original values that are packed into `mark`; empty if it is not a mark."""
     for lowest, fields in _MARKS:
         own, rest = {}, number(mark) - lowest
         for setting, values in reversed(fields.items()):
             rest, position = divmod(rest, len(values))
             if (value := values[position]) is not None:
                 own[setting] = str(value)
-        if rest == 0:  # else the number is outside the range of these marks
+        if rest == 0:  # otherwise the number is outside the range of this kind of mark
             return own
     return {}
 
@@ -128,18 +128,18 @@ def too_large(own: Settings) -> str | None:
 
 
 def decode_mark(config: Settings) -> dict[str, str] | None:
-    """Return the own values that the mark of a node keeps, or None where nothing is lowered or held.
+    """Return the original values stored in a node's mark, or None if nothing is lowered or held.
 
-    Beside the mark, one of the settings must be as a run sets it; a user may have set one of them alone.
+    Besides the mark, one setting must have the value that a run sets, since a user may have set either alone.
     """
     own = _unpack(config.get(BARRIER, ""))
-    # Elections are off on a lowered node until its mark goes, also where the user has switched them off.
+    # On a lowered node, elections stay off as long as the mark is there, even if the user turned them off.
     signs = {TIMEOUT, NO_FAILOVER} if TIMEOUT in own else own.keys() - {BARRIER}
     return own if any(_is_borrowed(setting, config) for setting in signs) else None
 
 
 def is_low(timeout: str) -> bool:
-    """Whether a boost has set such a timeout."""
+    """Whether this timeout looks like one that a boost sets."""
     return number(timeout) % 100 == ENDING
 
 
@@ -153,31 +153,32 @@ def _is_borrowed(setting: str, config: Settings) -> bool:
 def lowered(count: int) -> dict[str, str]:
     """Return the settings to lower on `count` nodes, without the mark.
 
-    A node pings each other one every half timeout: that is how fast roles spread. Large clusters would be
-    overloaded by that. They get a high timeout (`timeouts`), and are nudged later (`loop/nudges`).
+    A node pings every other node once per half timeout, which determines how fast roles spread. That would
+    overload large clusters, so they get a high timeout (`timeouts`) and are nudged later (`loop/nudges`).
     """
     timeout = high_timeout(count) or (300 if count <= 16 else 900) + ENDING
     return {**_LOW, TIMEOUT: str(timeout)}
 
 
 def eased(timeout: int) -> int:
-    """Return four times the `timeout` in ms, for nodes that are too busy for `timeout`."""
+    """Return four times `timeout` (in ms), for nodes that are too busy for `timeout`."""
     return timeout // 100 * 400 + ENDING
 
 
 def handshake_seconds(node_timeout: float) -> float:
-    """Return after how many seconds a handshake has expired, at this cluster-node-timeout in seconds.
+    """Return the seconds after which a handshake has expired, given cluster-node-timeout in seconds.
 
-    Servers drop it after max(cluster-node-timeout, 1 s) and look each 100 ms (cluster_legacy.c, clusterCron).
+    Servers drop it after max(cluster-node-timeout, 1 s), checking every 100 ms (cluster_legacy.c,
+    clusterCron).
     """
     return max(node_timeout, 1.0) + 0.3
 
 
 def own_values(view: View, config: Settings) -> dict[str, str]:
-    """Return a node's own values of the settings to lower, from its `config`.
+    """Return a node's original values for the settings to lower, from its `config`.
 
-    On a lowered node these are the values to restore. Elections that the user has switched off are left out,
-    and so is a `repl-diskless-load` other than the default; lowering it only helps Valkey.
+    On a lowered node, these are the values to restore. Elections that the user has turned off are omitted, as
+    is a non-default `repl-diskless-load`. Changing that setting helps only on Valkey.
     """
     marked = decode_mark(config) or {}
     config = {**config, **values_to_restore(config)}
@@ -189,10 +190,10 @@ def own_values(view: View, config: Settings) -> dict[str, str]:
 def own_to_hold(
     config: Settings, *, elections: bool, migration: bool, counting: bool, job_log: bool = False
 ) -> dict[str, str]:
-    """Return a node's own values of the settings to hold, and of the barrier; empty: nothing to hold.
+    """Return a node's original values for the barrier and the settings to hold; empty if there are none.
 
-    What another run holds stays held, and this run restores it then. Settings that the user has switched off
-    or changed, or that the server does not have, are left out.
+    Settings that another run holds stay held, and this run restores them. Settings that the user has turned
+    off or changed, or that the server does not have, are omitted.
     """
     original = {**config, **values_to_restore(config)}
     held = decode_mark(config) or {}
@@ -203,10 +204,11 @@ def own_to_hold(
 
 
 def to_lower(own: Settings, timeout: float, high: int = 0) -> dict[str, str] | None:
-    """Return everything to set on a node for `timeout` ms at most, or None where its own values do not fit.
+    """Return the settings for a timeout of at most `timeout` ms, or None if `own` does not fit into a mark.
 
-    Always all settings: even if another run restores at the same moment, the node never has a low timeout
-    without its mark and with elections on. The timeout is higher than the node's own only up to `high`.
+    All settings are always included. Even if another run is restoring them at the same moment, the node never
+    has a low timeout without its mark or with elections on. The timeout exceeds the node's original value
+    only up to `high`.
     """
     mark = encode_mark(own)
     if mark is None or TIMEOUT not in own:
@@ -222,16 +224,16 @@ def counts_load(config: Settings) -> bool:
 
 
 def with_load(counted: str, word: str) -> str:
-    """Return the value with which a node counts load beside what it has `counted`; `word` is load alone."""
+    """Return the value that adds load to what a node already has `counted`; `word` means load only."""
     return _COUNTED.get(counted) or word
 
 
 def to_hold(own: Settings, config: Settings, counting: str) -> dict[str, str] | None:
-    """Return everything to set on a node to hold `own`, or None where a mark cannot keep its barrier.
+    """Return everything to set on a node to hold `own`, or None if a mark cannot store its barrier.
 
-    `counting` is the word with which this server counts load, "yes" or "cpu".
+    `counting` is the value that makes this server count load, "yes" or "cpu".
 
-    Timers that another run has left lowered are restored in the same step: the new mark does not have them.
+    Timers that another run left lowered are restored in the same step, because the new mark omits them.
     """
     mark = encode_mark(own)
     if mark is None:
@@ -244,33 +246,33 @@ def to_hold(own: Settings, config: Settings, counting: str) -> dict[str, str] | 
 
 
 def what_is_borrowed(own: Settings) -> str:
-    """Return what a node has in place of its `own` values, for a message; of several, the most important."""
+    """Describe, for a message, the most important change that replaces a node's original values `own`."""
     if TIMEOUT in own:
         return "lowered settings, with elections off"
     if own.keys() & {NO_FAILOVER, MIGRATION}:
-        return "elections or replica migration off"
-    return "load counted by slot" if COUNTING in own else f"a lower {JOB_LOG}"
+        return "elections or replica migration turned off"
+    return "per-slot load statistics turned on" if COUNTING in own else f"a lowered {JOB_LOG}"
 
 
 def lowered_without_mark(config: Settings) -> bool:
-    """Whether a node is lowered and has no mark, as earlier versions left it."""
+    """Whether a node is lowered but has no mark, which is how earlier versions left it."""
     return all(_is_borrowed(setting, config) for setting in (TIMEOUT, NO_FAILOVER, DELAY))
 
 
 def timeout_to_restore(config: Settings) -> dict[str, str]:
-    """Return the timeout to restore first, while elections stay off; empty: none."""
+    """Return the timeout to restore first, while elections stay off; empty if there is none."""
     own = decode_mark(config) or {}
     if TIMEOUT not in own or not is_low(config.get(TIMEOUT, "")) or config[TIMEOUT] == own[TIMEOUT]:
         return {}
-    # With elections on, only the timeout shows that the node is lowered: restore all in one step.
+    # With elections on, only the timeout shows that the node is lowered, so restore everything in one step.
     return {TIMEOUT: own[TIMEOUT]} if config.get(NO_FAILOVER) == "yes" else values_to_restore(config)
 
 
 def values_to_restore(config: Settings) -> dict[str, str]:
-    """Return everything to set on a node to restore its own values, the mark last; empty: nothing.
+    """Return everything to set on a node to restore its original values, with the mark last; may be empty.
 
-    A value that a user has changed since then stays. The timeout is included even if it is restored already:
-    another run may be lowering it.
+    A value that a user has changed in the meantime is kept. The timeout is included even if it has already
+    been restored, because another run may be lowering it.
     """
     own = decode_mark(config) or {}
     to_restore = {setting for setting in own if setting == BARRIER or _is_borrowed(setting, config)}
@@ -280,10 +282,11 @@ def values_to_restore(config: Settings) -> dict[str, str]:
 
 
 def renewed_mark(own: Settings, config: Settings) -> dict[str, str]:
-    """Return what to set on a node that this run has lowered or holds but that has lost its mark.
+    """Return what to set on a node that this run has lowered or is holding, but that has lost its mark.
 
-    A user has changed the barrier or another setting. While elections, migration or the timeout are as a run
-    sets them, that is a new mark with the present barrier; otherwise the own values of what is still low.
+    A user has changed the barrier or another setting. If elections, migration or the timeout still have the
+    run's values, the result is a new mark with the current barrier. Otherwise it is the original values of
+    the settings that are still lowered.
     """
     if decode_mark(config) is not None:
         return {}
@@ -296,33 +299,33 @@ def renewed_mark(own: Settings, config: Settings) -> dict[str, str]:
 
 
 def why_no_boost(topology: Topology, views: Views, *, wanted: bool, replicas: bool) -> str | None:
-    """Return why there is no boost, or None when there may be one.
+    """Return why a boost is not allowed, or None if it is.
 
-    Never near nodes that serve: with low timers a joining node can fail over a primary that is only slow. If
-    there will be `replicas`, elections must be switched off, which needs Redis 5.0.
+    There is never a boost near live nodes: with low timers, a joining node can fail over a primary that is
+    merely slow. If there will be `replicas`, elections must be turned off, which requires Redis 5.0.
     """
     if not wanted or not topology.boost:
-        return "switched off"
+        return "turned off"
     serving = [name for name, view in views.items() if view.state_ok or view.keys]
     if serving:
-        return f"{min(serving, key=lambda name: not views[name].me.slots)} already serves"
+        return f"{min(serving, key=lambda name: not views[name].me.slots)} is already live"
     for name, view in views.items():
         config = view.config
         if TIMEOUT not in config or BARRIER not in config:
-            return f"CONFIG GET is refused by {name}"
+            return f"{name} rejects CONFIG GET"
         if replicas and NO_FAILOVER not in config:
-            return f"{name} cannot switch elections off ({NO_FAILOVER} came with Redis 5.0)"
+            return f"{name} cannot turn off elections ({NO_FAILOVER} requires Redis 5.0)"
         if setting := too_large(own_values(view, config)):
-            return f"{name} has {setting} {config[setting]}, which a mark cannot keep"
+            return f"{name} has {setting} {config[setting]}, which is too high to save and restore"
     return None
 
 
 def mark_from_record(view: View, record: Settings) -> dict[str, str] | None:
     """Return what to set on a node that an earlier version of clusterboot left lowered, or None if unknown.
 
-    That is a mark, or its own values where they do not fit into one. That version kept them in a `record`,
-    with the `run_id` of the server. It restored elections last: those of a server that has restarted since
-    are off by its configuration.
+    The result is a mark, or the original values if they do not fit into one. That version saved them in a
+    `record`, with the server's `run_id`. It restored elections last. If the server has restarted since then
+    and elections are off, that comes from its config file.
     """
     if BARRIER not in view.config:
         return None
@@ -334,7 +337,7 @@ def mark_from_record(view: View, record: Settings) -> dict[str, str] | None:
 
 
 def with_marks(views: Views, recorded: Mapping[str, Settings]) -> Views:
-    """Return views in which nodes that are lowered according to a record have the marks that fit."""
+    """Return the views with matching marks added to the nodes that a record lists as lowered."""
     marked = {}
     for name in recorded.keys() & views.keys():
         change = mark_from_record(views[name], recorded[name]) or {}
@@ -344,22 +347,22 @@ def with_marks(views: Views, recorded: Mapping[str, Settings]) -> Views:
 
 
 def waits_for_sync(config: Settings) -> bool:
-    """Whether the elections of a node are held, which they should be until it has the data of its shard."""
+    """Whether a node's elections are held, as they should be until it has its shard's data."""
     own = decode_mark(config) or {}
     return NO_FAILOVER in own and TIMEOUT not in own
 
 
 def lowered_nodes(views: Views) -> list[str]:
-    """Return the nodes with lowered settings, of a run that is active or was interrupted."""
+    """Return the nodes whose settings were lowered by an active or interrupted run."""
     return [name for name, view in views.items() if decode_mark(view.config) is not None]
 
 
 def is_restored(own: Settings, config: Settings) -> bool:
-    """Whether everything is restored that this run had borrowed from a node."""
+    """Whether everything that this run borrowed from a node has been restored."""
     return decode_mark(config) is None and not renewed_mark(own, config)
 
 
 def is_mark(barrier: str) -> bool:
-    """Whether a run sets such a barrier."""
-    # The mark of a held node always has another setting beside the barrier.
+    """Whether this barrier is a value that a run sets."""
+    # A held node's mark always stores another setting besides the barrier.
     return number(barrier) >= _LOWEST or len(_unpack(barrier)) > 1

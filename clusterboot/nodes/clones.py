@@ -1,8 +1,8 @@
-"""A server beside the cluster with the id of one of its nodes, as after a restored snapshot. Pure.
+"""Detects a second server with the ID of a cluster node, for example from a restored snapshot. Pure.
 
-Both connect to all other nodes. These use the latest address for the id, and since Redis 7.0 they close the
-connection of one server when the other connects (cluster_legacy.c, nodeUpdateAddressIfNeeded and
-setClusterNodeToInboundClusterLink). So a link to that id lasts for about 0.1 s, whatever the timers.
+Both servers connect to all other nodes. Those nodes use the latest address for the ID, and since Redis 7.0
+they close one server's connection when the other connects (cluster_legacy.c, nodeUpdateAddressIfNeeded and
+setClusterNodeToInboundClusterLink). So a link to that ID lasts about 0.1 s, regardless of the timers.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from clusterboot.nodes.views import View, number
 from clusterboot.topology import Auth, Node
 from clusterboot.wording import count, join_words
 
-# A link that is this many milliseconds old will last: no two servers share its id.
+# A link that is this many milliseconds old is stable, so no two servers share its ID.
 _LASTS = 500
 _UNITS = (("day", 86_400), ("hour", 3_600), ("minute", 60), ("second", 1))
 
 
 def lasting_links(links: Iterable[object], server: Mapping[str, str]) -> frozenset[str] | None:
-    """Return the ids to which a node has had a link for a while, or None if it hides its clock.
+    """Return the IDs to which a node has a stable link, or None if the node hides its clock.
 
-    `links` is its reply to CLUSTER LINKS, `server` has the fields of INFO server, with its clock.
+    `links` is its reply to CLUSTER LINKS. `server` has the fields of INFO server, including its clock.
     """
     time = number(server.get("server_time_usec", "")) // 1000
     old = (link for link in own_links(links) if time - number(link.get("create-time", "")) >= _LASTS)
@@ -46,30 +46,30 @@ def listed_addresses(node: Node, view: View) -> Iterator[Endpoint]:
 def same_id(
     node: View, clones: Mapping[Endpoint, View], hidden: Collection[Endpoint] = (), auth: Auth | None = None
 ) -> Problem:
-    """Return the problem of a node whose id `clones` have too, by their addresses.
+    """Return the problem of a node that shares its ID with `clones`, which are keyed by address.
 
-    Those at `hidden` addresses do not answer clusterboot, or not with a run_id.
+    Servers at the `hidden` addresses do not answer clusterboot, or answer without a run_id.
     """
     silent = [at for at in hidden if at not in clones]
     servers = [_facts(node.name, node), *(_facts(str(at), view) for at, view in clones.items())]
     servers += [f"{at} (does not answer clusterboot)" for at in silent]
     copies = [str(at) for at in (*clones, *silent)]
-    # With as many keys, the server in the topology stays: after a restart the original is the younger one.
+    # On a tie in keys, keep the server in the topology: after a restart, the original has the lower uptime.
     other = next((at for at, view in clones.items() if view.keys <= node.keys), next(iter(silent), None))
-    stop, where = call([node.name], "SHUTDOWN SAVE"), f"list {copies[0]} in its place, "
+    stop, where = call([node.name], "SHUTDOWN SAVE"), f"List {copies[0]} in its place. "
     if other is not None:
         plain = port(clones[other], tls=False) if other in clones else other.port
         stop, where = f"{redis_cli(other.host, plain, auth)} SHUTDOWN SAVE", ""
     return refusal(
         "same-id",
-        f"{join_words(servers)} have the same node id {node.id}, as after copying nodes.conf or a whole data "
-        "folder: other nodes and clients reach now one, now the other.",
+        f"{join_words(servers)} have the same node ID {node.id}, so other nodes and clients switch back and "
+        "forth between them. This happens when nodes.conf or a whole data directory is copied.",
         node.name,
         copies[0],
-        f"stop it with its data, since clients wrote to both, {where}and look at the keys that only it has: "
-        "start it with '--cluster-enabled no' on another port",
-        unless="make sure that this stops the copy, mostly the one that was started later, and that no unit "
-        "starts it again",
+        f"save and stop the copy, because clients have written to both servers. {where}To inspect the keys "
+        "that only the copy has, start it on another port with '--cluster-enabled no'",
+        unless="make sure that the command below stops the copy (usually the server that started later), and "
+        "that no service unit restarts it",
         commands=(stop,),
         urgency=Urgency.CLONE,
         replaces=frozenset({"state-fail"}),
@@ -82,6 +82,6 @@ def _facts(name: str, view: View) -> str:
 
 def _age(seconds: int) -> str:
     if seconds < 0:
-        return "runs"
+        return "running"
     unit, size = next(((unit, size) for unit, size in _UNITS if seconds >= 2 * size), _UNITS[-1])
-    return f"runs for {count(seconds // size, unit)}"
+    return f"up for {count(seconds // size, unit)}"

@@ -1,7 +1,7 @@
-"""Slots whose owner some nodes never accept, because it has a lower config epoch than the former owner. Pure.
+"""Finds slots whose owner some nodes never accept, because its epoch is below the former owner's. Pure.
 
-That happens if SETSLOT NODE reached only the two ends of a move, and the target was not importing the slot.
-Since Redis 7.0.13, nodes accept any owner for a slot that the former owner has stopped claiming.
+This happens if SETSLOT NODE reached only the source and target of a move, and the target was not importing
+the slot. Since Redis 7.0.13, nodes accept any owner for a slot that the former owner has stopped claiming.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ _CORRECTED_SINCE = (7, 0, 13)
 
 
 class Dispute(NamedTuple):
-    """`owner` and `former` agree that `owner` serves `slots`, but the `dissenters` still list `former`."""
+    """`owner` and `former` agree that `owner` owns `slots`, but the `dissenters` still list `former`."""
 
     owner: str
     former: str
@@ -24,7 +24,7 @@ class Dispute(NamedTuple):
 
 
 def disputes(views: Views) -> list[Dispute]:
-    """Return the disputes that gossip does not end."""
+    """Return the disputes that gossip will not resolve."""
     old = [view for view in views.values() if view.version < _CORRECTED_SINCE]
     if not old:
         return []
@@ -40,5 +40,5 @@ def disputes(views: Views) -> list[Dispute]:
         for view in old
         if line in view.peers
     )
-    # In the order of the file, so that equal looks give equal disputes.
+    # Use the topology's order, so that equal looks give equal disputes.
     return [Dispute(*key, tuple(views.only({*names}))) for key, names in dissenters.items()]

@@ -1,4 +1,4 @@
-"""Where the data of a server comes from, by its replication ids, offsets and counters. Pure."""
+"""Traces where a server's data came from, using its replication IDs, offsets and counters. Pure."""
 
 from __future__ import annotations
 
@@ -8,24 +8,24 @@ from clusterboot.nodes.views import View, number
 
 
 def has_replicated(view: View) -> bool:
-    """Whether a server may have received data from a primary since its start."""
+    """Whether a server may have received data from a primary since it started."""
     return view.info.get("total_net_repl_input_bytes") != "0"
 
 
 def was_promoted(view: View) -> bool:
-    """Whether a primary was a replica before.
+    """Whether a primary was previously a replica.
 
-    A server that starts from an RDB file has a second replication id too, but has received nothing.
+    A server that starts from an RDB file also has a second replication ID, but has received nothing.
     """
     second_id = number(view.info.get("second_repl_offset", "")) > 0
     return view.info.get("role") == "master" and second_id and has_replicated(view)
 
 
 def created_aof(view: View) -> bool:
-    """Whether a member has restarted with `appendonly yes`, and found no AOF to load.
+    """Whether a member restarted with `appendonly yes` and found no AOF to load.
 
-    Since Redis 7.0 aof_base_size is 0 only for an AOF that was created at the start. A member that has
-    neither sent nor received a MEET knows the others from nodes.conf; `survey` notes if it cannot tell.
+    Since Redis 7.0, aof_base_size is 0 only for an AOF created at startup. A member that has neither sent nor
+    received a MEET knows its peers from nodes.conf. `loop/survey` sets "stats_reset" if counters were reset.
     """
     if view.info.get("aof_base_size") != "0" or view.version.major < 7 or "stats_reset" in view.info:
         return False
@@ -34,15 +34,15 @@ def created_aof(view: View) -> bool:
 
 
 def shares_history(replica: View, primary: View) -> bool:
-    """Whether the data of a replica is that of `primary` up to some moment."""
+    """Whether a replica's data matches that of `primary` up to some point in time."""
     ids = (primary.info.get("master_replid"), primary.info.get("master_replid2"))
     return replica.info.get("master_replid") in ids
 
 
 def bytes_ahead(replica: View, primary: View) -> float:
-    """Return how many bytes of replication a replica has and `primary` lacks, at most 0 if none.
+    """Return how many replicated bytes a replica has that `primary` lacks; 0 or less if none.
 
-    It is inf where they share no history, as after a restart of one of them: then it cannot be known.
+    Returns inf if this cannot be known because they share no history, for example after one has restarted.
     """
     info = primary.info
     ends = {

@@ -1,4 +1,4 @@
-"""Warnings about borrowed settings that another run, or a user, has left on nodes. Pure."""
+"""Warnings about borrowed settings that another run or a user has left on nodes. Pure."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from clusterboot.wording import agree, clause, count, join_words, shortened
 
 
 def lowered_by_other_runs(views: Views) -> Iterator[Problem]:
-    """Yield a warning if nodes have lowered settings of another run."""
+    """Yield a warning if nodes have settings that another run lowered."""
     owns = ((name, decode_mark(views[name].config) or {}) for name in lowered_nodes(views))
     for what, names in grouped((what_is_borrowed(own), name) for name, own in owns).items():
         yield warning(
@@ -30,28 +30,28 @@ def lowered_by_other_runs(views: Views) -> Iterator[Problem]:
             f"{count(len(names), 'node has', 'nodes have')} {what}, set by a run that is still active or "
             f"was interrupted: {shortened(names)}.",
             names[0],
-            hint=f"if no other run is active, '{UP}' restores them",
+            hint=f"if no other run is active, '{UP}' restores the original values",
             kind=Kind.SETTINGS_LOWERED,
         )
 
 
 def changed_by_users(views: Views) -> Iterator[Problem]:
-    """Yield warnings about elections that are off, or a mark alone, on nodes that are not lowered."""
+    """Yield warnings about nodes that are not lowered but have elections off, or only a mark."""
     others = {name: view for name, view in views.items() if decode_mark(view.config) is None}
     if names := [name for name, view in others.items() if lowered_without_mark(view.config)]:
         config = views[names[0]].config
         defaults = (f"CONFIG SET {key} {value}" for key, value in DEFAULTS.items() if key in config)
         yield warning(
             "lowered-timers-found",
-            f"{clause(names, 'has')} {TIMEOUT} {config[TIMEOUT]} and elections off, as an interrupted run of "
-            "an earlier version leaves them. The values before that cannot be restored from here.",
+            f"{clause(names, 'has')} {TIMEOUT} {config[TIMEOUT]} and elections off, left by an interrupted "
+            "run of an earlier version. The original values cannot be restored from this machine.",
             names[0],
-            hint=f"if no run is active, set your own values on {join_words(names)}; the servers' defaults: "
+            hint=f"if no run is active, set your own values on {join_words(names)}. For the defaults, use: "
             f"{', '.join(defaults)}",
             kind=Kind.SETTINGS_LOWERED,
         )
         others = {name: view for name, view in others.items() if name not in names}
-    # The flag in the node's own line (since Redis 5.0) is for users that may not read CONFIG.
+    # The flag in the node's own line (since Redis 5.0) covers users who are not allowed to run CONFIG.
     if names := [
         name
         for name, view in others.items()
@@ -60,19 +60,19 @@ def changed_by_users(views: Views) -> Iterator[Problem]:
         failure = "primary fails" if len(names) == 1 else "primaries fail"
         yield warning(
             "elections-off",
-            f"{clause(names, 'has')} {NO_FAILOVER} yes: "
+            f"{clause(names, 'has')} {NO_FAILOVER} yes, so "
             f"{agree('it does not take over when its', names)} {failure}.",
             names[0],
-            hint=f"if that is not wanted: CONFIG SET {NO_FAILOVER} no on {join_words(names)}, and the same "
-            "in the configuration file",
+            hint=f"if this is unintended, run CONFIG SET {NO_FAILOVER} no on {join_words(names)}, and make "
+            "the same change in the config file",
         )
-    # Left over where a user has restored the other settings of an interrupted run; or the user's own value.
+    # Either a user restored the other settings after an interrupted run, or this is the user's own value.
     if names := [name for name, view in others.items() if is_mark(view.config.get(BARRIER, ""))]:
         yield warning(
             "migration-off",
-            f"{clause(names, 'has')} {BARRIER} {views[names[0]].config[BARRIER]}, as an interrupted run may "
-            "leave it: no replica migrates.",
+            f"{clause(names, 'has')} {BARRIER} {views[names[0]].config[BARRIER]}, which prevents replica "
+            "migration. An interrupted run may have left this value.",
             names[0],
-            hint=f"if that is not wanted: CONFIG SET {BARRIER} 1 (the servers' default) on "
+            hint=f"if this is unintended, run CONFIG SET {BARRIER} 1 (the server default) on "
             f"{join_words(names)}",
         )

@@ -1,4 +1,4 @@
-"""Whether replicas have the password of their primaries (masterauth), also after a failover. Pure."""
+"""Checks that replicas have their primary's password (masterauth), both now and after a failover. Pure."""
 
 from __future__ import annotations
 
@@ -13,60 +13,60 @@ from clusterboot.nodes.views import Views, grouped
 from clusterboot.topology import Auth, Node
 from clusterboot.wording import agree, clause, shortened
 
-# For a password that is in no variable or file of the topology: it was typed, is in the topology itself, or
-# belongs to another user. Not PASSWORD: the topology may name that one for the login of clusterboot.
+# For a password that the topology does not take from a variable or file: it was typed, is in the topology
+# itself, or belongs to another user. Not PASSWORD, which the topology may use for clusterboot's own login.
 _VARIABLE = "MASTERAUTH"
 _UNNAMED = f'"${{{_VARIABLE}:?set it to the password}}"'
 
 
 def primary_of(views: Views) -> dict[str, str]:
-    """Return which node replicates which, by their names."""
+    """Return the name of each replica's primary, by replica name."""
     primaries = {name: views.names.get(view.me.primary or "") for name, view in views.items()}
     return {name: primary for name, primary in primaries.items() if primary is not None}
 
 
 def _locked_out(name: str, primary: str, views: Views) -> bool:
-    """Whether a primary asks for a password, and a node that is to replicate it has none for it."""
+    """Whether `primary` requires a password and the node `name`, which would replicate it, has none."""
     return views[primary].config.get("requirepass") == "set" and views[name].config.get("masterauth") == ""
 
 
 def _partners(pairs: Mapping[str, str], views: Views) -> dict[str, str]:
-    """Return whose password each node needs: that of its primary, else of a replica, else its own."""
+    """Return whose password each node needs: its primary's, failing that a replica's, or else its own."""
     pairs = primary_of(views) | {**pairs}
     partners = {primary: name for name, primary in pairs.items()} | pairs
     return {name: partners.get(name, name) for name in views}
 
 
 def _remedy(pairs: Mapping[str, str], views: Views, nodes: Iterable[Node]) -> dict[str, Any]:
-    # A primary without a password refuses a replica that sends one.
+    # A primary without a password rejects a replica that sends one.
     lacking = {name: peer for name, peer in _partners(pairs, views).items() if _locked_out(name, peer, views)}
     users = filter(None, (view.config.get("masteruser") for view in views.values()))
     return _give(lacking, views, nodes, next(users, None))
 
 
 def give_masterauth(views: Views, nodes: Iterable[Node]) -> dict[str, Any]:
-    """Return, as fields of a problem, how all nodes get the password of their primaries."""
+    """Return how to give all nodes their primary's password, as fields of a problem."""
     return _give(_partners({}, views), views, nodes, None)
 
 
 def _give(
     partners: Mapping[str, str], views: Views, nodes: Iterable[Node], user: str | None
 ) -> dict[str, Any]:
-    """Return, as fields of a problem, how nodes log in to their `partners`, as `user` or the default one."""
+    """Return problem fields that make nodes log in to their `partners` as `user` or the default user."""
     auths = {node.name: node.auth for node in nodes if node.auth}
     logins = {name: auths.get(partner, Auth()) for name, partner in partners.items()}
     passwords = {name: _password(auth, user or "default") for name, auth in logins.items()}
     unnamed = {logins[name] for name, password in passwords.items() if password is None}
     if len({auth.password for auth in unnamed}) > 1:  # one variable cannot hold them
-        return {"hint": "set masterauth on each node to the password of the other nodes of its shard"}
+        return {"hint": "set masterauth on each node to the password of the other nodes in its shard"}
     whose = f" of the user {user or 'default'}" if user or any(auth.username for auth in unnamed) else ""
-    first = f"put the password{whose} into the variable {_VARIABLE}, " if unnamed else ""
+    first = f"set the environment variable {_VARIABLE} to the password{whose}, " if unnamed else ""
     settings = [(f"masteruser {quote(user)}", name) for name in partners if user]
     settings += [(f"masterauth {password or _UNNAMED}", name) for name, password in passwords.items()]
-    # A node that asks for a password and has answered without `auth` in the file got a typed one.
+    # If a node requires a password and answered without `auth` in the topology, the password was typed.
     typed = any(name not in auths and views[name].config.get("requirepass") == "set" for name in partners)
     return {
-        "hint": f"{first}run this, and set the same in the configuration of "
+        "hint": f"{first}run this, and make the same change in the config files of "
         f"{'all' if len(partners) == len(views) else 'these'} nodes:",
         "commands": tuple(
             call(() if len(names) == len(views) else names, f"CONFIG SET {setting}", ask_pass=typed)
@@ -76,16 +76,16 @@ def _give(
 
 
 def _password(auth: Auth, user: str) -> str | None:
-    """Return how a shell reads the password of `user`, if the topology says where it is."""
+    """Return the shell expression for the password of `user`, if the topology says where it is."""
     return password_in_shell(auth) if (auth.username or "default") == user else None
 
 
 def locked_out(primary_of: Mapping[str, str], views: Views, nodes: Iterable[Node]) -> Iterator[Problem]:
-    """Yield a refusal for each node that is to replicate another one and has no password for it."""
+    """Yield a refusal for each current or planned replica that has no password for its primary."""
     pairs = {name: primary for name, primary in primary_of.items() if _locked_out(name, primary, views)}
     remedy = _remedy(primary_of, views, nodes) if pairs else {}
     for name, primary in pairs.items():
-        message = f"{name} is to replicate {primary}, which asks for a password, and has no masterauth."
+        message = f"{name} has no masterauth, so it cannot replicate {primary}, which requires a password."
         yield refusal("masterauth-missing", message, name, primary, kind=Kind.CANNOT_ATTACH, **remedy)
 
 
@@ -98,8 +98,8 @@ def locked_out_after_failover(
         primaries, replicas = list(pairs), list(pairs.values())
         yield warning(
             "primary-without-masterauth",
-            f"{clause(primaries, 'has')} no masterauth: after a failover {agree('it', primaries)} cannot "
-            f"replicate {shortened(replicas)}, which {agree('asks', replicas)} for a password.",
+            f"{clause(primaries, 'has')} no masterauth, so after a failover {agree('it', primaries)} cannot "
+            f"replicate {shortened(replicas)}, which {agree('requires', replicas)} a password.",
             primaries[0],
             replicas[0],
             **_remedy(primary_of, views, nodes),

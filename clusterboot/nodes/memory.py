@@ -1,4 +1,4 @@
-"""How full the memory of nodes is, and whether spreading it evenly would help. Pure."""
+"""How full the nodes' memory is, and whether balancing it would help. Pure."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from clusterboot.errors import Problem, warning
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.topology import Topology
 
-# Percent of maxmemory. At 90 there is still time to move slots, which needs some memory too, before a server
-# refuses writes or evicts keys. An even share of 80 leaves room to grow: above it only more memory helps.
+# Percent of maxmemory. At 90 there is still time to move slots, which itself needs some memory, before a
+# server rejects writes or evicts keys. An even 80 leaves room to grow; above that, only more memory helps.
 NEARLY_FULL, ROOM = 90, 80
-# Bytes that the buffers of a client and its write may take, but no more than this share of a small maxmemory.
+# The bytes that a client's buffers and its write may use, capped at this fraction of a small maxmemory.
 _ONE_WRITE, _SHARE = 1_000_000, 0.02
-# What a server uses besides its keys and their tables. `used_memory_dataset` leaves out the tables too.
+# Memory that a server uses besides its keys and their tables. `used_memory_dataset` also omits the tables.
 _NOT_KEYS = (
     *("used_memory_startup", "mem_replication_backlog", "mem_aof_buffer"),
     *("mem_clients_normal", "mem_clients_slaves"),
@@ -26,7 +26,7 @@ _NOT_KEYS = (
 def memory(view: View) -> tuple[int | None, int | None]:
     """Return the bytes that a node compares with its maxmemory, as in getMaxmemoryState, and its maxmemory.
 
-    Both are None where INFO is hidden, the second also without a limit.
+    Both are None if INFO is hidden. The second is also None if there is no limit.
     """
     names = ("used_memory", "mem_not_counted_for_evict", "maxmemory")
     used, apart, limit = (number(view.info.get(name, "")) for name in names)
@@ -34,18 +34,18 @@ def memory(view: View) -> tuple[int | None, int | None]:
 
 
 def free_memory(view: View) -> float:
-    """Return the bytes that a node has below its maxmemory; infinite without a limit."""
+    """Return the bytes that a node has left below its maxmemory; infinite if there is no limit."""
     used, limit = memory(view)
     return limit - (used or 0) if limit else inf
 
 
 def is_full(view: View) -> bool:
-    """Return whether a primary refuses writes (OOM): it is over its maxmemory, and has nothing to evict.
+    """Return whether a primary rejects writes (OOM) because it is over maxmemory and has nothing to evict.
 
-    performEvictions in evict.c decides the same; replicas ignore their maxmemory. False where INFO is hidden.
+    This mirrors performEvictions in evict.c. Replicas ignore their maxmemory. False if INFO is hidden.
     """
     used, limit = memory(view)
-    # Once a client that was refused is gone, with its buffers, the node is just below its limit.
+    # Once a rejected client disconnects and its buffers are freed, the node is just below its limit.
     room = min(_ONE_WRITE, _SHARE * (limit or 0)) if "errorstat_OOM" in view.info else 0
     if not (used and limit and used > limit - room and view.me.slots):
         return False
@@ -55,14 +55,14 @@ def is_full(view: View) -> bool:
         return False
     policy = view.info.get("maxmemory_policy", "")
     if policy.startswith("volatile-"):
-        # The lines of databases: "keys=3,expires=0,avg_ttl=0".
+        # A database line looks like "keys=3,expires=0,avg_ttl=0".
         databases = [line for name, line in view.info.items() if name.startswith("db")]
         return all(",expires=0," in line for line in databases)
     return policy == "noeviction" or (policy.startswith("allkeys-") and not view.keys)
 
 
 def data_size(info: Mapping[str, str]) -> int:
-    """Return the bytes that the keys of a node take, with their tables, by its INFO."""
+    """Return the bytes used by a node's keys and their tables, according to its INFO."""
     used, *others = (number(info.get(name, "")) for name in ("used_memory", *_NOT_KEYS))
     return max(0, used - sum(others))
 
@@ -74,12 +74,12 @@ def without_keys(view: View) -> View:
 
 
 def has_backlog(view: View) -> bool:
-    """Return whether a node keeps its latest writes for replicas, as it does from its first full sync on."""
+    """Return whether a node keeps a replication backlog, as it does after its first full sync."""
     return view.info.get("repl_backlog_active") == "1"
 
 
 def backlog_growth(view: View) -> int:
-    """Return the bytes by which its replication backlog can still grow; they count towards maxmemory."""
+    """Return how many bytes a node's replication backlog can still grow; they count toward maxmemory."""
     size, used = (
         number(view.info.get(name, "")) for name in ("repl_backlog_size", "mem_replication_backlog")
     )
@@ -87,15 +87,15 @@ def backlog_growth(view: View) -> int:
 
 
 def percent(used: float, limit: int) -> int:
-    """Return how full a node is; only one that has reached its limit is at 100."""
+    """Return how full a node is, in percent; 100 only if it has reached its limit."""
     return int(100 * used / limit)
 
 
 def uneven_memory(topology: Topology, views: Views) -> Iterator[Problem]:
-    """Yield a warning if a primary is nearly full, and would not be with the memory spread by weight."""
+    """Yield a warning if a primary is nearly full, but would not be if memory were balanced by weight."""
     serving = {view.name: memory(view) for view in views.primaries if view.me.slots}
     limited = {name: (used, limit) for name, (used, limit) in serving.items() if used and limit}
-    # Members that leave give their slots away in any case.
+    # Retiring members give up their slots anyway.
     if topology.slots == "none" or topology.leaving or len(limited) < max(2, len(serving)):
         return
     full = {name: percent(used, limit) for name, (used, limit) in limited.items()}
@@ -103,17 +103,17 @@ def uneven_memory(topology: Topology, views: Views) -> Iterator[Problem]:
     share = sum(used for used, _ in limited.values()) / sum(weights.values())
     evenly = max(percent(share * weight, limited[name][1]) for name, weight in weights.items())
     *_, second, first = sorted(full, key=full.__getitem__)
-    # If it refuses writes already, the cluster is not Ready for that reason, which has the same hint.
+    # If it already rejects writes, that is a reason why the cluster is not Ready, with the same hint.
     if full[first] < NEARLY_FULL or evenly > ROOM or is_full(views[first]):
         return
-    hint = f"run '{REBALANCE}', which shares out the memory evenly"
+    hint = f"run '{REBALANCE}' to balance memory use"
     if topology.balance != "memory":
         chosen = any(node.slots is not None for node in topology.nodes)
-        without = ", without 'slots' at its nodes" if chosen else ""
+        without = ", remove 'slots' from its nodes" if chosen else ""
         hint = f"set 'balance: memory' in the topology file{without}, then {hint}"
     yield warning(
         "memory-uneven",
-        f"{first} uses {full[first]} % of its maxmemory, and no other primary more than {full[second]} %.",
+        f"{first} uses {full[first]}% of its maxmemory, but no other primary uses more than {full[second]}%.",
         first,
         hint=hint,
     )

@@ -1,8 +1,8 @@
-"""Parses the replies of nodes into the parts of their views. Pure.
+"""Parses node replies into the parts of a view. Pure.
 
-Replies are not trusted: unreadable text raises ValueError with a sentence, unknown fields are ignored, and no
-result grows faster than its text. A line of CLUSTER NODES (cluster_legacy.c, representClusterNodeFlags and
-clusterGenNodeDescription; redis.io/commands/cluster-nodes):
+Replies are not trusted: unreadable text raises ValueError with a readable message, unknown fields are
+ignored, and no result grows faster than its input. A CLUSTER NODES line looks like this (cluster_legacy.c,
+representClusterNodeFlags and clusterGenNodeDescription; redis.io/commands/cluster-nodes):
 
     id ip:port@bus[,hostname[,aux=value…]] flags primary|- ping pong epoch link slot… [slot->-id]
 """
@@ -18,7 +18,7 @@ from clusterboot.slots import Slots, union
 _ID = re.compile(r"[0-9a-f]{40}", re.ASCII)
 _TIMES = re.compile(r"^(\w+) \S+ \S+ \S+ (\d{1,15}) (\d{1,15}) ", re.ASCII | re.MULTILINE)
 _MAX_LINES = 20_000
-# Milliseconds for the answer to a ping: a node that is busy with a slow command answers late.
+# Milliseconds allowed for a pong: a node that is busy with a slow command answers late.
 _MAX_WAIT = 2000
 _MAX_LINES_KEPT = 100_000
 # The fields of INFO that clusterboot uses.
@@ -37,20 +37,20 @@ _INFO_FIELDS = {
     *("repl_backlog_active", "repl_backlog_size", "cluster_enabled", "number_of_libraries"),
 }
 
-# Lines kept for reuse, by all their fields except the ping and pong times, which differ in every reply.
+# A cache of lines, keyed by all fields except the ping and pong times, which differ in every reply.
 KnownLines = dict[tuple[str, ...], Peer]
 
 
 def parse_nodes(text: str, known: KnownLines | None = None) -> tuple[Peer, ...]:
     """Return the lines of a CLUSTER NODES reply in the order given.
 
-    `known` is filled with every line, so that equal ones share one `Peer`: the N² lines of a mesh of N nodes
-    cost about N objects. Raises ValueError with a sentence when a line cannot be understood, when two lines
-    have one id, or when not exactly one line is the node's own.
+    Every line is added to `known`, so that equal lines share one `Peer`: the N² lines of an N-node mesh cost
+    about N objects. Raises ValueError with a readable message if a line cannot be parsed, if two lines have
+    the same ID, or if there is not exactly one line for the node itself.
     """
     known = {} if known is None else known
     if len(known) > _MAX_LINES_KEPT:
-        # Bounds the memory where lines change in every reply.
+        # Limits memory use when lines change in every reply.
         known.clear()
     peers: list[Peer] = []
     for line in text.split("\n"):
@@ -67,25 +67,25 @@ def parse_nodes(text: str, known: KnownLines | None = None) -> tuple[Peer, ...]:
     if (myself := sum("myself" in peer.flags for peer in peers)) != 1:
         raise ValueError(f"CLUSTER NODES has {myself} lines with the flag myself instead of one")
     if len({peer.id for peer in peers}) != len(peers):
-        raise ValueError("CLUSTER NODES has two lines with one node id")
+        raise ValueError("CLUSTER NODES has two lines with the same node ID")
     return tuple(peers)
 
 
 def mark_unlinked(peers: tuple[Peer, ...], links: Iterable[object]) -> tuple[Peer, ...]:
-    """Return `peers`, as disconnected where the reply to CLUSTER LINKS has no established link."""
+    """Return `peers`, marked as disconnected if the CLUSTER LINKS reply has no established link to them."""
     linked = {id_ for id_, established in link_states(links) if established}
     return mark_disconnected(peers, {peer.id for peer in peers} - linked)
 
 
 def link_states(links: Iterable[object]) -> Iterator[tuple[str, bool]]:
-    """Yield the id of each node to which a node has a link, and whether that is established."""
+    """Yield the peer ID of each of a node's links, and whether the link is established."""
     for link in own_links(links):
-        # While the connection is being made, the link waits for no event.
+        # A link that is still connecting is not waiting for any event.
         yield link.get("node", ""), "r" in link.get("events", "")
 
 
 def own_links(links: Iterable[object]) -> Iterator[dict[str, str]]:
-    """Yield the fields of each link that a node has made itself, by its reply to CLUSTER LINKS."""
+    """Yield the fields of each outbound link in a node's CLUSTER LINKS reply."""
     for link in links:
         words = [str(word) for word in link] if isinstance(link, list) else []
         fields = dict(zip(words[::2], words[1::2], strict=False))
@@ -94,29 +94,29 @@ def own_links(links: Iterable[object]) -> Iterator[dict[str, str]]:
 
 
 def mark_silent(peers: tuple[Peer, ...], nodes: str, cluster: Mapping[str, str]) -> tuple[Peer, ...]:
-    """Return `peers`, as disconnected where they do not answer: the best guess without CLUSTER LINKS.
+    """Return `peers`, marked as disconnected if they do not answer: the best guess without CLUSTER LINKS.
 
-    `nodes` is the reply to CLUSTER NODES, of which `peers` are the lines; `cluster` are the fields of CLUSTER
-    INFO. It takes some seconds to notice a node that was only dialled.
+    `nodes` is the CLUSTER NODES reply that `peers` came from, and `cluster` has the CLUSTER INFO fields. It
+    takes a few seconds to detect a node that was dialed but never answered.
     """
     isolated = cluster.get("cluster_stats_messages_received") == "0"
     return mark_disconnected(peers, {peer.id for peer in peers} if isolated else silent_ids(nodes))
 
 
 def silent_ids(nodes: str) -> set[str]:
-    """Return the ids of the nodes that owe an answer to a ping for longer than a slow command takes.
+    """Return the IDs of the nodes whose pong is overdue by more than a slow command would explain.
 
     `nodes` is a reply to CLUSTER NODES.
     """
-    # The server's clock: it pings some node every second.
+    # This approximates the server's clock, because the server pings some node every second.
     latest = max((int(time) for times in _TIMES.findall(nodes) for time in times[1:]), default=0)
     return {id_ for id_, sent, _ in _TIMES.findall(nodes) if 0 < int(sent) < latest - _MAX_WAIT}
 
 
 def last_heard(nodes: str, view: View) -> dict[str, float]:
-    """Return for how many seconds after its own start a node has heard from each node that it has lost.
+    """Return, for each peer that a node has lost, the node's uptime in seconds when it last heard from it.
 
-    `nodes` is its reply to CLUSTER NODES. A server begins with its start as the time of every last answer.
+    `nodes` is its CLUSTER NODES reply. A server initializes every last-pong time to its own start time.
     """
     lost = {peer.id for peer in view.peers if not peer.seen}
     clock = number(view.info.get("server_time_usec", "")) / 10**6
@@ -127,7 +127,7 @@ def last_heard(nodes: str, view: View) -> dict[str, float]:
 
 
 def mark_disconnected(peers: tuple[Peer, ...], lost: Collection[str]) -> tuple[Peer, ...]:
-    """Return `peers`, as disconnected where their id is in `lost`."""
+    """Return `peers`, marked as disconnected if their ID is in `lost`."""
     return tuple(
         peer._replace(connected=False) if peer.connected and peer.id in lost and not peer.myself else peer
         for peer in peers
@@ -139,7 +139,7 @@ def _peer(fields: list[str]) -> Peer:
         raise ValueError(f"a line of CLUSTER NODES has {len(fields)} fields instead of 8")
     node_id, addresses, flag_text, primary, _, _, epoch, link, *slot_fields = fields
     if not _ID.fullmatch(node_id):
-        raise ValueError("a line of CLUSTER NODES does not start with a node id")
+        raise ValueError("a line of CLUSTER NODES does not start with a node ID")
     addresses, _, more = addresses.partition(",")
     address, _, bus = addresses.partition("@")
     ip, _, port = address.rpartition(":")
@@ -161,13 +161,13 @@ def _peer(fields: list[str]) -> Peer:
 
 
 def _open_slots(fields: list[str], arrow: str) -> tuple[tuple[int, str], ...]:
-    """Return the slot and the id of the other end of every mark such as `[93->-ID]`."""
+    """Return the slot and the other node's ID for every open slot, such as `[93->-ID]`."""
     marks = (field.strip("[]").partition(arrow) for field in fields if field.startswith("["))
     return tuple((number(slot), other) for slot, sign, other in marks if sign)
 
 
 def parse_fields(text: str) -> dict[str, str]:
-    """Return the `name:value` lines of INFO or CLUSTER INFO; headings and odd lines are skipped."""
+    """Return the `name:value` lines of INFO or CLUSTER INFO, skipping headings and malformed lines."""
     lines = (line.partition(":") for line in text.splitlines())
     return {name: value for name, colon, value in lines if colon}
 
@@ -175,9 +175,9 @@ def parse_fields(text: str) -> dict[str, str]:
 def parse_info(text: str) -> tuple[dict[str, str], dict[int, int]]:
     """Return the fields of INFO that clusterboot uses, and the number of keys by database.
 
-    Keys come from the keyspace section (`db0:keys=1,expires=0,…`), whose lines are among the fields: DBSIZE
-    only counts the selected database. `module` is the only field that INFO repeats, once for each module: it
-    has their lines.
+    Key counts come from the keyspace section (`db0:keys=1,expires=0,…`), because DBSIZE counts only the
+    selected database. Those lines are also among the fields. `module` is the only field that INFO repeats,
+    once per module, so its value here contains all of those lines.
     """
     fields = parse_fields(text)
     if "module" in fields:

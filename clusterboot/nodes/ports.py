@@ -1,7 +1,7 @@
-"""At which port and address nodes reach each other, and which node a replica copies. Pure.
+"""Which port and address nodes use to reach each other, and which node a replica syncs from. Pure.
 
-A node may have one port for clients, one for other nodes and one for its replicas: where clients use TLS and
-the nodes do not, and with cluster-announce-client-port.
+A node may have separate ports for clients, for other nodes and for its replicas. That happens if clients use
+TLS and the nodes do not, and with cluster-announce-client-port.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from clusterboot.topology import Auth
 def port(node: View, *, tls: bool) -> int:
     """Return the port at which other nodes reach `node` with or without TLS.
 
-    `me.port`, as CLUSTER NODES has it, is the port for clients like clusterboot: with TLS if they use it,
-    and on Valkey 9.1 the one of cluster-announce-client-port. It stands in where CONFIG is refused.
+    `me.port`, from CLUSTER NODES, is the port for clients such as clusterboot: the TLS port if they use TLS,
+    and cluster-announce-client-port on Valkey 9.1. It is the fallback if CONFIG is refused.
     """
     announced = node.config.get("cluster-announce-tls-port" if tls else "cluster-announce-port", "")
     own = node.config.get("tls-port", "") if tls else node.info.get("tcp_port", "")
@@ -26,10 +26,10 @@ def port(node: View, *, tls: bool) -> int:
 
 
 def port_for(caller: View, node: View, link: Literal["cluster", "replication"]) -> int:
-    """Return the port at which `caller` reaches `node`, to replicate it or for all else.
+    """Return the port at which `caller` reaches `node`, either for replication or for everything else.
 
-    tls-replication and tls-cluster of the caller decide (getNodeDefaultReplicationPort and
-    getNodeDefaultClientPort in cluster_legacy.c); before Redis 7.2 tls-cluster decides for both.
+    The caller's tls-replication and tls-cluster decide this (getNodeDefaultReplicationPort and
+    getNodeDefaultClientPort in cluster_legacy.c). Before Redis 7.2, tls-cluster decides both.
     """
     if replicates_by_bus_setting(caller):
         link = "cluster"
@@ -37,12 +37,12 @@ def port_for(caller: View, node: View, link: Literal["cluster", "replication"]) 
 
 
 def replicates_by_bus_setting(node: View) -> bool:
-    """Whether tls-cluster, and not tls-replication, decides which port of its primary a node dials."""
+    """Whether tls-cluster, rather than tls-replication, decides which of its primary's ports a node dials."""
     return node.kind == "redis" and node.version[:2] < (7, 2)
 
 
 def bus_has_tls(node: View) -> bool:
-    """Whether a node uses TLS on the cluster bus; False where CONFIG is refused."""
+    """Whether a node uses TLS on the cluster bus; False if CONFIG is refused."""
     return node.config.get("tls-cluster") == "yes"
 
 
@@ -53,7 +53,7 @@ def default_bus_port(node: View, *, tls: bool) -> int:
 
 
 def redis_cli(host: str, port: int, auth: Auth | None) -> str:
-    """Return how a line for a shell begins that reaches a node outside the topology."""
+    """Return the start of a redis-cli command line for a node outside the topology."""
     client = f"redis-cli -h {host} -p {port}"
     if auth is None:
         return client
@@ -62,24 +62,24 @@ def redis_cli(host: str, port: int, auth: Auth | None) -> str:
 
 
 def password_in_shell(auth: Auth) -> str | None:
-    """Return the word with which a shell reads a password from its variable or file; None without either."""
+    """Return the shell expression that reads a password from its variable or file; None if it has neither."""
     if auth.password_file:
         return f'"$(cat {quote(str(auth.password_file))})"'
     return f'"${{{auth.password_env}:?}}"' if auth.password_env else None
 
 
 def dials(replica: View, node: View) -> bool:
-    """Whether a replica looks for its primary at the address of `node`, whatever the id of `node`."""
+    """Whether a replica looks for its primary at the address of `node`, regardless of that node's ID."""
     host, dialled = replica.source
-    # The last two count where CONFIG is refused.
+    # The last two are fallbacks for when CONFIG is refused.
     ports = port_for(replica, node, "replication"), node.me.port, number(node.info.get("tcp_port", ""))
     return replica.me.replica and host in (node.ip, node.me.ip) and dialled in (0, *ports)
 
 
 def may_dial(replica: View, line: Peer) -> bool:
-    """Whether a replica may look for its primary where `line` has a node, where nothing answers now.
+    """Whether a replica may be looking for its primary at the address in `line`, where nothing answers now.
 
-    The port of a line may be that for clients alone: then the host has to do.
+    The port in a line may be for clients only. In that case, a matching host is enough.
     """
     host, dialled = replica.source
     listed = replica.me.port == port_for(replica, replica, "replication")
@@ -87,10 +87,10 @@ def may_dial(replica: View, line: Peer) -> bool:
 
 
 def dials_old_address(replica: View, primary: View) -> bool:
-    """Whether a replica of `primary` looks for it at another address than it lists.
+    """Whether a replica of `primary` looks for it at a different address from the one that it lists.
 
-    If a third node tells it the new address first, Redis keeps the old one for replication until the next
-    CLUSTER REPLICATE. Valkey 8 does not (valkey-io/valkey#965), and may list another one for clients.
+    If it first learns the new address from a third node, Redis keeps replicating from the old one until the
+    next CLUSTER REPLICATE. Valkey 8 does not (valkey-io/valkey#965), and may list a client address instead.
     """
     host, dialled = replica.source
     if replica.kind == "valkey" and replica.version.major >= 8:
@@ -100,6 +100,6 @@ def dials_old_address(replica: View, primary: View) -> bool:
     line = replica.knows(primary.id)
     if line is None or not line.seen or replica.me.primary != primary.id:
         return False
-    # A replica that wants TLS dials port 0 if it has started before its primary had a tls-port.
+    # A replica that uses TLS dials port 0 if it started before its primary had a tls-port.
     portless = replica.info.get("master_port") == "0" and number(primary.config.get("tls-port", "")) > 0
     return portless or line.ip != host or dialled not in (0, port_for(replica, primary, "replication"))

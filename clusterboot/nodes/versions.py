@@ -1,11 +1,11 @@
-"""Which versions of Redis and Valkey can be in one cluster, replicate each other and exchange slots. Pure.
+"""Which Redis and Valkey versions can share a cluster, replicate each other and exchange slots. Pure.
 
-A full sync sends an RDB file, and MIGRATE sends each key in the same format. It has a number (RDB_VERSION in
-rdb.h), and a server refuses newer formats than its own: "Can't handle RDB format version". After 11, Valkey
-and Redis differ: Valkey refuses 12 to 79 as foreign, and writes 80 and more since Valkey 9.0.
+A full sync sends an RDB file, and MIGRATE sends each key in the same format. The format has a number
+(RDB_VERSION in rdb.h), and a server rejects formats newer than its own: "Can't handle RDB format version".
+After 11, Valkey and Redis diverge: Valkey rejects 12 to 79 as foreign, and writes 80 or higher since 9.0.
 
-Valkey 9.0 and Redis 8.4 move slots atomically. Valkey sends keys as commands then, Redis most of them in the
-format of MIGRATE.
+Valkey 9.0 and Redis 8.4 move slots atomically. In such a move, Valkey sends keys as commands, while Redis
+sends most of them in the MIGRATE format.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from typing import Literal
 from clusterboot.command_lines import DOWN
 from clusterboot.errors import Kind, Lasting, Problem, not_ready, refusal, warning
 from clusterboot.nodes.views import View, Views, grouped
-from clusterboot.wording import agree, clause, join_words, shortened
+from clusterboot.wording import clause, it_or_them, join_words, shortened
 
-# The number of the format that a server writes; None where its version is unknown.
+# The number of the format that a server writes; None if its version is unknown.
 Format = int | None
-# The format of each node by its name. Empty where all nodes have the same one.
+# Each node's format, by name. Empty if all nodes have the same format.
 Formats = Mapping[str, Format]
 Method = Literal["atomic", "copy"]
 
@@ -30,51 +30,51 @@ Method = Literal["atomic", "copy"]
 _REDIS = {(8, 11): 16, (8, 9): 15, (8, 7): 14, (8, 5): 13, (7, 3): 12, (7, 1): 11}
 _REDIS |= {(6, 9): 10, (4, 9): 9, (3, 9): 8, (3, 1): 7, (3, 0): 6}
 _VALKEY = {(10, 0): 82, (9, 2): 81, (9, 0): 80, (7, 2): 11}
-# Redis changes its format with nearly every version: each version after this one counts as a newer format.
+# Redis changes its format in nearly every version, so each later version counts as a newer format.
 _LAST_REDIS = (8, 12)
-# The last format of both, and those of Valkey alone.
+# The last format that Redis and Valkey share, and the formats that only Valkey uses.
 _COMMON, _VALKEY_ONLY = 11, range(80, 100)
-# From this version on, Valkey sends the common format to replicas that do not know its own, until a hash
-# field has a time to live (replicaRdbVersion in replication.c).
+# From this version on, Valkey sends the common format to replicas that cannot read its own, as long as no
+# hash field has a TTL (replicaRdbVersion in replication.c).
 _FALLS_BACK_SINCE = (9, 1)
-# The first versions that move slots atomically. Valkey refuses it if a module does not declare support.
+# The first versions with atomic slot migration. Valkey refuses it if a module does not declare support.
 _ATOMIC_SINCE = {"valkey": (9, 0), "redis": (8, 4)}
 _HANDLES_JOBS = "handle-atomic-slot-migration"
-# The first and the last Redis that extend each bus message, which servers before 7.0 then drop
+# The ranges of Redis versions that add extensions to every bus message, which servers before 7.0 then drop
 # (redis/redis#13465).
 _EXTENDS = (((7, 2, 0), (7, 2, 6)), ((7, 4, 0), (7, 4, 1)))
 _READS_EXTENSIONS_SINCE = (7, 0)
-# Redis puts a secret of the cluster into its bus messages, where Valkey expects the address for clients:
+# Redis puts a cluster secret into its bus messages where Valkey expects the client address:
 # CLUSTERMSG_EXT_TYPE_INTERNALSECRET and CLUSTERMSG_EXT_TYPE_CLIENT_IPV4 are both 4.
 _SENDS_SECRET_SINCE, _READS_CLIENT_ADDRESS_SINCE = (7, 9), (8, 0)
 
 _Pair = tuple[str, str]
 
 _HINT_PLANNED = (
-    "let the older node be the primary (role and replica_of in the topology), upgrade it, or give it a "
-    "cluster of its own"
+    "make the older node the primary (role and replica_of in the topology), upgrade it, or put it in a "
+    "separate cluster"
 )
-_HINT_STRANGERS = "upgrade one of them, or give each a cluster of its own"
-_HINT_MEMBERS = "let the nodes of one version leave soon: list them under 'retire', and run 'up --rebalance'"
+_HINT_STRANGERS = "upgrade one of them, or put them in separate clusters"
+_HINT_MEMBERS = "remove the nodes of one version soon: list them under 'retire' and run 'up --rebalance'"
 _HINT_RUNNING = (
-    "upgrade {}, or list newer nodes instead and the old ones under 'retire' ('up --rebalance'); where the "
-    f"nodes hold no data yet, run '{DOWN} --reset --yes' and then "
-    "'up', which makes primaries of the older ones"
+    "upgrade {}, or add newer nodes and list the old ones under 'retire' ('up --rebalance'). If the "
+    f"nodes have no data yet, run '{DOWN} --reset --yes' and then "
+    "'up', which makes the older nodes the primaries"
 )
 
 
 def format_of(view: View) -> Format:
-    """Return the number of the RDB format that a server writes; None where its version is not known."""
+    """Return the number of the RDB format that a server writes; None if its version is unknown."""
     version = view.version[:2]
     if view.kind == "redis" and version > _LAST_REDIS:
         major, minor = version
-        return 100 * major + minor + minor % 2  # above all numbers of both servers
+        return 100 * major + minor + minor % 2  # higher than any real Redis or Valkey format
     first = _VALKEY if view.kind == "valkey" else _REDIS
     return next((number for since, number in first.items() if version >= since), None)
 
 
 def reads(sent: Format, reader: Format) -> bool:
-    """Return whether a server that writes `reader` can read `sent`; True where one is unknown."""
+    """Return whether a server that writes the format `reader` can read `sent`; True if either is unknown."""
     if sent is None or reader is None:
         return True
     foreign = sent > _COMMON and (sent in _VALKEY_ONLY) != (reader in _VALKEY_ONLY)
@@ -82,7 +82,7 @@ def reads(sent: Format, reader: Format) -> bool:
 
 
 def server_title(view: View) -> str:
-    """Return the server of a node as its makers write it: "Valkey 9.1.2"."""
+    """Return a node's server name and version in the official spelling: "Valkey 9.1.2"."""
     return _version(view).capitalize()
 
 
@@ -92,32 +92,32 @@ def can_replicate(primary: View, replica: View) -> bool:
 
 
 def can_replicate_for_now(primary: View, replica: View) -> bool:
-    """Return whether an incompatible replica can replicate until a hash field has a time to live."""
+    """Return whether an incompatible replica can still replicate as long as no hash field has a TTL."""
     falls_back = primary.kind == "valkey" and primary.version[:2] >= _FALLS_BACK_SINCE
     return falls_back and (format_of(replica) or 0) >= _COMMON
 
 
 def formats(views: Views) -> dict[str, Format]:
-    """Return the format of each node by its name; empty where all are the same."""
+    """Return each node's format, by name; empty if all are the same."""
     numbers = {name: format_of(view) for name, view in views.items()}
     return numbers if len(set(numbers.values()) - {None}) > 1 else {}
 
 
 def misreads(reader: View, sender: View) -> str:
-    """Return what `reader` makes of the bus messages of `sender`, or "" where it reads them."""
+    """Return a verb phrase for how `reader` mishandles bus messages from `sender`, or "" if it does not."""
     if sender.kind != "redis" or not reader.version.major:
         return ""
     if reader.kind == "redis":
         extended = any(first <= sender.version <= last for first, last in _EXTENDS)
         return "drops" if extended and reader.version[:2] < _READS_EXTENSIONS_SINCE else ""
     misled = sender.version[:2] >= _SENDS_SECRET_SINCE and reader.version[:2] >= _READS_CLIENT_ADDRESS_SINCE
-    return "sends clients to wrong addresses because of" if misled else ""
+    return "redirects clients to wrong addresses because it misreads" if misled else ""
 
 
 def cannot_meet(views: Views, *, members: bool = False) -> Iterator[Problem]:
-    """Yield a problem if there are two versions that cannot be in one cluster, whatever their roles.
+    """Yield a problem if two of the versions cannot share a cluster, whatever their roles.
 
-    It is a refusal where two such nodes are to meet, and with `members` a warning where they have met.
+    It is a refusal if two such nodes are about to meet. With `members`, it is a warning if they have met.
     """
     servers = {view.id: view for view in views.values()}  # a server may be listed twice
     by_version = grouped((_version(view), view) for view in servers.values())
@@ -132,8 +132,8 @@ def cannot_meet(views: Views, *, members: bool = False) -> Iterator[Problem]:
                 problem = warning if members else refusal
                 yield problem(
                     "versions-cannot-meet",
-                    f"{reader.name} and {sender} cannot be in one cluster: {version} {how} the bus messages "
-                    f"of {other}.",
+                    f"{reader.name} and {sender} cannot be in the same cluster: {version} {how} bus messages "
+                    f"from {other}.",
                     reader.name,
                     sender,
                     _HINT_MEMBERS if members else _HINT_STRANGERS,
@@ -144,7 +144,7 @@ def cannot_meet(views: Views, *, members: bool = False) -> Iterator[Problem]:
 def cannot_follow(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
     """Yield the problems of replicas whose versions cannot read what their primaries will send.
 
-    A replica whose link to its primary is or was up keeps working: only a new full sync would fail.
+    A replica whose link to its primary is or was up keeps working; only a new full sync would fail.
     """
     planned: list[_Pair] = []
     running: list[_Pair] = []
@@ -187,7 +187,7 @@ def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[P
         heads = list(dict.fromkeys(head for _, head in group))
         what = f"{shortened(heads)} cannot replicate {name if len(group) == 1 else 'the newer replicas'}"
         message = f"after a failover {what}: {_incompatibility(views[name], views[head])}."
-        hint = "finish the upgrade soon: CLUSTER FAILOVER on the newer node, then upgrade the older one"
+        hint = "finish the upgrade soon: run CLUSTER FAILOVER on the newer node, then upgrade the older one"
         yield warning("failover-not-followed", message, head, name, hint)
     for group in _by_versions(older, views):
         name, head = group[0]
@@ -198,7 +198,7 @@ def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[P
             f"until the next full sync: {_incompatibility(views[head], views[name])}.",
             name,
             head,
-            f"upgrade {join_words(names)} soon, or put newer nodes in {agree('its', names)} place",
+            f"upgrade {join_words(names)} soon, or replace {it_or_them(names)} with newer nodes",
         )
 
 
@@ -214,14 +214,14 @@ def version_problem(replica: View, primary: View | None) -> Problem | None:
 
 
 def missing_modules(view: View | None, others: Iterable[View]) -> str:
-    """Return the modules of `others` that a node lacks, or has in an older version, as in "module ft".
+    """Return the modules that `others` have and a node lacks or has in an older version, as in "module ft".
 
-    That is all of them where there is no view of the node, and an empty text if it lacks none. A server exits
-    when it loads data of a module that it lacks, or that its module cannot read (rdbLoadObject).
+    Without a view of the node, all modules are returned. The text is empty if none is missing. A server exits
+    when it loads data for a module that it lacks, or data that its module cannot read (rdbLoadObject).
     """
     own = view.modules if view else {}
     lacks = {
-        f"{name} in version {version}" if name in own else name
+        f"{name} version {version}" if name in own else name
         for other in others
         for name, version in other.modules.items()
         if own.get(name, -1) < version
@@ -230,47 +230,47 @@ def missing_modules(view: View | None, others: Iterable[View]) -> str:
 
 
 def why_copied(source: View, target: View, members: Iterable[View] = ()) -> str:
-    """Return why slots are copied from `source` to `target`; an empty text if they move atomically.
+    """Return why slots must be copied from `source` to `target`, or "" if they can move atomically.
 
-    Replicas of Redis have to know of atomic moves too, so that all `members` need it.
+    Redis replicas must also understand atomic moves, so all `members` need to support them.
     """
     if source.kind != target.kind:
-        return "Redis and Valkey have no atomic move in common"
+        return "atomic moves do not work between Redis and Valkey"
     for view in (source, target, *(members if source.kind == "redis" else ())):
         if view.version[:2] < _ATOMIC_SINCE[view.kind]:
             if view not in (source, target):
-                return f"{view.name} has {_version(view)}, and atomic moves need Redis 8.4 on all members"
+                return f"{view.name} runs {_version(view)}, and atomic moves need Redis 8.4 on all members"
             return f"{_version(view) if view.version.major else view.name} cannot move slots atomically"
         modules = view.info.get("module", "").splitlines()
         if view.kind == "valkey" and not all(_HANDLES_JOBS in module for module in modules):
-            return f"a module of {view.name} does not support atomic moves"
+            return f"a module on {view.name} does not support atomic moves"
     return ""
 
 
 def cannot_move(source: View, target: View, how: Method) -> Problem | None:
-    """Return why no slot can move from `source` to `target`; None if it can, or a version is unknown."""
+    """Return why slots cannot move from `source` to `target`; None if they can or a version is unknown."""
     by_commands = how == "atomic" and source.kind == "valkey"
     if by_commands or reads(format_of(source), format_of(target)):
         return None
     message = f"slots cannot move from {source.name} to {target.name}: {_unreadable(source, target)}."
-    hint = f"upgrade {target.name} first, or leave the slots of {source.name} where they are"
+    hint = f"upgrade {target.name} first, or leave the slots on {source.name}"
     return refusal("versions-cannot-move", message, source.name, target.name, hint)
 
 
 def _by_versions(pairs: Sequence[_Pair], views: Views) -> Iterable[list[_Pair]]:
-    """Return the `pairs` of nodes in groups with the same two versions."""
+    """Return the `pairs` of nodes, grouped by their two versions."""
     return grouped(((_version(views[a]), _version(views[b])), (a, b)) for a, b in pairs).values()
 
 
 def _incompatibility(sender: View, reader: View) -> str:
     if can_replicate_for_now(sender, reader):
-        until = "until a hash field has a time to live"
-        return f"{_version(reader)} reads what {_version(sender)} sends only {until}"
+        until = "as long as no hash field has a TTL"
+        return f"{_version(reader)} can read data from {_version(sender)} only {until}"
     return _unreadable(sender, reader)
 
 
 def _unreadable(sender: View, reader: View) -> str:
-    return f"{_version(reader)} does not read the data format of {_version(sender)}"
+    return f"{_version(reader)} cannot read the data format of {_version(sender)}"
 
 
 def _version(view: View) -> str:

@@ -1,4 +1,4 @@
-"""What nodes say, as frozen views: CLUSTER NODES, CLUSTER INFO, INFO and CONFIG GET. Pure."""
+"""Frozen views of what nodes report in CLUSTER NODES, CLUSTER INFO, INFO and CONFIG GET. Pure."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ Item = TypeVar("Item")
 
 
 class Peer(NamedTuple):
-    """One line of CLUSTER NODES: a node as another one, or itself, lists it.
+    """One line of CLUSTER NODES: how a node (the lister) describes another node or itself.
 
-    `ip` is empty and `port` 0 where the lister does not know them; `bus_port` is 0 before Redis 4. `primary`
-    is the id of a replica's primary. `connected` is the state of the lister's link to it (True for its own
-    line). `migrating` and `importing` are its open slots with the id of the other end, in its own line only
-    (on Valkey its replicas repeat them in theirs). `hostname` is what it announces as such, or empty.
+    `ip` is empty and `port` is 0 if the lister does not know them; `bus_port` is 0 before Redis 4. `primary`
+    is the ID of a replica's primary. `connected` is the state of the lister's link to it (True for its own
+    line). `migrating` and `importing` are its open slots with the other node's ID. They appear only in its
+    own line, though Valkey replicas repeat their primary's. `hostname` is its announced hostname, or empty.
     """
 
     id: str
@@ -73,12 +73,12 @@ class Peer(NamedTuple):
 
     @property
     def handshake(self) -> bool:
-        """Whether the handshake with it is not complete; its id is random until then."""
+        """Whether the handshake with it is still in progress; until it completes, the ID is random."""
         return "handshake" in self.flags
 
     @property
     def seen(self) -> bool:
-        """Whether the lister is connected to it and sets no flag of TROUBLE."""
+        """Whether the lister is connected to it and has set none of the TROUBLE flags."""
         return self.connected and not (self.flags & TROUBLE)
 
     @property
@@ -99,12 +99,12 @@ class Version(NamedTuple):
 
 
 class Difference(NamedTuple):
-    """How the keys of a waiting replica differ from those of the server that it will copy.
+    """How a waiting replica's keys differ from those of the server that it will sync from.
 
-    Of the keys `compared`, that server lacks the `missing` and has other values for the `changed`. It has
-    `others` besides, which is known once the comparison is `complete`. `refused` is why a node has ended the
-    comparison; `down` if only because the cluster is down. `in_newest`: the newest waiting replica of the
-    shard has all that this one has.
+    Of the keys `compared`, that server lacks the `missing` and has different values for the `changed`. It
+    also has `others`, a count that is known once the comparison is `complete`. `refused` is why a node cut
+    the comparison short, and `down` means that the only reason was that the cluster is down. `in_newest`
+    means that the shard's newest waiting replica has everything that this one has.
     """
 
     compared: int = 0
@@ -124,18 +124,18 @@ class Difference(NamedTuple):
 
 @dataclass(frozen=True)
 class View:
-    """What one node said at one time.
+    """What one node reported at one point in time.
 
-    `name` is its name in the topology, `ip` the numeric address that answered. `peers` includes its own
+    `name` is its name in the topology, and `ip` the numeric address that answered. `peers` includes its own
     line. `info`, `cluster` and `config` are the fields of INFO, CLUSTER INFO and CONFIG GET as text;
-    `config` is empty where the node refuses CONFIG. `databases` has the number of keys by database. Of a
-    replica, `shard_keys` is how many keys of its shard its primary lacks, which is gone or came back without.
-    `given_away` is the same where the primary has other keys: it got these slots without theirs. `unchecked`
-    is why the keys of the two could not be compared. The first look of a command also finds their
-    `difference`, key by key. `last_heard` is explained at `parsing.last_heard`.
-    `copy_of` is set for a node that knows no other, and names the node whose keys it has, or most of them.
-    `misconf` is the error with which a node that cannot save its data answers each write of a client, and
-    PING too; where PING is forbidden, that error. It is empty where writes work.
+    `config` is empty if the node rejects CONFIG. `databases` has the number of keys per database.
+    For a replica, `shard_keys` counts the shard's keys that its primary lacks, because the primary is gone or
+    came back without them. `given_away` is the same count for a primary that has other keys, and got these
+    slots without their keys. `unchecked` is why the two nodes' keys could not be compared. A command's first
+    look also finds their `difference`, key by key. For `last_heard`, see `parsing.last_heard`.
+    `copy_of` is set for a lone node that has all or most of another node's keys, and names that node.
+    `misconf` is the error that a node that cannot save returns for every client write and for PING. If PING
+    is not permitted, it is the permission error. It is empty if writes work.
     """
 
     name: str
@@ -160,7 +160,7 @@ class View:
 
     @property
     def last_database(self) -> int:
-        """The highest database that has keys; 0 without any."""
+        """The highest database that has keys; 0 if there are no keys."""
         return max((database for database, keys in self.databases.items() if keys), default=0)
 
     @cached_property
@@ -170,17 +170,17 @@ class View:
 
     @property
     def id(self) -> str:
-        """The node's id."""
+        """The node's ID."""
         return self.me.id
 
     @property
     def known(self) -> int:
-        """How many nodes it counts, with itself and handshakes (CLUSTER INFO)."""
+        """How many nodes it knows, including itself and handshakes (CLUSTER INFO)."""
         return number(self.cluster.get("cluster_known_nodes", "")) or len(self.peers)
 
     @property
     def state_ok(self) -> bool:
-        """Whether it answers clients: `cluster_state:ok`."""
+        """Whether it serves clients: `cluster_state:ok`."""
         return self.cluster.get("cluster_state") == "ok"
 
     @property
@@ -190,17 +190,17 @@ class View:
 
     @property
     def writable(self) -> bool:
-        """Whether nothing shows that it refuses writes, or as a replica exits at a write; True without slots.
+        """False if it is known to reject writes as a slot owner, or to exit on a write as a replica.
 
-        Replicas exit since Redis 7.0 (processCommand); older ones answer PING.
+        Replicas exit in this case since Redis 7.0 (processCommand); older ones answer PING.
         """
         return not (self.misconf.startswith("MISCONF") if self.me.replica else self.misconf and self.me.slots)
 
     @property
     def good_replicas(self) -> tuple[int, int]:
-        """How many replicas keep up with it, and how many it wants for a write (min-replicas-to-write).
+        """How many replicas are keeping up with it, and how many a write requires (min-replicas-to-write).
 
-        INFO has the first only where it wants some: at least one where CONFIG is refused.
+        INFO has the first number only if replicas are required, so assume one if CONFIG is refused.
         """
         good = self.info.get("min_slaves_good_slaves")
         if good is None or not self.me.slots:
@@ -209,13 +209,13 @@ class View:
 
     @property
     def lacks_replicas(self) -> bool:
-        """Whether it refuses all writes because too few replicas keep up with it."""
+        """Whether it rejects all writes because too few replicas are keeping up with it."""
         good, wanted = self.good_replicas
         return good < wanted
 
     @property
     def received(self) -> int:
-        """How far a replica has followed its primary; 0 after its restart."""
+        """A replica's replication offset; 0 after a restart."""
         return number(self.info.get("slave_repl_offset", ""))
 
     @property
@@ -225,17 +225,17 @@ class View:
 
     @property
     def source(self) -> Endpoint:
-        """Where it looks for its primary."""
+        """The address at which it looks for its primary."""
         return Endpoint(self.info.get("master_host", ""), number(self.info.get("master_port", "")))
 
     @property
     def run_id(self) -> str:
-        """The random id of the running process, the same at all its addresses."""
+        """The random ID of the running process, which is the same at all its addresses."""
         return self.info.get("run_id", "")
 
     @property
     def hides_info(self) -> bool:
-        """Whether it refused INFO, which otherwise has a version and a run_id."""
+        """Whether it rejected INFO, whose reply always has a version and a run_id."""
         return "redis_version" not in self.info and not self.run_id
 
     @property
@@ -245,37 +245,37 @@ class View:
 
     @property
     def version(self) -> Version:
-        """Its version; zeros where it is unknown."""
+        """Its version; zeros if unknown."""
         text = self.info.get(f"{self.kind}_version", "")
         major, minor, patch, *_ = *map(number, text.split(".")), 0, 0, 0
         return Version(major, minor, patch)
 
     @property
     def modules(self) -> Mapping[str, int]:
-        """The versions of its modules by name, but for those that are part of the server."""
+        """The versions of its modules by name, excluding built-in modules."""
         modules = _MODULE.findall(self.info.get("module", ""))
         return {name: int(version) for name, version in modules if name not in _BUILT_IN}
 
     @property
     def node_timeout(self) -> float:
-        """Its cluster-node-timeout in seconds; 15, the default, where CONFIG is refused."""
+        """Its cluster-node-timeout in seconds; the default of 15 if CONFIG is refused."""
         return (number(self.config.get("cluster-node-timeout", "")) or 15_000) / 1000
 
     @property
     def accessible(self) -> Slots:
-        """The slots whose keys every version counts and lists: those that it serves or imports."""
+        """The slots whose keys it counts and lists in every version: those that it owns or is importing."""
         return self.me.slots | Slots.from_numbers(slot for slot, _ in self.me.importing)
 
     @property
     def hides_keys(self) -> bool:
-        """Whether it may call all other slots empty (clusterCanAccessKeysInSlot, since Redis 8.4)."""
+        """Whether it may report all other slots as empty (clusterCanAccessKeysInSlot, since Redis 8.4)."""
         return self.hides_info or (self.kind == "redis" and self.version[:2] >= _HIDES_KEYS_SINCE)
 
     @property
     def deletes_keys(self) -> bool:
-        """Whether it may delete keys of slots that it does not serve.
+        """Whether it may delete keys in slots that it does not own.
 
-        It does at its next start (verifyClusterConfigWithData), Valkey 9.1 also when it becomes a primary.
+        It does so at its next start (verifyClusterConfigWithData). Valkey 9.1 also does so when promoted.
         """
         return self.hides_info or self.version[:2] >= _DELETES_KEYS_SINCE[self.kind]
 
@@ -283,8 +283,8 @@ class View:
     def moves(self) -> bool | None:
         """Whether an atomic move is under way; None for servers without atomic moves.
 
-        Valkey shows it at the source only, by the memory that the move takes, from its snapshot on. On Redis
-        a move that has failed counts at its target only, which tries again.
+        Valkey shows a move only on the source, through the memory that it uses from the snapshot onward. On
+        Redis, a failed move counts only on its target, which retries it.
         """
         exported = self.info.get("mem_cluster_slot_export")
         tasks = self.cluster.get("cluster_slot_migration_active_tasks", exported)
@@ -292,21 +292,21 @@ class View:
 
     @property
     def restarted(self) -> bool:
-        """Whether it has just started with nodes that it knew before.
+        """Whether it has just restarted, and remembers other nodes from before.
 
-        It calls a link connected as soon as it dials (cluster_legacy.c, clusterNodeCron), and takes 1.5 times
-        its cluster-node-timeout to notice that nothing answers there.
+        It reports a link as connected as soon as it dials (cluster_legacy.c, clusterNodeCron), and takes 1.5
+        times its cluster-node-timeout to notice that nothing answers.
         """
         return len(self.peers) > 1 and 0 <= self.uptime < 2 * self.node_timeout
 
     @property
     def uptime(self) -> int:
-        """The seconds since its start; -1 where they are unknown."""
+        """The seconds since it started; -1 if unknown."""
         uptime = self.info.get("uptime_in_seconds")
         return -1 if uptime is None else number(uptime)
 
     def shows_client_address(self, ip: str) -> bool:
-        """Whether CLUSTER NODES has an address for clients in the place of its own, for a client of `ip`.
+        """Whether CLUSTER NODES shows a client address in place of its own, to a client that uses `ip`.
 
         Only Valkey 8.0 and later has such addresses, one for each family (clusterNodeIp).
         """
@@ -318,19 +318,19 @@ class View:
 
 
 class Views(dict[str, View]):
-    """The views of several nodes by name, and what they say together.
+    """The views of several nodes by name, and what they show together.
 
-    They are never changed, because answers are reused: a later look makes new views.
+    They are never modified, because derived values are cached. A later look creates new views.
     """
 
     @cached_property
     def names(self) -> Mapping[str, str]:
-        """The name of each node by its id."""
+        """The name of each node, by ID."""
         return {view.id: name for name, view in self.items()}
 
     @property
     def ids(self) -> dict[str, str]:
-        """The id of each node by its name."""
+        """The ID of each node, by name."""
         return {name: view.id for name, view in self.items()}
 
     @cached_property
@@ -345,12 +345,12 @@ class Views(dict[str, View]):
 
     @cached_property
     def lines(self) -> Collection[Peer]:
-        """Every line of all nodes once: equal ones share one `Peer` (see `parsing.parse_nodes`)."""
+        """Every distinct line from all nodes; equal lines share one `Peer` (see `parsing.parse_nodes`)."""
         return {id(peer): peer for view in self.values() for peer in view.peers}.values()
 
     @cached_property
     def outside(self) -> Mapping[str, Mapping[str, Peer]]:
-        """The lines about nodes without a view, except handshakes, by their id and the name of the lister."""
+        """The lines about nodes without a view, except handshakes, by node ID and then by lister name."""
         lines: defaultdict[str, dict[str, Peer]] = defaultdict(dict)
         for name, view in self.items():
             for peer in view.peers:
@@ -365,7 +365,7 @@ class Views(dict[str, View]):
 
     @cached_property
     def primaries(self) -> Sequence[View]:
-        """The views of the nodes that call themselves primaries."""
+        """The views of the nodes that report themselves as primaries."""
         return [view for view in self.values() if not view.me.replica]
 
     def lines_about(self, node_id: str) -> dict[str, Peer]:
@@ -373,7 +373,7 @@ class Views(dict[str, View]):
         return {name: line for name, view in self.items() if (line := view.knows(node_id)) is not None}
 
     def updated(self, newer: Mapping[str, View]) -> Views:
-        """Return these views with the `newer` ones in their place, or added."""
+        """Return these views, with the `newer` ones replacing them or added."""
         return Views({**self, **newer})
 
     def only(self, names: Container[str]) -> Views:
@@ -387,7 +387,7 @@ def handshake_addresses(peers: Iterable[Peer]) -> set[Endpoint]:
 
 
 def grouped(pairs: Iterable[tuple[Key, Item]]) -> dict[Key, list[Item]]:
-    """Return the items by their keys, both in the order given."""
+    """Return the items grouped by key, preserving the order of both keys and items."""
     groups: dict[Key, list[Item]] = {}
     for key, item in pairs:
         groups.setdefault(key, []).append(item)
@@ -395,5 +395,5 @@ def grouped(pairs: Iterable[tuple[Key, Item]]) -> dict[Key, list[Item]]:
 
 
 def number(text: str) -> int:
-    """Return `text` as a number, and 0 for text that is not a number from 0 on."""
+    """Return `text` as a number, or 0 if it is not a non-negative integer."""
     return int(text) if text.isascii() and text.isdigit() and len(text) < 20 else 0

@@ -1,4 +1,4 @@
-"""Replicas that wait for a full sync, which replaces their data with that of another server. Pure."""
+"""Replicas that are waiting for a full sync, which will replace their data with another server's. Pure."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from clusterboot.nodes.views import View, Views, grouped, number
 
 SYNC = "repl-diskless-sync"
 MAX_REPLICAS = f"{SYNC}-max-replicas"
-# Seconds of a delay that holds copies on purpose.
+# A sync delay longer than this many seconds counts as a deliberate hold.
 LONG_DELAY = 600
 
 
@@ -23,15 +23,15 @@ def delays_copies(view: View) -> bool:
 
 
 def is_held(view: View) -> bool:
-    """Whether a node begins no full sync for a long time."""
+    """Whether a node's full syncs are effectively on hold."""
     unlimited = view.config.get(MAX_REPLICAS, "0") == "0"
     return delays_copies(view) and view.config.get(SYNC) == "yes" and unlimited
 
 
 def waiting_replicas(views: Views) -> Mapping[str, list[View]]:
-    """Return the replicas that are out of sync, by the name of the server that they will copy.
+    """Return the replicas that are out of sync, keyed by the name of the server that they will sync from.
 
-    Replicas connect to an address, so that server may have another id than their primary.
+    Replicas connect to an address, so that server's ID may differ from their primary's.
     """
 
     def pairs() -> Iterator[tuple[str, View]]:
@@ -45,24 +45,24 @@ def waiting_replicas(views: Views) -> Mapping[str, list[View]]:
 
 
 def ran_on(primary: View, replica: View) -> bool:
-    """Return whether a primary has kept its data since its replica lost it."""
+    """Return whether a primary has kept its data since its replica lost contact with it."""
     away = silent_seconds(replica)
-    if away is None:  # it has restarted, so its replication id may be new
+    if away is None:  # the replica has restarted, so its replication ID may be new
         return primary.uptime > replica.uptime + 1
     return shares_history(replica, primary) and primary.uptime > away + 1
 
 
 def _unwritten(view: View) -> bool:
-    """Whether a server has only what it loaded from its RDB file: it counts writes until it saves again."""
+    """Whether a server has only the data from its RDB file; it counts writes only until its next save."""
     started = number(view.info.get("server_time_usec", "")) // 10**6 - view.uptime
     unsaved = number(view.info.get("rdb_last_save_time", "")) <= started + 2
     return unsaved and view.info.get("rdb_changes_since_last_save") == "0" and not was_promoted(view)
 
 
 def contained(replica: View, source: View) -> bool:
-    """Whether the replication ids and offsets prove that `source` has all writes of a replica.
+    """Whether the replication IDs and offsets prove that `source` has all of a replica's writes.
 
-    A primary that has restarted with an RDB file has the history of that file under its second id.
+    A primary that restarted from an RDB file has that file's history under its second ID.
     """
     own, other = (number(view.info.get("second_repl_offset", "")) for view in (replica, source))
     same_origin = replica.info.get("master_replid2") == source.info.get("master_replid2")
@@ -73,7 +73,7 @@ def contained(replica: View, source: View) -> bool:
 def may_be_newer(replica: View, source: View) -> bool:
     """Whether a replica may have writes that its source lacks, so that their keys have to be compared.
 
-    Without a hold, a restart with an AOF or of the replica alone is routine: `shard_keys` covers those.
+    Without a hold, a restart from an AOF or of the replica alone is routine, and `shard_keys` covers both.
     """
     if contained(replica, source):
         return False
@@ -84,7 +84,7 @@ def may_be_newer(replica: View, source: View) -> bool:
 
 
 def outlived(replica: View, primary: View) -> bool:
-    """Whether a replica is newer than the file that its primary has loaded, which is all it has."""
+    """Whether a replica is newer than its primary, which has nothing but the file that it loaded."""
     ahead, away = bytes_ahead(replica, primary), silent_seconds(replica)
     # Without a common history: the replica was connected until the primary stopped, and is not stale.
     connected = ahead == inf and away is not None and away >= primary.uptime - 1
@@ -92,6 +92,6 @@ def outlived(replica: View, primary: View) -> bool:
 
 
 def newest(replicas: list[View]) -> View:
-    """Return the replica that most likely has all writes of the others; only a comparison proves it."""
+    """Return the replica that most likely has every other replica's writes; only a comparison proves it."""
     common_history = len({replica.info.get("master_replid") for replica in replicas}) == 1
     return max(replicas, key=lambda replica: (replica.received if common_history else 0, replica.keys))
