@@ -1,1 +1,1 @@
-"""What is missing between the cluster and its file, and may it be changed? Everything in one answer. Pure."""
+"""What does the cluster lack compared with its topology, and is it safe to change? Pure."""

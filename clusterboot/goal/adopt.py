@@ -1,4 +1,4 @@
-"""How a cluster that is there goes on: the next target, the stages after it, and what forbids them. Pure."""
+"""Plans for an existing cluster: the next target, the stages after it, and what forbids them. Pure."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from clusterboot.topology import Topology
 
 
 class Adopted(NamedTuple):
-    """The target around what exists already, and the refusals (empty: going there is safe).
+    """The target, built around what already exists, and the refusals (empty if it is safe to proceed).
 
     `stages` are the steps that `--rebalance` takes once the target is reached, stage by stage. Refusals that
-    are `doubtful` count only if a second look finds them again.
+    are `doubtful` count only if a second look confirms them.
     """
 
     target: Placement
@@ -38,9 +38,9 @@ def adopt(
     *,
     rebalance: bool = False,
 ) -> Adopted:
-    """Return the target for a topology whose nodes are as in `views` (one of every node).
+    """Return the target for a topology, given a view of every one of its nodes.
 
-    `contents` are those of all slots, if they are known.
+    `contents` describes what all slots contain, if known.
     """
     situation = Situation(topology, views, leavers, contents, rebalance=rebalance)
     problems, doubtful = topology_refusals(situation)

@@ -1,6 +1,7 @@
-"""A running cluster as a topology: its members become the nodes of a file. Pure.
+"""Describes a running cluster as a topology, with its members as the nodes. Pure.
 
-The file changes nothing: `status` finds it Ready, `up` has nothing to do, and `--rebalance` moves no slot.
+That topology changes nothing: `status` reports Ready, `up` has nothing to do, and `--rebalance` moves no
+slots.
 """
 
 from __future__ import annotations
@@ -23,15 +24,15 @@ from clusterboot.topology.model import Secret
 from clusterboot.wording import agree, it_or_them, shortened
 
 Answers = Mapping[str, tuple[Endpoint, View]]
-"""The members that answer, by id: the address that was dialled, and what they say."""
+"""The members that answer, by ID: the address that was dialed, and their view."""
 
 
 def describe(answers: Answers) -> Topology:
     """Return the topology of a cluster, with warnings about members that do not answer.
 
-    Primaries come in the order of their slots, each before its replicas. What does not answer is a node all
-    the same, as the others list it. Only an id without an address, or with one that has another node by now,
-    goes under `retire`.
+    Primaries are ordered by their slots, each followed by its replicas. A member that does not answer is
+    still included, as other nodes list it. An ID goes under `retire` only if it has no address, or if its
+    address now belongs to another node.
     """
     members, gone = _members(answers)
     nodes = {id_: _node(peer, answers.get(id_)) for id_, peer in members.items()}
@@ -60,9 +61,9 @@ def describe(answers: Answers) -> Topology:
 
 
 def describe_with_access(topology: Topology, views: Views, folder: Path) -> Topology:
-    """Return the running cluster of a topology, with the names, zones, logins and TLS of that file.
+    """Describe the running cluster, keeping the names, zones, logins and TLS settings from `topology`.
 
-    It has a variable in place of each password. Its paths are absolute: relative ones start at `folder`.
+    Each password is replaced with an environment variable. Relative paths are resolved against `folder`.
     """
     # `describe` names a node that does not answer by its address.
     listed = {key: node for node in topology.reached for key in (node.address, node.name)}
@@ -87,9 +88,9 @@ def describe_with_access(topology: Topology, views: Views, folder: Path) -> Topo
 
 
 def _members(answers: Answers) -> tuple[dict[str, Peer], list[str]]:
-    """Return the line of each member by id, and the ids that only have to be forgotten.
+    """Return each member's line by ID, and the IDs that only need to be forgotten.
 
-    A member's own line has its role and slots; its address is the one under which the others know it.
+    Role and slots come from a member's own line. Its address is the one by which other nodes know it.
     """
     lines = (peer for _, view in answers.values() for peer in view.peers if not peer.handshake)
     members = {}
@@ -100,7 +101,7 @@ def _members(answers: Answers) -> tuple[dict[str, Peer], list[str]]:
             me = answers[id_][1].me
             members[id_] = me._replace(ip=best.ip, port=best.port, bus_port=best.bus_port)
         else:
-            # A replica has taken the slots of a primary that failed, which becomes one when it comes back.
+            # A replica has taken over from this failed primary, which will come back as a replica.
             replaced = "fail" in best.flags and not best.slots and id_ not in primaries
             members[id_] = best._replace(flags=best.flags | {"slave"}) if replaced else best
     known = Counter(peer.address for peer in members.values())
@@ -110,40 +111,40 @@ def _members(answers: Answers) -> tuple[dict[str, Peer], list[str]]:
 
 
 def _node(peer: Peer, answer: tuple[Endpoint, View] | None) -> Node:
-    """Return a member as a node, with its address and what differs from the defaults for it."""
+    """Return a member as a node, with its address and any non-default values."""
     (host, port), view = answer or (Endpoint(peer.ip, peer.port), None)
     bus_port = None if peer.bus_port in (0, port + BUS_OFFSET) else peer.bus_port
     if view is None:
         return Node(peer.address, host, port, bus_port)
     node = Node(view.name, host, port)
-    # A name that a node announces is of use to the other nodes, which have it from the node itself.
+    # An announced hostname matters only to other nodes, and they get it from the node itself.
     if not is_numeric(peer.ip) or (peer.ip, peer.port) == (view.ip, port):
         return node._replace(bus_port=bus_port)
     announce = Announce(peer.ip, None if peer.port == port else peer.port, bus_port)
     announced = node._replace(announce=announce)
-    # Without cluster-announce-ip the node announces nothing: the others know where its packets come from.
+    # Without cluster-announce-ip, the node announces nothing: others use the source address of its packets.
     return node if any(contradictions(Topology((announced,)), Views({view.name: view}))) else announced
 
 
 def _replicas(nodes: Collection[Node]) -> int:
-    """Return how many replicas each primary has, if all have as many."""
+    """Return how many replicas each primary has, or 0 if the numbers differ."""
     below = Counter(node.replica_of for node in nodes)
     numbers = {below[node.name] for node in nodes if node.role != "replica"}
     return numbers.pop() if len(numbers) == 1 else 0
 
 
 def _shares(owned: Mapping[str, Slots]) -> Mapping[str, Slots | None]:
-    """Return the slots to write for each primary, None where an even share says the same."""
-    if not any(owned.values()):  # a mesh, which the file says once for all
+    """Return the slots to write for each primary, or None if an even distribution gives the same result."""
+    if not any(owned.values()):  # a mesh without slots, which the topology states once for all nodes
         return dict.fromkeys(owned)
     even = {id_: None if slots else NONE for id_, slots in owned.items()}
     wants = {id_: 1.0 if slots else NONE for id_, slots in owned.items()}
-    owned = _without_gaps(owned)  # a file has to give slots that no node serves to some node
+    owned = _without_gaps(owned)  # a topology must also give unassigned slots to some node
     return owned if moves(owned, wants) else even
 
 
 def _without_gaps(owned: Mapping[str, Slots]) -> Mapping[str, Slots]:
-    """Return the slots with each gap given to the primary before it, the first one to that after it."""
+    """Return the slots with each gap given to the preceding primary, and a leading gap to the first one."""
     starts = sorted((first, id_) for id_, slots in owned.items() for first, _ in slots.ranges)
     bounds = pairwise((0, *(first for first, _ in starts[1:]), COUNT))
     ranges = grouped((id_, (low, high - 1)) for (low, high), (_, id_) in zip(bounds, starts, strict=True))
@@ -152,15 +153,15 @@ def _without_gaps(owned: Mapping[str, Slots]) -> Mapping[str, Slots]:
 
 def _warnings(silent: Sequence[str], gone: Sequence[str]) -> Iterator[Problem]:
     if silent:
-        message = f"{shortened(silent)} cannot be used now: the file has what the others say."
-        hint = f"'{STATUS}' with the file says why"
+        message = f"{shortened(silent)} cannot be queried, so the file relies on what other nodes report."
+        hint = f"run '{STATUS}' with this file to see why"
         yield warning("members-silent", message, silent[0], hint=hint)
     if gone:
         ids = shortened([id_[:8] for id_ in gone])
         message = (
-            f"{ids} {agree('is', gone)} listed without an address of {agree('its', gone)} own: the file has "
+            f"{ids} {agree('has', gone)} no address of {agree('its', gone)} own, so the file lists "
             f"{it_or_them(gone)} in a comment."
         )
-        forget = f"'{REBALANCE}' lets the others forget it"
-        hint = f"if a node is gone for good, uncomment it under 'retire': {forget}"
+        forget = f"'{REBALANCE}' then makes the cluster forget it"
+        hint = f"if a node is permanently lost, uncomment it under 'retire'; {forget}"
         yield warning("members-gone", message, gone[0], hint=hint)

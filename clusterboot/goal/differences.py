@@ -1,6 +1,6 @@
-"""What a running cluster keeps though its file says otherwise: rules that yield warnings. Pure.
+"""Rules that warn about differences between a running cluster and its topology that a run keeps. Pure.
 
-Those that name --rebalance have a step in its `stages`.
+Each warning that mentions --rebalance has a matching step in `stages`.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ _failover = partial(warning, kind=Kind.FAILOVER)
 
 
 def differences(situation: Situation) -> Iterator[Problem]:
-    """Yield a warning for everything that stays otherwise than the file has it."""
+    """Yield a warning for every difference from the topology that remains."""
     for rule in _RULES:
         yield from rule(situation)
 
 
 def _weak_placement(situation: Situation) -> Iterator[Problem]:
-    """Yield what is weak in the places of the nodes, but for primaries that slots are about to come to."""
+    """Yield the warnings about weak placement, except for primaries that are about to receive slots."""
     coming = {step.peer for stage in situation.stages for step in stage if isinstance(step, MoveSlots)}
     if situation.rebalance and not situation.measured:
-        coming = {*situation.target.spots}  # as far as is known before slots are measured
+        coming = {*situation.target.spots}  # the best guess until the slots are measured
     for problem in situation.target.warnings:
         if problem.kind is not Kind.NO_SLOTS or problem.node not in coming:
             yield problem
@@ -44,7 +44,7 @@ def _weak_placement(situation: Situation) -> Iterator[Problem]:
 
 def _other_roles(situation: Situation) -> Iterator[Problem]:
     topology, formats = situation.topology.staying, situation.formats
-    # A cluster that was formed before its versions were mixed has the roles of the file alone.
+    # A cluster formed before its versions were mixed got its roles from the topology alone.
     starts = (situation.from_file, place(topology)) if formats else (situation.from_file,)
     yield from min(([*roles_differ(topology, start, situation.kept, formats)] for start in starts), key=len)
 
@@ -64,13 +64,13 @@ def _other_number_of_primaries(situation: Situation) -> Iterator[Problem]:
     today, other = with_slots(topology, serving), with_slots(topology, wanted)
     hint = f"set 'primaries: {other}' in the topology and run '{REBALANCE}'"
     if topology.primaries:
-        hint = f"run '{REBALANCE}', which changes the number of primaries"
+        hint = f"run '{REBALANCE}' to change the number of primaries"
         serving, wanted = serving - (wanted - topology.primaries), topology.primaries
-    elif today - other == serving - wanted:  # else the roles in the file rule out today's number
-        hint = f"set 'primaries: {today}' in the topology to keep them; or set 'primaries: {other}' and run "
+    elif today - other == serving - wanted:  # otherwise the topology's roles rule out the current number
+        hint = f"to keep them, set 'primaries: {today}' in the topology; or set 'primaries: {other}' and run "
         hint += f"'{REBALANCE}'"
     verb, primaries = "is" if serving == 1 else "are", count(serving, "primary", "primaries")
-    message = f"there {verb} {primaries}, the topology asks for {wanted}: the primaries are kept."
+    message = f"there {verb} {primaries}, but the topology calls for {wanted}. The current number is kept."
     yield warning("primaries-differ", message, hint=hint)
 
 
@@ -82,7 +82,7 @@ def _fewer_replicas(situation: Situation) -> Iterator[Problem]:
 
 def _other_shares(situation: Situation) -> Iterator[Problem]:
     topology, future = situation.topology, situation.future
-    # A newcomer that has no slots yet is shown already.
+    # A new node that has no slots yet already has its own warning.
     idle = any(problem.kind is Kind.NO_SLOTS for problem in situation.target.warnings)
     owned, wants = owned_and_wanted(topology, situation.pins, future)
     if owned and topology.balance == "slots" and not (situation.rebalance or idle or future.emptied):
@@ -104,27 +104,27 @@ _RULES: tuple[Callable[[Situation], Iterator[Problem]], ...] = (
 
 
 def roles_differ(topology: Topology, fresh: Placement, pins: Pins, formats: Formats) -> Iterator[Problem]:
-    """Yield warnings where `pins` (what nodes are) differ from `fresh` (what fresh nodes would become)."""
+    """Yield warnings where `pins` (the current roles) differ from `fresh` (the roles on fresh nodes)."""
     called = called_primaries(topology)
     demoted = {pins.get(node.name, NEW).primary for node in topology.nodes if spelled_role(node) == "primary"}
-    # Where two nodes have swapped their roles, the warning about the new replica names both.
+    # If two nodes have swapped roles, the warning about the new replica names both.
     others = (node for node in topology.nodes if node.name not in demoted)
     problems = [problem for node in others for problem in _role_differs(topology, node, pins, called)]
     yield from problems
     at_risk = [*_majority_at_risk(topology, pins, formats)]
     named = {problem.node for problem in problems}
     for name, pin in pins.items():
-        # A primary that is to leave has no place on fresh nodes.
+        # A retiring primary has no place in the fresh layout.
         planned = fresh.spots.get(pin.primary or "")
-        # An upgrade promotes the newer node, which the older one should not succeed again.
+        # An upgrade promotes the newer node, and the older one should not take over again.
         upgraded = not reads(formats.get(pin.primary or ""), formats.get(name))
         if planned is not None and planned.primary == name and name not in named and not upgraded:
             message = (
-                f"{name} would be the primary of {pin.primary} on fresh nodes and is its replica now: a "
-                "failover is kept."
+                f"{name} is a replica of {pin.primary}, but would be its primary in a new cluster. The "
+                "roles from the failover are kept."
             )
             hint = f"run CLUSTER FAILOVER on {name} to swap the roles back"
-            hint += "" if at_risk else "; nothing has to be done"
+            hint += "" if at_risk else " (optional)"
             yield _failover("failed-over", message, name, pin.primary, hint)
     yield from at_risk
 
@@ -138,28 +138,32 @@ def _role_differs(topology: Topology, node: Node, pins: Pins, called: Collection
         hint = f"'{REBALANCE}' swaps the roles back; or swap them in the topology"
         if all(head in called for head, other in pins.items() if other.role == "primary"):
             edit = "" if topology.primaries else f"{one_more_primary(topology, pins)}, then "
-            hint = f"{edit}run '{REBALANCE}', which makes it a primary; or change its role in the topology"
+            hint = f"{edit}run '{REBALANCE}' to make it a primary; or change its role in the topology"
         message = (
-            f"{name} is a replica of {pin.primary} now, not a primary as in the topology: a failover is kept."
+            f"{name} is a replica of {pin.primary}, but the topology lists it as a primary. The roles from "
+            "the failover are kept."
         )
         yield _failover("failed-over", message, name, pin.primary, hint)
     elif pin.role == "replica" and wanted and pin.primary not in (wanted, pins.get(wanted, NEW).primary):
-        message = f"{name} replicates {pin.primary}, not {wanted} as in the topology: that is kept."
+        message = f"{name} replicates {pin.primary}, but the topology says {wanted}. It is left as it is."
         hint = f"'{REBALANCE}' moves {name}; or change the topology"
         yield warning("replica-moved", message, name, pin.primary, hint)
     elif pin.role == "primary" and role == "replica":
-        hint = f"'{REBALANCE}' swaps the roles, or drains it; or change the topology"
-        message = f"{name} is a primary now, not a replica as in the topology: a failover is kept."
+        hint = f"'{REBALANCE}' swaps the roles or drains the node; or change the topology"
+        message = (
+            f"{name} is a primary, but the topology lists it as a replica. The roles from the failover are "
+            "kept."
+        )
         yield _failover("failed-over", message, name, wanted, hint)
 
 
 def _majority_at_risk(topology: Topology, pins: Pins, formats: Formats) -> Iterator[Problem]:
-    """Yield a warning if most primaries are in one zone or on one host, and failovers can spread them again.
+    """Yield a warning if most primaries share a zone or a host, and failovers could spread them out again.
 
     No replica is elected without a majority of the primaries that serve slots.
     """
     nodes = {node.name: node for node in topology.nodes}
-    # Of two zones, one always has half of the primaries or more.
+    # With only two zones, one of them always has at least half of the primaries.
     zoned = len({node.zone for node in topology.nodes}) > 2
 
     def places(name: str) -> set[str]:
@@ -178,7 +182,7 @@ def _majority_at_risk(topology: Topology, pins: Pins, formats: Formats) -> Itera
     for heir, pin in pins.items():
         head = pin.primary or ""
         if head not in heads - called or spelled_role(nodes[heir]) == "replica":
-            continue  # the file has these roles
+            continue  # the topology specifies these roles
         left, new = places(head) - places(heir), places(heir) - places(head)
         better = any(counts[place] > most for place in left) and all(counts[place] < most for place in new)
         if better and reads(formats.get(heir), formats.get(head)):
@@ -188,19 +192,19 @@ def _majority_at_risk(topology: Topology, pins: Pins, formats: Formats) -> Itera
             counts.subtract(left)
     if max(counts.values()) <= most:
         message = (
-            f"{there} of {total} primaries are {crowded}: if it fails, the others are no majority, and no "
-            "replica can take over."
+            f"{there} of {total} primaries are {crowded}. If it fails, the remaining primaries have no "
+            "majority, so no replica can take over."
         )
-        hint = f"run CLUSTER FAILOVER on {join_words(heirs)}: the primaries are spread again then"
+        hint = f"run CLUSTER FAILOVER on {join_words(heirs)} to spread the primaries out again"
         yield warning("majority-at-risk", message, heirs[0], pins[heirs[0]].primary, hint)
 
 
 def fewer_replicas(topology: Topology, fresh: Placement, target: Placement, pins: Pins) -> Iterator[Problem]:
-    """Yield one warning if primaries have fewer replicas than the file wants.
+    """Yield one warning if primaries have fewer replicas than the topology calls for.
 
-    Causes are a failover, cluster-migration-barrier or a node removed from the file. The cluster may still be
-    Ready, but a lone primary's slots are lost with it. `fresh` is what the file says,
-    `target` includes the replicas still to come.
+    The cause may be a failover, cluster-migration-barrier, or a node removed from the topology. The cluster
+    may still be Ready, but if a primary without replicas fails, its slots are lost. `fresh` is the topology's
+    layout, and `target` includes the replicas that have yet to join.
     """
     have, wanted = Counter(target.primary_of.values()), _wanted(topology, fresh)
     lacking = [
@@ -212,33 +216,33 @@ def fewer_replicas(topology: Topology, fresh: Placement, target: Placement, pins
         return
     heads = {name: pin.primary for name, pin in pins.items() if pin.primary}
     spare = next((name for name, head in heads.items() if have[head] > wanted.get(head, 0)), None)
-    hint = f"add a node to the topology and run '{UP}': it becomes a replica there"
+    hint = f"add a node to the topology and run '{UP}', which adds it as a replica"
     if spare:
-        move = f"'{REBALANCE}' moves {spare} there, which {heads[spare]} can spare"
+        move = f"'{REBALANCE}' reassigns {spare}, a spare replica of {heads[spare]}"
         hint = f"{move}; or {hint}"
     which = shortened([f"{name} has {have[name] or 'none'} of {wanted[name]}" for name in lacking])
     primaries = count(len(lacking), "primary has", "primaries have")
-    message = f"{primaries} fewer replicas than the topology wants: {which}."
+    message = f"{primaries} fewer replicas than the topology calls for: {which}."
     yield warning("replicas-fewer", message, lacking[0], spare, hint)
 
 
 def _wanted(topology: Topology, fresh: Placement) -> dict[str, int]:
-    """How many replicas the file wants for the shard of each node: each primary's, or what it spells out."""
+    """Return the replicas wanted in each node's shard: the common number, or more if the topology says so."""
     counts = Counter(fresh.primary_of.values())
-    # A file with too few nodes for its `replicas` lacks none.
+    # If the topology has too few nodes for its `replicas`, no replica counts as missing.
     primaries = [name for name, spot in fresh.spots.items() if spot.role == "primary"]
     least = min((counts[name] for name in primaries), default=0)
     if not any(map(spelled_role, topology.nodes)):
         least = min(least, topology.replicas)
-    # Which primaries get one replica more is arbitrary, unless the file names them.
+    # It is arbitrary which primaries get an extra replica, unless the topology names them.
     spelled = Counter(node.replica_of for node in topology.nodes)
     return {name: max(least, spelled[spot.primary or name]) for name, spot in fresh.spots.items()}
 
 
 def slots_differ(owned: Mapping[str, Slots], wants: Wanted) -> Iterator[Problem]:
-    """Yield a warning if slots would have to move: they stay without --rebalance. Takes what `moves` takes.
+    """Yield a warning if slots would have to move, which requires --rebalance. Arguments as for `moves`.
 
-    Members that leave are not named: they are another warning.
+    Retiring members are not named, because they have their own warning.
     """
     steps, goal = moves(owned, wants), shares(wants)
     concerned = {name for step in steps for name in (step.node, step.peer)}
@@ -249,9 +253,9 @@ def slots_differ(owned: Mapping[str, Slots], wants: Wanted) -> Iterator[Problem]
     for name in differing:
         if len(owned[name]) == goal[name]:
             foreign = sum(len(step.slots) for step in steps if step.node == name)
-            texts.append(f"{name} has {count(foreign, 'slot')} of others")
+            texts.append(f"{name} has {count(foreign, 'slot')} meant for other nodes")
         else:
             texts.append(f"{name} has {count(len(owned[name]), 'slot')} instead of {goal[name]}")
-    message = f"the slots do not lie as the topology says: {shortened(texts)}. They are kept."
+    message = f"slot distribution differs from the topology: {shortened(texts)}. No slots were moved."
     hint = f"run '{UP}' with --rebalance to move them"
     yield warning("shares-differ", message, differing[0], hint=hint)

@@ -1,6 +1,6 @@
-"""All that one look tells of a cluster: what forbids to change it, and the way to where it is to be. Pure.
+"""Draws all conclusions from one look: what forbids changing the cluster, and how to reach its target. Pure.
 
-`up` and `status` both ask this, so that they say the same.
+Both `up` and `status` use this module, so that they always agree.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ _NOBODY = Leaving()
 
 
 class Goal(NamedTuple):
-    """The `target` around what the `views` show, the `plan` to get there, and the `judge` of later looks.
+    """The `target` built around the `views`, the `plan` to get there, and the `judge` of later looks.
 
-    `stages` are the steps that `--rebalance` takes then, stage by stage. Going there is safe without any
-    `refusals`; those in `doubtful` count only if a second look finds them again. `clones` are the problems of
-    nodes whose id another server has too, as far as somebody has looked for these.
+    `stages` are the steps that `--rebalance` takes afterward, stage by stage. It is safe to proceed if there
+    are no `refusals`; those in `doubtful` count only if a second look confirms them. `clones` has the
+    problems of nodes that share their ID with another server, if a search for such servers has run.
     """
 
     views: Views
@@ -65,11 +65,11 @@ def examine(
     mesh_only: bool = False,
     before: Collection[Problem] = (),
 ) -> Goal:
-    """Return what `views` tell of the nodes of `topology`, which has the members that are `leaving` too.
+    """Return what `views` show about the nodes of `topology`, which includes the members that are `leaving`.
 
-    `away` has the ids of nodes without a view, by name: then not all roles are known, and only the mesh is
-    judged. `before` are the doubtful refusals of the look before. `contents` are those of all slots, if they
-    are known.
+    `away` has the IDs of nodes without a view, by name. If there are any, some roles are unknown, so only the
+    mesh is judged. `before` has the doubtful refusals from the previous look. `contents` describes what all
+    slots contain, if known.
     """
     mesh_only = mesh_only or topology.slots == "none"
     views, drops = without_copies(views) if rebalance else (views, ())
@@ -84,7 +84,7 @@ def examine(
     refusals = preflight.node_refusals(topology, views, (*away.values(), *topology.gone))
     refusals += (*leaving.refusals, *(leaving.maybe_alive if rebalance else ()))
     doubtful = adopted.doubtful
-    # A node that is listed twice looks like two clusters too: only the cause is reported.
+    # A node that is listed twice also looks like two clusters, so report only the cause.
     if not any(problem.urgency is Urgency.CLONE for problem in refusals):
         refusals += tuple(
             problem for problem in adopted.refusals if problem in before or problem not in doubtful
@@ -92,7 +92,7 @@ def examine(
         if away or not mesh_only:
             refusals += preflight.replication_refusals(pairs, views, topology.nodes)
     if not (away or views.fresh):
-        # A replica that is about to take over is waited for.
+        # If a replica is about to take over, wait for it.
         urgent = (problem for problem in rescue.urgent_problems(views, {}) if not problem.passes)
         refusals = in_order((*urgent, *refusals))
     ids = {**views.ids, **away}
@@ -107,7 +107,7 @@ def examine(
 
 
 def _fresh(topology: Topology, views: Views) -> Adopted:
-    """Return the target for nodes that know no other and have nothing: nothing is to be kept."""
+    """Return the target for empty nodes that know no other node, so that there is nothing to keep."""
     target = place(topology, formats=formats(views))
     return Adopted(target._replace(warnings=(*target.warnings, *failover_warnings(target.primary_of, views))))
 
@@ -115,11 +115,11 @@ def _fresh(topology: Topology, views: Views) -> Adopted:
 def during_run(
     ids: Mapping[str, str], views: Views, problems: Iterable[Problem], *, acted: bool
 ) -> tuple[Problem, ...]:
-    """Return what forbids going on in the middle of a run.
+    """Return the problems that forbid continuing in the middle of a run.
 
-    `ids` are the nodes' first ids: a node with another id is a new, empty one, and the others still list the
-    old. `problems` is what a look finds now. Once something was changed (`acted`) all of them are
-    failures of nodes: the exit status of a refusal would say that nothing was.
+    `ids` has the nodes' initial IDs. A node with a different ID is a new, empty node, and the other nodes
+    still list the old ID. `problems` come from the current look. Once the run has changed something
+    (`acted`), they all count as node failures, because a refusal's exit status means that nothing changed.
     """
     replaced = {name: view for name, view in views.items() if ids.get(name, view.id) != view.id}
     problems = in_order((*(_replaced(view, ids[name], views) for name, view in replaced.items()), *problems))
@@ -128,12 +128,12 @@ def during_run(
 
 def _replaced(view: View, former: str, views: Views) -> Problem:
     remedy: Remedy = {
-        "hint": "take it out of 'nodes' if it was to leave; if not, run this again, which takes it in"
+        "hint": "if it was meant to leave, remove it from 'nodes'; otherwise run this again to add it"
     }
     return node_problem(
         "node-replaced",
-        f"{view.name} was replaced during this run: {Endpoint(view.ip, view.me.port)} answers with another "
-        f"node id now ({view.id}, before {former}).",
+        f"{view.name} was replaced during this run. {Endpoint(view.ip, view.me.port)} now answers with "
+        f"node ID {view.id} instead of {former}.",
         view.name,
         urgency=Urgency.CLONE,
         replaces=frozenset({"ghost", "stranger"}),

@@ -1,9 +1,9 @@
-"""Which primaries become replicas, and which replicas become primaries, to get the number in the file. Pure.
+"""Chooses the nodes to promote or demote to reach the topology's number of primaries. Pure.
 
-Only the key `primaries` changes the number of primaries with slots. The number that follows from `replicas`
-does not: it drops when a dead node is removed from the file, and that must not drain a healthy primary.
+Only the `primaries` key changes the number of primaries with slots. The number implied by `replicas` does
+not, because it drops when a dead node is removed from the topology, which must not drain a healthy primary.
 
-A run that was interrupted chooses the same nodes again.
+After an interrupted run, the next run chooses the same nodes.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from clusterboot.topology import Node, Topology
 
 
 def additional_primaries(topology: Topology, pins: Pins, shards: int) -> list[str]:
-    """Return the replicas that the file calls primaries, as far as there is room beside today's `shards`.
+    """Return the replicas that the topology lists as primaries, as many as fit beyond the current `shards`.
 
-    They need no failover, unless the file gives them most of the slots of their primary.
+    They need no failover, unless the topology gives them most of their primary's slots.
     """
     called = called_primaries(topology) if topology.primaries else set()
     room = primary_count(topology) - shards - len(called - pins.keys())
@@ -37,20 +37,20 @@ def surplus_primaries(
 ) -> list[str]:
     """Return the primaries that have to become replicas because there are too many.
 
-    `successors` has, for each primary whose shard is not dissolved anyway, the node that will lead it.
-    `planned` are the primaries on fresh nodes.
+    `successors` maps each primary whose shard is not being dissolved anyway to the node that will lead it.
+    `planned` has the primaries in the fresh layout.
     """
     called = called_primaries(topology)
     too_many = len(successors) + len(_named_replicas(topology, pins, successors)) - primary_count(topology)
     unnamed = [head for head, successor in successors.items() if successor not in called]
-    # A primary without slots gives way to a new node that the file calls a primary, even without the key.
+    # A primary without slots gives way to a new node that is listed as a primary, even without `primaries`.
     waiting = len(called - pins.keys())
     giving_way = max(0, min(waiting, too_many + waiting), too_many if topology.primaries else 0)
     empty = [head for head in unnamed if not pins[head].slots][:giving_way]
     if not topology.primaries or too_many <= len(empty):
         return empty
     serving = [head for head in unnamed if head not in empty]
-    # Those that have given most of their slots away are the first to go.
+    # Primaries that have already given up most of their slots go first.
     few = COUNT // len(successors) // 2
     nodes = {node.name: node for node in topology.nodes}
     serving.sort(key=lambda head: (len(pins[head].slots) < few, _rank(nodes[successors[head]], planned)))
@@ -63,7 +63,7 @@ def surplus_primaries(
 def spare_replicas(
     topology: Topology, pins: Pins, successors: Mapping[str, str], planned: Collection[str]
 ) -> list[str]:
-    """Return the replicas that become additional primaries, in order. New nodes are used up first.
+    """Return the replicas that become additional primaries, in order. New nodes are used before replicas.
 
     The arguments are those of `surplus_primaries`.
     """
@@ -87,29 +87,29 @@ def primaries_key(topology: Topology, spots: Pins) -> str:
 
 
 def one_more_primary(topology: Topology, spots: Pins) -> str:
-    """Return the edit after which --rebalance makes the replicas primaries that the file calls primaries."""
+    """Return the topology edit that lets --rebalance promote the replicas that are listed as primaries."""
     called = dict.fromkeys(called_primaries(topology), Spot("primary"))
     return f"set {primaries_key(topology, {**spots, **called})}"
 
 
 def with_slots(topology: Topology, primaries: int) -> int:
-    """Return the value of the key `primaries` for this many primaries, or the nearest valid value."""
+    """Return the value of the `primaries` key for this many primaries, or the nearest valid value."""
     most = sum(spelled_role(node) != "replica" for node in topology.nodes)
     called = called_primaries(topology)
     given = [node.slots for node in topology.nodes if node.slots is not None]
-    # Some primary has to take the slots that the file gives to none.
+    # Some primary has to take the slots that the topology does not assign.
     least = len(called) + (len(given) == len(called) and union(given) != ALL)
     valid = min(max(primaries, least), most)
     return max(1, valid - sum(node.slots == NONE for node in topology.nodes))
 
 
 def _rank(node: Node, planned: Collection[str]) -> tuple[float, bool]:
-    """Sort the best primaries first: by weight, then those that would be primaries on fresh nodes."""
+    """Sort the best primaries first: by weight, then those that are primaries in the fresh layout."""
     return -node.weight, node.name not in planned
 
 
 def _named_replicas(topology: Topology, pins: Pins, successors: Mapping[str, str]) -> list[str]:
-    """Return the replicas that the file calls primaries, and that do not take over a shard."""
+    """Return the replicas that the topology lists as primaries and that do not take over a shard."""
     names = called_primaries(topology) - {*successors.values()} if topology.primaries else set()
     return [name for name, pin in pins.items() if pin.primary and name in names]
 
@@ -117,14 +117,14 @@ def _named_replicas(topology: Topology, pins: Pins, successors: Mapping[str, str
 def _spread(
     spare: list[Node], taken: Sequence[Node], count: int, pins: Pins, replicas: Counter[str | None]
 ) -> Iterator[str]:
-    """Yield `count` of `spare`: from the zone and host with the fewest primaries, then the largest shard."""
+    """Yield `count` of `spare`, preferring the zone and host with the fewest primaries, then large shards."""
     zones = Counter(node.zone for node in taken)
     hosts = Counter((node.zone, node.host) for node in taken)
     for _ in range(min(count, len(spare))):
         ranks = [(zones[n.zone], hosts[n.zone, n.host], -replicas[pins[n.name].primary]) for n in spare]
         lowest = min(ranks)
         best = [node for node, rank in zip(spare, ranks, strict=True) if rank == lowest]
-        # The place with the least choice goes first: later its shards may have no replica to spare.
+        # The host with the fewest candidates goes first: later, its shards may have no replica to spare.
         choices = Counter((node.zone, node.host) for node in best)
         node = min(best, key=lambda node: choices[node.zone, node.host])
         spare.remove(node)

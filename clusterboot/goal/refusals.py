@@ -1,7 +1,7 @@
-"""Why a cluster cannot be changed into what its file describes: a list of rules. Pure.
+"""Rules that explain why a cluster cannot be changed to match its topology. Pure.
 
-What the nodes themselves make impossible, whatever the file wants, is in `safety/preflight`. The rules here
-do not apply to fresh nodes, nor while a node is away; with `slots: none` only those for a MEET do.
+Refusals that follow from the nodes alone, whatever the topology says, are in `safety/preflight`. The rules
+here do not apply to fresh nodes, or while a node is away. With `slots: none`, only the MEET rules apply.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from clusterboot.wording import agree, count, join_words, shortened
 
 
 def topology_refusals(situation: Situation) -> tuple[tuple[Problem, ...], frozenset[Problem]]:
-    """Return everything that forbids to go on, and what of it a second look has to confirm.
+    """Return all refusals, and the subset that a second look has to confirm.
 
-    A failover resembles that for a moment: nodes are not read at the same time, and may stall.
+    A failover can briefly trigger those, because nodes are not read at the same moment and may stall.
     """
     rules = _FOR_A_MEET if situation.topology.slots == "none" else _RULES
     problems = {rule: tuple(rule(situation)) for rule in rules}
@@ -43,12 +43,12 @@ def _outranked_owners(situation: Situation) -> Iterator[Problem]:
 
 
 def _orphaned_replicas(situation: Situation) -> Iterator[Problem]:
-    """Refuse replicas without a primary; where they replicate each other, one that takes over is enough."""
+    """Refuse replicas without a primary. If they replicate each other, promoting one of them is enough."""
     views, orphans = situation.views, situation.orphans
     if orphans:
         name = max(orphans, key=lambda name: views[name].keys)
         primary, keys = orphans[name], views[name].keys
-        message = f"{name} is a replica and knows no primary."
+        message = f"{name} is a replica but has no known primary."
         if primary:
             message = f"{name} replicates {primary}, but no node in that chain is a primary."
         hint = f"{'promote' if keys else 'reset'} {name}, which has {count(keys, 'key')}:"
@@ -57,28 +57,29 @@ def _orphaned_replicas(situation: Situation) -> Iterator[Problem]:
 
 
 def _importing_replicas(situation: Situation) -> Iterator[Problem]:
-    """Refuse to attach nodes that import their first slots: they become primaries, and may have keys."""
+    """Refuse to attach nodes importing their first slots: they are becoming primaries and may have keys."""
     for name, view in situation.views.items():
         spot = situation.target.spots[name]
         if view.me.moving and not view.me.replica and spot.role == "replica":
             message = (
-                f"{name} is importing slots, and would become a replica of {spot.primary}: a reshard is "
-                "under way or was interrupted."
+                f"{name} would become a replica of {spot.primary}, but it is importing slots. A move is "
+                "in progress or was interrupted."
             )
-            hint = f"wait until it is done; '{REBALANCE}' finishes what an interrupted run left"
+            hint = f"wait for the move to finish; if it was interrupted, '{REBALANCE}' completes it"
             yield refusal("resharding", message, name, spot.primary, hint)
 
 
 def _slots_held(situation: Situation) -> Iterator[Problem]:
-    """Refuse to assign slots that their new node lists as those of another one, which no longer serves them.
+    """Refuse to assign slots to a node that still lists a former owner for them.
 
-    Nodes only say what they serve: others do not learn of a DELSLOTS on the owner, and refuse ADDSLOTS (`Slot
-    N is already busy`) until they get a DELSLOTS too. With --rebalance, the node that has the keys gets them.
+    Nodes announce only the slots that they own. So other nodes never learn of a DELSLOTS on the owner, and
+    reject ADDSLOTS (`Slot N is already busy`) until they also get a DELSLOTS. With --rebalance, the slots go
+    to the node that has their keys.
     """
     if situation.rebalance:
         return
     views = situation.views
-    # Nodes are not read at the same moment: a slot on its way may have no owner for a moment.
+    # Nodes are not read at the same moment, so a moving slot may briefly appear to have no owner.
     moving = union(view.me.marked for view in views.values())
     for name, view in views.items():
         missing = situation.target.spots[name].slots - view.me.slots
@@ -89,13 +90,13 @@ def _slots_held(situation: Situation) -> Iterator[Problem]:
             held = (peer.slots & missing) - views[owner].me.slots - moving
             if held:
                 believers = [other for other, line in views.lines_about(peer.id).items() if line.slots & held]
-                clear = f"clear them with CLUSTER DELSLOTS on {join_words(believers)}; then run this again"
-                # The owner refuses them as busy too where it lists them as those of another node.
+                clear = f"clear them with CLUSTER DELSLOTS on {join_words(believers)}, then run this again"
+                # The former owner also rejects them as busy if it lists them under another node.
                 if not any(line.slots & held for line in views[owner].peers):
                     clear = f"assign them to {owner} again with CLUSTER ADDSLOTS, or {clear}"
                 message = (
-                    f"{name} is to serve the {held.named}, but lists them as those of {owner}, which no "
-                    f"longer serves them (CLUSTER NODES of both): {name} would refuse them as busy."
+                    f"{name} should own {held.named}, but would reject them as busy. It still lists them "
+                    f"under {owner}, which no longer owns them (compare CLUSTER NODES on both)."
                 )
                 yield refusal("slots-held", message, name, owner, clear)
 
@@ -104,18 +105,18 @@ def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
     views = situation.views
     served = any(peer.slots for peer in views.lines)
     if served and situation.rebalance:
-        return  # the keys are brought to the owners, or compared with theirs, once all know each other
+        return  # once all nodes have met, the keys are moved to the slot owners or compared with theirs
     for name, view in views.items():
         if not view.keys or view.me.slots or view.me.replica or view.me.moving:
             continue
-        hint = f"run '{REBALANCE}' with this topology: it keeps all keys, and deletes copies"
+        hint = f"run '{REBALANCE}' with this topology; it keeps every key and deletes only duplicates"
         unless = None
         if not served:
-            # It claims them when it loads the keys (verifyClusterConfigWithData).
-            unless = f"run SAVE on {name} and start it again, so that it serves the slots of its keys"
-            hint = "run this again; or take it out of 'nodes' instead"
+            # The node claims the slots when it loads the keys (verifyClusterConfigWithData).
+            unless = f"run SAVE on {name} and restart it, so that it claims the slots of its keys"
+            hint = "run this again; or, instead of restarting the node, remove it from 'nodes'"
         keys = count(view.keys, "key")
-        message = f"{name} holds {keys} but owns no slots: its keys would be lost or unreachable."
+        message = f"{name} has {keys} but owns no slots, so its keys would be lost or unreachable."
         yield refusal(
             "keys-without-slots",
             message,
@@ -133,13 +134,13 @@ def _load_not_told(situation: Situation) -> Iterator[Problem]:
 
 
 def _role_out_of_reach(situation: Situation) -> Iterator[Problem]:
-    """Refuse the role of replicas that the file calls primaries, where they can succeed no primary."""
+    """Refuse replicas that the topology lists as primaries if there is no primary that they can replace."""
     called = called_primaries(situation.topology.staying) if situation.rebalance else ()
     for name in situation.future.placement.primary_of:
         if name in called and name in situation.pins:
             primary = situation.pins[name].primary
             message = (
-                f"{name} is a primary in the topology, but a replica of {primary} now, and there is no "
+                f"{name} is listed as a primary in the topology, but is a replica of {primary}. There is no "
                 "primary that it could replace."
             )
             hint = f"{one_more_primary(situation.topology.staying, situation.kept)}, then run this again; or "
@@ -155,10 +156,10 @@ def _failing_members(situation: Situation) -> Iterator[Problem]:
     failing = grouped((views.names[peer.id], name) for name, peer in lines if peer.flags & {"fail", "fail?"})
     for name, tellers in failing.items():
         message = (
-            f"{shortened(tellers)} {agree('finds', tellers)} {name} failing: nothing is moved while a member "
-            "is in doubt."
+            f"{shortened(tellers)} {agree('reports', tellers)} {name} as failing. Nothing is moved while a "
+            "member may be down."
         )
-        hint = "wait until it is well again, or list it under 'retire' if it is gone; then run this again"
+        hint = "wait until it recovers, or list it under 'retire' if it is gone, then run this again"
         yield refusal("member-failing", message, tellers[0], name, hint)
 
 
@@ -167,17 +168,17 @@ def _too_many_leave(situation: Situation) -> Iterator[Problem]:
     owners = [name for name, pin in situation.pins.items() if pin.slots]
     leaving = [name for name in owners if name in topology.leaving | emptied]
     too_many = len(leaving) - len(owners) // 2
-    # With `primaries` the file says what remains, and the stages drain at most half of them at once.
+    # With `primaries`, the topology says what remains, and each stage drains at most half of the primaries.
     if not situation.stages or too_many <= 0 or topology.primaries:
         return
     what = "leave or become replicas"
     hint = f"set {primaries_key(topology.staying, situation.end.spots)} to drain them in stages"
     if emptied <= topology.leaving:
         what, later = "leave", join_words(leaving[-too_many:])
-        two_runs = f"for this run list {later} under 'nodes' and not under 'retire', then retire the rest"
+        two_runs = f"use two runs, and in the first, list {later} under 'nodes' instead of 'retire'"
         hint = f"{two_runs}; or {hint}"
     serving = count(len(owners), "primary that serves", "primaries that serve")
-    message = f"{shortened(leaving)} are to {what}, which are more than half of the {serving} slots."
+    message = f"{shortened(leaving)} would {what}, which is more than half of the {serving} slots."
     yield refusal("retire-too-many", message, leaving[0], hint=hint)
 
 
@@ -192,16 +193,16 @@ def _too_few_replicas_left(situation: Situation) -> Iterator[Problem]:
         if topology.primaries:
             hint = "add nodes, or lower 'primaries' or 'replicas' in the topology"
         elif len(placement.spots) >= 3 * (1 + topology.replicas):
-            hint = f"write 'role: replica' for a primary that stays; or {hint}"
-        message = f"without the nodes that are to leave there are too few replicas: {shortened(lacks)}."
+            hint = f"set 'role: replica' on one of the remaining primaries; or {hint}"
+        message = f"without the retiring nodes, there would be too few replicas: {shortened(lacks)}."
         yield refusal("retire-too-few-left", message, few[0], hint=hint)
 
 
 def _writes_would_stop(situation: Situation) -> Iterator[Problem]:
-    """Refuse stages that leave a primary with slots with fewer replicas than its min-replicas-to-write."""
+    """Refuse stages that would leave a slot owner with fewer replicas than its min-replicas-to-write."""
     future, pins, views = situation.future, situation.pins, situation.views
     at_end = Counter(future.placement.primary_of.values())
-    # Replicas become primaries first, and only then do others come to their shards.
+    # Replicas are promoted first, and only then do other replicas join their former shards.
     staying = Counter(pin.primary for name, pin in pins.items() if name not in future.promoted)
     remaining = {pins[name].primary: staying[pins[name].primary] for name in future.promoted}
     fewest = {
@@ -210,16 +211,16 @@ def _writes_would_stop(situation: Situation) -> Iterator[Problem]:
         if situation.stages and node.slots != NONE and future.placement.spots[node.name].role == "primary"
     }
     needed = {name: number(view.config.get("min-replicas-to-write", "")) for name, view in views.items()}
-    # A primary that refuses writes already is a reason why the cluster is not Ready.
+    # A primary that already rejects writes is reported as a reason why the cluster is not Ready.
     if blocked := [name for name in fewest if fewest[name] < needed[name] and not views[name].lacks_replicas]:
         least = min(fewest[name] for name in blocked)
-        # Replicas too: any of them may be promoted.
+        # Include replicas, because any of them may be promoted.
         stricter = [name for name in views if needed[name] > least]
         yield refusal(
             "writes-would-stop",
-            f"{shortened(blocked)} would refuse all writes, with fewer replicas than min-replicas-to-write.",
+            f"{shortened(blocked)} would drop below min-replicas-to-write and reject all writes.",
             blocked[0],
-            hint=f"lower min-replicas-to-write to {least}, also in the configuration files",
+            hint=f"lower min-replicas-to-write to {least}, and make the same change in the config files",
             commands=(call(stricter, f"CONFIG SET min-replicas-to-write {least}"), REBALANCE),
             unless="if every write has to reach a replica, add nodes to the topology instead, and stop here",
         )
@@ -240,5 +241,5 @@ _RULES: tuple[Rule, ...] = (
     _too_few_replicas_left,
     _writes_would_stop,
 )
-# What these rules find counts only if a second look finds it again.
+# Problems from these rules count only if a second look confirms them.
 _DOUBTFUL: tuple[Rule, ...] = (_outranked_owners, _orphaned_replicas, _slots_held, _failing_members)

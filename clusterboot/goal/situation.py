@@ -1,6 +1,6 @@
-"""Where a cluster stands between what it is and what its file wants: the facts for the rules. Pure.
+"""The facts that the rules use: the cluster's current layout, and the one that its topology wants. Pure.
 
-Roles and slots in the file describe the start: a failover or a moved replica is kept.
+Roles and slots in the topology describe the initial layout. A later failover or replica move is kept.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from clusterboot.topology import Topology
 
 
 class Situation:
-    """The places of all nodes: what they have (`pins`), and what they are to get.
+    """The current places of all nodes (`pins`), and their planned places.
 
-    `from_file` is what the file gives to fresh nodes, `future` how it ends, and `target` what comes next.
-    `stages` are the steps that `--rebalance` takes then, stage by stage. `orphans` are replicas that lead to
-    no primary, each with the node that it replicates.
+    `from_file` is the layout for fresh nodes, `future` the final layout, and `target` the next one.
+    `stages` are the steps that `--rebalance` takes after that, stage by stage. `orphans` maps each replica
+    whose chain leads to no primary to the node that it replicates.
     """
 
     def __init__(
@@ -37,7 +37,7 @@ class Situation:
         *,
         rebalance: bool = False,
     ) -> None:
-        """Compare the file with `views` (one of every node); `contents` are those of all slots, if known."""
+        """Compare the topology with a view of every node; `contents` describes all slots, if known."""
         self.topology, self.views, self.contents, self.rebalance = topology, views, contents, rebalance
         self.formats = formats(views)
         self.pins, self.orphans = _pins(topology, views)
@@ -52,7 +52,7 @@ class Situation:
 
     @property
     def kept(self) -> Pins:
-        """The places that members keep if they stay: with `--rebalance` those at its end."""
+        """The places of the members that stay; with `--rebalance`, their places once it has finished."""
         spots = self.future.placement.spots if self.rebalance else self.pins
         return {name: spots[name] for name in self.pins if name not in self.topology.leaving}
 
@@ -63,28 +63,28 @@ class Situation:
 
     @property
     def measured(self) -> bool:
-        """Whether the contents of slots are known, as far as they matter."""
+        """Whether the slots' contents are known, or are not needed."""
         return self.contents is not None or not by_contents(self.topology, self.views)
 
     @property
     def fails_over(self) -> bool:
-        """Whether two nodes own a slot: a former primary has not heard yet of its successor."""
+        """Whether two nodes own the same slot, because a former primary has yet to learn of its successor."""
         owned = [pin.slots for pin in self.pins.values()]
         return sum(map(len, owned)) > len(union(owned))
 
 
 def _with_loaded_primaries(target: Placement, views: Views) -> Placement:
-    """Return the target in which nodes with keys and no slots are primaries: a replica begins empty."""
+    """Return the target with nodes that have keys but no slots as primaries, since a replica starts empty."""
     loaded = [view.name for view in views.primaries if view.keys and not view.me.slots]
     primaries = {name: Spot("primary") for name in loaded if target.spots[name].primary}
     return target._replace(spots={**target.spots, **primaries})
 
 
 def _pins(topology: Topology, views: Views) -> tuple[dict[str, Spot], dict[str, str | None]]:
-    """Pin serving primaries, replicas of the topology's own nodes, and primaries of such replicas.
+    """Pin primaries that own slots, replicas of the topology's nodes, and the primaries of those replicas.
 
-    Also return the replicas that lead to no primary: clusterboot never promotes a replica. `preflight`
-    refuses replicas of nodes outside the topology.
+    Also return the replicas whose chain leads to no primary, because clusterboot never promotes such a
+    replica. `preflight` refuses replicas of nodes outside the topology.
     """
     primary_of = {
         name: views.names.get(view.me.primary or "") for name, view in views.items() if view.me.replica
@@ -98,17 +98,17 @@ def _pins(topology: Topology, views: Views) -> tuple[dict[str, Spot], dict[str, 
         pins[name] = Spot("primary", None, pins[name].slots | (slots - views.served))
     orphans: dict[str, str | None] = {}
     for name, primary in primary_of.items():
-        # A replica of a replica must in the end replicate the primary of both.
+        # A replica of a replica must end up replicating the primary at the top of the chain.
         head = last_above(name, primary_of)
         if head not in primary_of:
             if name in topology.leaving and not views[head].me.slots and head not in topology.leaving:
-                continue  # its primary is free for another place, before this one leaves
+                continue  # its primary is free to take another place before this replica leaves
             pins[name] = Spot("replica", head)
             pins.setdefault(head, Spot("primary"))
         elif (gone := views[head].knows(views[head].me.primary or "")) and (
             unserved := gone.slots - views.served
         ):
-            # Its primary is gone: it is to take over, and may have the last copy of the keys.
+            # Its primary is gone, so it should take over: it may have the last copy of the keys.
             heir = heir_of(gone.id, views) or views[head]
             pins[name] = Spot("primary", None, unserved) if heir.name == name else Spot("replica", heir.name)
         elif primary_of[head] is not None or views[name].knows(views[name].me.primary or "") is None:
@@ -117,7 +117,7 @@ def _pins(topology: Topology, views: Views) -> tuple[dict[str, Spot], dict[str, 
 
 
 def last_above(name: str, primaries: Mapping[str, str | None]) -> str:
-    """Return the primary at the end of a chain of replicas; `primaries` has that of each node with one."""
+    """Return the primary at the top of a replica chain; `primaries` maps each replica to its primary."""
     passed = {name}
     while (above := primaries.get(name)) is not None and above not in passed:
         passed.add(above)

@@ -1,11 +1,11 @@
-"""The stages between what a cluster is and what `--rebalance` makes of it. Pure.
+"""Plans the stages that `--rebalance` goes through to make a cluster match its topology. Pure.
 
     failovers → spare replicas become primaries → replicas of other primaries → slots
     → drained primaries and their replicas follow other primaries → members leave
 
-Every stage is planned from a new look, when all nodes agree on the one before; so none has to be remembered.
-The final target has the roles and members of the file. In the next one, what serves stays as it is, and new
-nodes come where they will stay.
+Each stage is planned from a new look, once all nodes agree on the previous stage, so no state has to be kept.
+The final target has the topology's roles and members. In the next target, live nodes stay as they are, and
+new nodes go straight to their final places.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ from clusterboot.topology import Topology
 
 
 class Future(NamedTuple):
-    """The roles of the nodes that stay, once everything is done, and how they come about.
+    """The final roles of the nodes that stay, and how they get there.
 
-    `heirs` are replicas that take the place of their primaries (by the name of the primary), `emptied` the
-    primaries that give all their slots away, `promoted` the replicas that become additional primaries, in
-    order. `placement` has the slots as they are served now.
+    `heirs` maps primaries to the replicas that replace them. `emptied` has the primaries that give up all
+    their slots, and `promoted` the replicas that become additional primaries, in order. `placement` has the
+    slots as they are currently served.
     """
 
     placement: Placement
@@ -51,11 +51,11 @@ class Future(NamedTuple):
 
 
 def final_target(topology: Topology, pins: Pins, formats: Formats, *, rebalance: bool) -> Future:
-    """Return where the nodes of `topology` go that stay, around `pins` (what all nodes are).
+    """Return the final places of the nodes that stay, given `pins` (the current places of all nodes).
 
-    A replica takes the place of its primary where that one is to leave and primaries would be missing; with
-    `rebalance` also where the file swaps their roles, even between shards, and the number of primaries
-    changes to that of the file. Without it all other roles stay.
+    A replica replaces its primary if the primary is retiring and there would otherwise be too few primaries.
+    With `rebalance`, it also does so if the topology swaps their roles, even between shards, and the number
+    of primaries changes to match the topology. Without `rebalance`, all other roles are kept.
     """
     staying = topology.staying
     replicas = {node.name for node in staying.nodes if spelled_role(node) == "replica"}
@@ -85,7 +85,7 @@ def final_target(topology: Topology, pins: Pins, formats: Formats, *, rebalance:
     placed = place(staying, spots, formats, elsewhere)
     if rebalance:
         placed = _spread(staying, placed, formats)
-    # The replicas of a shard that is dissolved were free for any place.
+    # The replicas of a dissolved shard were free to take any place.
     former_replicas = (name for name in placed.spots if pins.get(name, NEW).primary and name not in succeeds)
     promoted = (name for name in former_replicas if placed.spots[name].role == "primary")
     return Future(placed, heirs, frozenset(emptied), tuple(dict.fromkeys((*spares, *promoted))))
@@ -97,7 +97,7 @@ NEW = Spot("primary")
 def _resized(
     topology: Topology, pins: Pins, heirs: Mapping[str, str], ending: Sequence[str], formats: Formats
 ) -> tuple[list[str], list[str]]:
-    """Return the primaries that become replicas, and the replicas that become primaries, for their number."""
+    """Return the primaries to demote and the replicas to promote to reach the wanted number of primaries."""
     heads = (name for name, pin in pins.items() if pin.role == "primary")
     successors = {head: heirs.get(head, head) for head in heads if head in heirs or head not in ending}
     planned = fresh_primaries(topology, formats) if topology.primaries else set()
@@ -108,12 +108,12 @@ def _resized(
 def _heirs(
     topology: Topology, pins: Pins, formats: Formats, ending: Sequence[str], *, rebalance: bool
 ) -> dict[str, str]:
-    """Return the replicas that take the place of primaries, by the name of the primary.
+    """Return the replicas that replace primaries, keyed by the primary's name.
 
-    A replica that the file calls a primary succeeds one that the file does not call so, if need be of another
-    shard: a former primary that comes back follows whoever has its last slot (clusterUpdateSlotsConfigWith).
-    It prefers one that serves the slots which the file gives to it, then one that replicates it by the file.
-    Other replicas succeed only primaries that are `ending`, where a primary would be missing.
+    A replica that the topology lists as a primary replaces a primary that is not listed as one, in another
+    shard if necessary: a returning primary follows the owner of its last slot (clusterUpdateSlotsConfigWith).
+    It prefers the primary that owns the slots assigned to it, then a primary listed as its replica.
+    Other replicas replace only `ending` primaries, and only if there would otherwise be too few primaries.
     """
     nodes = {node.name: node for node in topology.nodes}
     staying, leaving = topology.staying, topology.leaving
@@ -139,7 +139,7 @@ def _heirs(
         for head in open_heads if heir in called else ending:
             own, slots = head == primary, pins[head].slots
             if not slots and not (own and heir in called and head not in leaving):
-                continue  # the replicas of a shard without slots are free for any place
+                continue  # the replicas of a shard without slots are free to take any place
             if not own and not (rebalance and reads(formats.get(head), formats.get(heir))):
                 continue
             if not own and head in leaving and heir not in called:
@@ -154,7 +154,7 @@ def _heirs(
             )
     heirs: dict[str, str] = {}
     for heir, head in sorted(ranks, key=ranks.__getitem__):
-        # With `primaries` the shard may be one too many: then `missing` decides.
+        # With `primaries`, this shard may be surplus, in which case `missing` decides.
         swapped = able.get(heir) == head and head not in leaving and not topology.primaries
         if heir in able and head not in heirs and (heir in called or swapped or missing > 0):
             heirs[head] = heir
@@ -164,7 +164,7 @@ def _heirs(
 
 
 def _spelled_replicas(topology: Topology, pins: Pins) -> dict[str, Spot]:
-    """Return the replicas that the file gives another primary than they have."""
+    """Return the replicas whose primary in the topology differs from their current one."""
     replicas: dict[str, Spot] = {}
     for node in topology.nodes:
         primary, wanted = pins.get(node.name, NEW).primary, node.replica_of
@@ -176,9 +176,9 @@ def _spelled_replicas(topology: Topology, pins: Pins) -> dict[str, Spot]:
 
 
 def _spread(topology: Topology, placed: Placement, formats: Formats) -> Placement:
-    """Return the placement with replicas dealt evenly, away from the zones and hosts of their primaries.
+    """Return the placement with replicas spread evenly, away from their primary's zone and host.
 
-    Only replicas whose primary the file leaves open go elsewhere, and only where that makes it better.
+    A replica moves only if the topology does not name its primary, and only if that improves the placement.
     """
     nodes = {node.name: node for node in topology.nodes}
     primaries = [nodes[name] for name, spot in placed.spots.items() if spot.role == "primary"]
@@ -191,7 +191,7 @@ def _spread(topology: Topology, placed: Placement, formats: Formats) -> Placemen
 
 
 def next_target(topology: Topology, pins: Pins, to_be: Future) -> Placement:
-    """Return the target of the moment: what nodes are stays, and new nodes come where they will stay."""
+    """Return the next target: existing nodes keep their places, and new nodes go to their final places."""
     served = union(pin.slots for pin in pins.values())
     final = to_be.placement.spots
     head_now = {heir: head for head, heir in to_be.heirs.items()}
@@ -201,7 +201,7 @@ def next_target(topology: Topology, pins: Pins, to_be: Future) -> Placement:
         name = node.name
         spot = pins.get(name) or (NEW if name in topology.leaving else final[name])
         if name not in pins and spot.primary is not None:
-            # A replica that is new attaches to the primary that its own will succeed.
+            # A new replica attaches to the current primary that its final primary will replace.
             head = head_now.get(spot.primary, spot.primary)
             spot = Spot("replica", pins.get(head, NEW).primary or head)
         if spot.role == "primary":
@@ -218,18 +218,18 @@ def stages(
     views: Views,
     contents: Contents | None = None,
 ) -> tuple[tuple[Step, ...], ...]:
-    """Return the steps to the future, stage by stage; empty stages are left out.
+    """Return the steps that lead to `to_be`, stage by stage, omitting empty stages.
 
-    Where slots are balanced by their `contents`, and these are not known yet, nothing follows the replicas.
+    If slots are balanced by their `contents` and those are not yet known, the plan stops after the replicas.
     """
     ready = {head: heir for head, heir in to_be.heirs.items() if pins[heir].primary == head}
     failovers = tuple((Failover(heir, head),) for head, heir in ready.items() if pins[head].slots)
     coming = tuple(Replicate(heir, head) for head, heir in to_be.heirs.items() if head not in ready)
     if coming:
-        # Nothing else can be planned before these have the data of the primaries that they succeed.
+        # Nothing else can be planned until these replicas have synced from the primaries that they replace.
         return (*failovers, coming)
-    # Servers hold no election for a primary without slots. And TAKEOVER is not safe: the replica may follow
-    # another shard by then, and would take its slots without the keys.
+    # Servers hold no election for a primary without slots. TAKEOVER is not safe either: by then the replica
+    # may follow another shard, and would take that shard's slots without the keys.
     promoted = (*(heir for head, heir in ready.items() if not pins[head].slots), *to_be.promoted)
     detaches = tuple(detaching(name, pins[name].primary or "", views) for name in promoted)
     first, later = _attaches(pins, to_be)
@@ -243,7 +243,7 @@ def stages(
 
 
 def by_contents(topology: Topology, views: Views) -> bool:
-    """Whether slots are balanced by what they contain; those of an empty cluster by their number."""
+    """Whether slots are balanced by their contents; an empty cluster is balanced by slot count."""
     return topology.balance != "slots" and any(view.keys for view in views.primaries)
 
 
@@ -257,9 +257,9 @@ def _moves(owned: Mapping[str, Slots], wants: Wanted, contents: Contents | None)
 def _in_halves(
     steps: Sequence[MoveSlots], owned: Mapping[str, Slots], emptied: Collection[str]
 ) -> Iterator[tuple[Step, ...]]:
-    """Yield the moves in stages, each of which drains at most half of the primaries that have slots then.
+    """Yield the moves in stages, each draining at most half of the primaries that own slots at that point.
 
-    Only primaries with slots vote, and those that stay must be able to keep the cluster up on their own.
+    Only primaries with slots vote, and the remaining ones must be able to keep the cluster up on their own.
     """
     owners = sum(map(bool, owned.values()))
     waiting = [name for name in owned if name in emptied]
@@ -271,7 +271,7 @@ def _in_halves(
 
 
 def _demotions(pins: Pins, to_be: Future) -> list[Replicate]:
-    """Return the steps of primaries that become replicas without a failover, once they are empty."""
+    """Return the steps that turn drained primaries into replicas, without a failover."""
     return [
         Replicate(name, primary)
         for name, primary in to_be.placement.primary_of.items()
@@ -280,10 +280,10 @@ def _demotions(pins: Pins, to_be: Future) -> list[Replicate]:
 
 
 def _attaches(pins: Pins, to_be: Future) -> tuple[list[Replicate], list[Replicate]]:
-    """Return the replicas that go to another primary, those of primaries that are drained first last.
+    """Return the replicas that change primary: those that move first, and those that wait for a drain.
 
-    The replica of the shard with the most replicas goes first: none is without longer than it has to be. Of
-    these, the one that joins the shard with the fewest: otherwise an interrupted run may gain nothing.
+    Replicas from the shard with the most replicas go first, so that no shard is short for longer than needed.
+    Among those, the one that joins the smallest shard goes first, or an interrupted run might gain nothing.
     """
     counts = Counter(pin.primary for pin in pins.values())
     first: list[Replicate] = []
@@ -296,10 +296,10 @@ def _attaches(pins: Pins, to_be: Future) -> tuple[list[Replicate], list[Replicat
 
 
 def owned_and_wanted(topology: Topology, pins: Pins, to_be: Future) -> tuple[dict[str, Slots], Wanted]:
-    """Return what each primary owns and wants; nothing where that cannot be known.
+    """Return the slots that each primary owns and wants; both are empty if that cannot be known.
 
-    In the middle of a failover two nodes own a slot; and a primary may be missing that would take the slots
-    which the file gives to no other.
+    In the middle of a failover, two nodes own the same slot. Also, the primary that would take the slots that
+    the topology leaves unassigned may be missing.
     """
     spots = to_be.placement.spots
     stay = [node for node in topology.staying.nodes if spots[node.name].role == "primary"]
@@ -308,7 +308,7 @@ def owned_and_wanted(topology: Topology, pins: Pins, to_be: Future) -> tuple[dic
     wants = wants_of(stay)
     for node in topology.staying.nodes:
         if node.slots is not None and (head := spots[node.name].primary) is not None:
-            # A failover is kept: the primary has what the file gives to its replica.
+            # A failover is kept, so the primary gets the slots that the topology assigns to its replica.
             own = wants[head]
             wants[head] = own | node.slots if isinstance(own, Slots) else node.slots
     claimed = union(want for want in wants.values() if isinstance(want, Slots))
@@ -318,7 +318,7 @@ def owned_and_wanted(topology: Topology, pins: Pins, to_be: Future) -> tuple[dic
 
 
 def _leave(topology: Topology, leavers: Sequence[Leaver], views: Views) -> tuple[Step, ...]:
-    """FORGET everywhere first, and at once afterwards RESET, replicas before primaries."""
+    """Return the steps that FORGET leavers everywhere and then immediately RESET them, replicas first."""
     staying = [views[node.name] for node in topology.staying.nodes]
     forgets = [
         Forget(view.name, leaver.name, leaver.id)

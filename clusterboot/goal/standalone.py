@@ -1,7 +1,7 @@
-"""What becomes of a standalone server as a cluster node: the steps, and what its clients will notice. Pure.
+"""The steps that turn a standalone server into a cluster node, and what its clients will notice. Pure.
 
-INFO commandstats has each command that clients have sent since the start, COMMAND INFO whether it may name
-several keys. A cluster takes these only if all keys are in one slot (getNodeByQuery in cluster.c).
+INFO commandstats lists every command that clients have sent since startup, and COMMAND INFO shows which ones
+can name several keys. A cluster accepts those only if all keys are in one slot (getNodeByQuery in cluster.c).
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from clusterboot.topology import Node, Topology
 from clusterboot.wording import count, join_words, shortened
 
 _CALLS = re.compile(r"^cmdstat_([^:\n]+):calls=(\d+)", re.MULTILINE)
-# What a cluster node refuses because of databases, and what it answers for itself alone.
+# Commands that a cluster node rejects because they involve databases, and commands that cover only one node.
 _DATABASES = ("select", "swapdb", "move")
 _ONE_NODE = ("keys", "scan", "dbsize", "randomkey", "flushall", "flushdb")
 
 
 class Standalone(NamedTuple):
-    """What a standalone server says.
+    """What a standalone server reports.
 
-    `commands` has its lines of COMMAND INFO, `config` what clusterboot reads of its settings, `libraries` how
-    many libraries of functions it has, `sentinels` how many Sentinels watch it.
+    `commands` has its COMMAND INFO rows, and `config` the settings that clusterboot reads. `libraries` is the
+    number of its function libraries, and `sentinels` the number of Sentinels that monitor it.
     """
 
     info: str
@@ -43,16 +43,16 @@ class Standalone(NamedTuple):
 
 
 def used(info: str) -> Mapping[str, int]:
-    """Return how often clients have sent each command, by INFO commandstats."""
+    """Return how often clients have sent each command, according to INFO commandstats."""
     return {name: number(calls) for name, calls in _CALLS.findall(info)}
 
 
 def report(
     topology: Topology, server: Standalone, *, login: str = "", ask_pass: bool = False
 ) -> StandaloneResult:
-    """Return what has to be done with the only node of `topology`, and what will not work afterwards.
+    """Return the steps to convert the only node of `topology`, and what will stop working afterward.
 
-    `login` are the options with which `init` and `status` log in; with `ask_pass` commands prompt for its
+    `login` has the options that `init` and `status` need to log in. With `ask_pass`, commands prompt for the
     password.
     """
     [node] = topology.nodes
@@ -74,12 +74,12 @@ def report(
 
 
 def _needed(view: View) -> Iterator[str]:
-    """Yield the settings that every node of the cluster needs, with this version and these databases."""
+    """Yield the settings that every cluster node needs, given this server's version and databases."""
     yield "cluster-enabled yes"
     if view.last_database and _has_databases(view):
-        # Clients may select any database that the server has now, also one that is empty at the moment.
+        # Clients may select any database that the server has, even one that is currently empty.
         yield f"cluster-databases {max(number(view.config.get('databases', '')), view.last_database + 1)}"
-    # Other versions die of a setting that they do not know. Who may not ask gets it by the version.
+    # Other versions refuse to start with an unknown setting. If CONFIG is refused, go by the version.
     protected = view.config.get(BUS_MODE) == "yes" if view.config else needs_open_bus(view)
     if protected and view.config.get("tls-cluster") != "yes":
         yield f"{BUS_MODE} no"
@@ -87,26 +87,26 @@ def _needed(view: View) -> Iterator[str]:
 
 def _steps(node: Node, view: View, needed: Sequence[str], login: str, prompt: str) -> Iterator[str]:
     if view.info.get("role") == "slave":
-        yield f"begin with its primary: 'clusterboot status {view.source}{login}{prompt}' has the steps"
+        yield f"start with its primary: run 'clusterboot status {view.source}{login}{prompt}' for the steps"
         return
     settings, address, up = needed, node.address, "clusterboot up topology.yaml"
     if node.bus_port not in (None, node.port + BUS_OFFSET):
         if view.kind == "redis" and 0 < view.version.major < 7:
             yield (
-                f"before Redis 7.0 the bus port is always port + {BUS_OFFSET}: first upgrade it, or give it "
-                "a port up to 55535 and no bus port"
+                f"before Redis 7.0, the bus port is always port + {BUS_OFFSET}. First upgrade the server, or "
+                "give it a port no higher than 55535 and omit the bus port"
             )
             return
         settings, address = [*needed, f"'cluster-port {node.bus_port}'"], f"{address}@{node.bus_port}"
-    file = view.info.get("config_file") or "its configuration"
-    yield f"set {join_words(settings)} in {file}, and change nothing else there"
+    file = view.info.get("config_file") or "its config file"
+    yield f"set {join_words(settings)} in {file}, and change nothing else"
     memory = view.config.get("save") == "" and view.config.get("appendonly") == "no"
     why = "its keys are only in memory" if memory else "this keeps its keys"
     yield f"run 'SHUTDOWN SAVE' on it ({why}), and start it again"
-    yield f"run 'clusterboot init {address}{login}' and '{up}{prompt}'; until then clients get errors"
+    yield f"run 'clusterboot init {address}{login}', then '{up}{prompt}'. Clients get errors until you do"
     yield (
-        f"to grow, start empty servers with {join_words(needed)}, add them to topology.yaml, set 'replicas' "
-        f"there, and run '{up} --rebalance{prompt}'"
+        f"to grow the cluster, start empty servers with {join_words(needed)}, add them and set 'replicas' in "
+        f"topology.yaml, then run '{up} --rebalance{prompt}'"
     )
 
 
@@ -116,7 +116,7 @@ def _has_databases(view: View) -> bool:
 
 
 def _obstacles(node: Node, view: View) -> Iterator[Problem]:
-    """Yield why the server would not start as a cluster node."""
+    """Yield the reasons why the server would not start as a cluster node."""
     others = view.keys - view.databases.get(0, 0)
     if others and not _has_databases(view):
         databases = [number for number, keys in sorted(view.databases.items()) if number and keys]
@@ -125,60 +125,61 @@ def _obstacles(node: Node, view: View) -> Iterator[Problem]:
             f"{client} {number} --scan | sed 's/.*/MOVE \"&\" 0/' | {client} {number} | sort | uniq -c"
             for number in databases
         )
-        hint = "first delete them, or move them (it counts 1 for each; 0: there is one):"
+        hint = "first delete them, or move them to database 0 (reply 1 means moved, 0 means name in use):"
         message = (
-            f"there are keys outside of database 0 ({others:,}): with them, {view.name} would not start as a "
-            "cluster node."
+            f"{view.name} would not start as a cluster node, because it has keys outside database 0 "
+            f"({others:,})."
         )
         yield node_problem("other-databases", message, view.name, hint=hint, extra_lines=tuple(moves))
 
 
 def _around(server: Standalone, view: View, needed: Sequence[str]) -> Iterator[Problem]:
-    """Yield what else depends on the server, or has to be on each node."""
+    """Yield warnings about what else depends on the server, and what every node will need."""
     name = view.name
     if server.sentinels:
-        watch = count(server.sentinels, "Sentinel watches", "Sentinels watch")
-        message = f"{watch} {name}, and would make a replica the primary while it restarts."
-        hint = "run 'SENTINEL REMOVE' with its name on each of them first: a cluster needs none"
+        watch = count(server.sentinels, "Sentinel monitors", "Sentinels monitor")
+        message = f"{watch} {name} and would promote a replica while {name} restarts."
+        hint = "first run 'SENTINEL REMOVE' with the primary's name on each Sentinel; a cluster needs none"
         yield warning("sentinel-watches", message, name, hint=hint)
     if replicas := number(view.info.get("connected_slaves", "")):
-        follow = count(replicas, "replica goes", "replicas go")
-        message = f"{follow} on following {name}, outside of the cluster."
-        start = f"start each again empty, with {join_words(needed)}, but without 'replicaof'"
-        yield warning("replicas-stay", message, name, hint=f"{start}, and add it under 'nodes'")
+        follow = count(replicas, "replica", "replicas")
+        message = f"{follow} will keep replicating {name} from outside the cluster."
+        start = f"restart each replica empty, with {join_words(needed)} but without 'replicaof'"
+        yield warning("replicas-stay", message, name, hint=f"{start}, and add it to 'nodes'")
     if view.modules:
         message = f"{name} has loaded modules: {shortened([*view.modules])}."
-        hint = "load the same on every node; ask their makers whether they work in a cluster"
+        hint = "load the same modules on every node, and ask their vendors whether they work in a cluster"
         yield warning("modules-needed", message, name, hint=hint)
     if server.libraries:
-        libraries = count(server.libraries, "library", "libraries")
-        message = f"{name} has {libraries} of functions, which each primary needs."
-        hint = f"'{REBALANCE}' loads them on new primaries; load later ones on each"
+        libraries = count(server.libraries, "function library", "function libraries")
+        message = f"{name} has {libraries}, which every primary needs."
+        hint = f"'{REBALANCE}' loads them on new primaries; load any later libraries on every primary"
         yield warning("functions-needed", message, name, hint=hint)
 
 
 def _commands(view: View, server: Standalone) -> Iterator[Problem]:
-    """Yield what clients have sent that a cluster takes only in part."""
+    """Yield warnings about commands that clients use and that a cluster supports only in part."""
     calls = used(server.info)
     several = {str(row[0]) for row in server.commands if isinstance(row, list) and _several_keys(row)}
     only = "there is only database 0"
     if _has_databases(view):
-        only = "there are as many databases as 'cluster-databases' says, by default one"
+        only = "the number of databases is set by 'cluster-databases', and defaults to one"
     for commands, what, hint in (
         (
             several | {"multi"},
-            "several keys in one call or transaction have to be in one hash slot",
-            "give keys that belong together the same hash tag, as in {user1}:name",
+            "all keys in one command or transaction must be in the same hash slot",
+            "give related keys the same hash tag, as in {user1}:name",
         ),
-        (_DATABASES, only, "tell keys apart by their names"),
-        (_ONE_NODE, "each primary answers for its own keys only", "send it to each of them"),
+        (_DATABASES, only, "separate keys by name instead of by database"),
+        (_ONE_NODE, "each primary handles only its own keys", "send these commands to every primary"),
     ):
         limited = sorted((word for word in calls if word in commands), key=lambda word: -calls[word])
         if limited:
             listed = shortened([f"{word.upper()} ({calls[word]:,})" for word in limited])
-            yield warning("commands-limited", f"clients use {listed}: {what}.", view.name, hint=hint)
+            message = f"clients use {listed}. In a cluster, {what}."
+            yield warning("commands-limited", message, view.name, hint=hint)
 
 
 def _several_keys(row: list[object]) -> bool:
-    """Return whether a command may name several keys, by its line of COMMAND INFO."""
+    """Return whether a command can name several keys, according to its COMMAND INFO row."""
     return len(row) >= 6 and isinstance(row[2], list) and ("movablekeys" in row[2] or row[3] != row[4])
