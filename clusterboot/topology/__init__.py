@@ -1,8 +1,8 @@
-"""Topology files: `load` returns a frozen `Topology`, or raises every problem of the file.
+"""Topology files. `load` returns a frozen `Topology`, or raises an error that lists every problem.
 
-    bytes ─ document ─▶ values + places ─ reader ─▶ entries ─ node_list ─▶ drafts ─ rules ─▶ Topology
+    bytes ─ document ─▶ values + spans ─ reader ─▶ entries ─ node_list ─▶ drafts ─ rules ─▶ Topology
 
-`loader` has these stages in order, and `writer` makes the text of new files.
+`loader` runs these stages in order, and `writer` generates the text of new files.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from clusterboot.topology.model import Topology as Topology
 
 
 def load(text: str, file: str) -> Topology:
-    """Return what `loader.load` returns, which is imported here: the types alone need no yaml."""
+    """Call `loader.load`. It is imported here so that importing only the types does not import yaml."""
     from clusterboot.topology.loader import load
 
     return load(text, file)

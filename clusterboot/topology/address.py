@@ -1,8 +1,8 @@
-"""Addresses in a topology file: hosts, and the short form host:port, with ranges, with a bus port.
+"""Parse the addresses in a topology file: hosts, and the short form host:port with ranges and a bus port.
 
 127.0.0.1:7001-7006   redis-{0..5}.redis.svc:6379   [::1]:7001@17001   h:7001-7006@17101-17106
 
-The address column of CLUSTER NODES and nodes.conf is a short form too: ::1:7001@17001,redis-1,tls-port=0
+The address column of CLUSTER NODES and nodes.conf is also accepted: ::1:7001@17001,redis-1,tls-port=0
 """
 
 from __future__ import annotations
@@ -24,44 +24,44 @@ if TYPE_CHECKING:
 
 MAX_PORT = 65535
 EXAMPLES = "127.0.0.1:7001, 127.0.0.1:7001-7006 or redis-{0..5}.svc:6379"
-"""Nodes in short form, for messages."""
+"""Examples of the short form, for messages."""
 
 HOSTNAME = r"(?![0-9-]{1,11}(?![\w.-]))[\w.-]+"
-"""A pattern for the name that a node announces. Not a port or a range of ports, as in a:1@2,7002."""
+"""Matches the hostname that a node announces, but not a port or a port range, as in a:1@2,7002."""
 
 MAX_LENGTH = 1000
-_AUTH = "user name and password go under 'auth'"
+_AUTH = "put the username and password under 'auth'"
 _PORTS = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?")
-# A whole range of ports, or of bus ports, in the notation of a shell.
+# A range of ports or bus ports in shell notation, such as {7001..7006}.
 _BRACED_PORTS = re.compile(r"(?<=[:@])\{([0-9]+)\.\.([0-9]+)\}(?=@|$)")
 _BRACES = re.compile(r"\{([^{}]*)\}")
 _NUMBERS = re.compile(r"([0-9]{1,9})\.\.([0-9]{1,9})")
 _LABEL = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)")
 _DOTTED = re.compile(r"[0-9.]+")
-# The column of CLUSTER NODES, alone or in a list with commas: ip:port@bus[,[hostname][,aux=value…]]
+# The CLUSTER NODES address column, alone or in a comma-separated list: ip:port@bus[,[hostname][,aux=value…]]
 _COLUMN = re.compile(
     rf"(?<![^,\s])([^,\s@/]*):([0-9]+@[0-9]+)(?:,(?:{HOSTNAME})?(?:,[\w-]+=[^,\s@]*)*)?(?=\s*(?:,|\Z))"
 )
 _HOST_RANGE = re.compile(r"((?:[0-9]+\.){3})([0-9]+)-(?:[0-9]+\.){0,3}([0-9]+)")
-# Patterns that no name and no address matches, and the message; {} is the host. The first match counts.
+# Patterns that never occur in a valid host, with their messages ({} is the host). The first match wins.
 _NOT_IN_A_HOST = {
-    "[@＠﹫]": "a host holds no '@'; user name and password go under 'auth'",
-    r"^\Z": "the host is empty; a host is a name or an IP address",
-    "/": "a host is a name or an IP address, without scheme or path, not {}",
-    "[{}]": "{} is a range, which needs the short form, as in redis-{{0..5}}.svc:6379",
-    r"[\[\]]": "a host comes without brackets and without a port, not {}",
+    "[@＠﹫]": "a host cannot contain '@'; put the username and password under 'auth'",
+    r"^\Z": "the host is empty; it must be a hostname or an IP address",
+    "/": "the host must be a hostname or an IP address without a scheme or path, not {}",
+    "[{}]": "{} is a range, which only works in the short form, as in redis-{{0..5}}.svc:6379",
+    r"[\[\]]": "the host {} must not include brackets or a port",
 }
 
 
 class AddressError(ValueError):
-    """An address that cannot be used; the text is a sentence for the user."""
+    """An invalid address. The text of the exception is a message for the user."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pattern:
-    """What a short form stands for: every host with every port, bus ports in step with ports.
+    """A parsed short form: every host combined with every port, and each port paired with its bus port.
 
-    `host` has {} in place of each of `numbers`: a range, and the number of digits to pad to (0: none).
+    `host` has a {} for each entry of `numbers`. An entry is a range and the width to pad to (0: no padding).
     """
 
     host: str
@@ -71,11 +71,11 @@ class Pattern:
 
     @property
     def count(self) -> int:
-        """How many addresses this stands for, computed without making them."""
+        """The number of addresses, computed without generating them."""
         return prod(len(numbers) for numbers, _ in self.numbers) * len(self.ports)
 
     def addresses(self) -> Iterator[tuple[str, int, int | None]]:
-        """Yield host, port and bus port (or None), host by host; AddressError at the first invalid one."""
+        """Yield host, port and bus port (or None), host by host. Raises AddressError at an invalid host."""
         spelled = [[str(number).zfill(digits) for number in numbers] for numbers, digits in self.numbers]
         bus_ports = self.bus_ports or [None] * len(self.ports)
         for numbers in product(*spelled):
@@ -85,29 +85,31 @@ class Pattern:
 
 
 def parse(text: str) -> Pattern:
-    """Return the pattern of a short form; raises AddressError."""
+    """Parse an address in short form. Raises AddressError."""
     if len(text) > MAX_LENGTH:
-        raise AddressError(f"an address is at most {MAX_LENGTH} characters long")
+        raise AddressError(f"an address must not be longer than {MAX_LENGTH} characters")
     text = _without_hostnames(text)
     _refuse_list(text)
     if "://" in text:
         if may_hold_secret(text):
-            raise AddressError(f"a node is host:port without a scheme or credentials; {_AUTH}")
-        raise AddressError(f"a node is host:port, without {quoted(text.partition('://')[0] + '://')}")
+            raise AddressError(f"an address must be host:port, without a scheme or credentials; {_AUTH}")
+        raise AddressError(
+            f"an address must be host:port, without {quoted(text.partition('://')[0] + '://')}"
+        )
     front, at, bus = _BRACED_PORTS.sub(r"\1-\2", text).rpartition("@")
     if not at:
         front = bus
     elif may_hold_secret(front) or ":" not in front or not _PORTS.fullmatch(bus):
-        # The text before the @ may be a password: it is not repeated.
+        # Do not quote the text before the @, because it may be a password.
         raise AddressError(f"only a bus port may follow '@', as in 10.0.0.1:7001@17001; {_AUTH}")
     host, port = _split(front)
     ports = _ports(port, "port")
     bus_ports = _ports(bus, "bus port") if at else None
     if bus_ports is not None and len(bus_ports) != len(ports):
         raise AddressError(_different_lengths(ports, bus_ports))
-    pieces = _BRACES.split(host)  # text and ranges in turn
+    pieces = _BRACES.split(host)  # alternates between text and ranges
     if any("{" in text or "}" in text for text in pieces[::2]):
-        raise AddressError(f"{quoted(host)} has a brace without its partner; a range is {{0..5}}")
+        raise AddressError(f"{quoted(host)} has an unmatched brace; a range looks like {{0..5}}")
     template, numbers = "{}".join(pieces[::2]), tuple(map(_numbers, pieces[1::2]))
     for end in (0, -1):  # an invalid host is usually at one end of a range
         check_host(template.format(*(str(values[end]).zfill(digits) for values, digits in numbers)))
@@ -115,33 +117,34 @@ def parse(text: str) -> Pattern:
 
 
 def _refuse_list(text: str) -> None:
-    """Raise AddressError for a comma after a port or a bus port."""
+    """Raise AddressError if a comma follows a port or a bus port."""
     if re.search(r":[0-9]+\s*,", text):
-        raise AddressError("each node is an entry of its own, on a line or between the commas of [ ]")
+        raise AddressError("each node needs its own entry, on a separate line or separated by commas in [ ]")
     if re.search(r":[0-9]+@[0-9]+\s*,", text):
-        example = "as in 10.0.0.1:7001@17001,redis-1; each node is an entry of its own"
-        raise AddressError(f"only a host name may follow the bus port, {example}")
+        example = "as in 10.0.0.1:7001@17001,redis-1; each node needs its own entry"
+        raise AddressError(f"only a hostname may follow the bus port, {example}")
 
 
 def split_list(text: str) -> list[str]:
-    """Return the addresses in a list with commas. The comma in front of a host name does not separate two.
+    """Split a comma-separated list of addresses. The comma before an announced hostname is not a separator.
 
-    If any entries have credentials, returns only these, which `parse` refuses.
+    If any entries contain credentials, return only those entries, which `parse` then rejects.
     """
     entries = [entry.strip() for entry in _without_hostnames(text).split(",") if entry.strip()]
-    # In user:pass,word@host:port the first piece is part of a password, which its error would repeat.
+    # In user:pass,word@host:port, the first piece is part of a password, and its error would reveal it.
     return [entry for entry in entries if may_hold_secret(entry.rpartition(":")[0])] or entries
 
 
 def client_address(text: str) -> str:
-    """Return host:port of an address that has a bus port; other text, such as a name or an id, as it is."""
+    """Return host:port if `text` is an address with a bus port. Other text, such as an ID, is unchanged."""
     return _without_hostnames(text).partition("@")[0] if _COLUMN.fullmatch(text) else text
 
 
 def _without_hostnames(text: str) -> str:
-    """Return `text` with host:port@bus in place of each column of CLUSTER NODES.
+    """Replace each CLUSTER NODES address column in `text` with host:port@bus.
 
-    Servers write IPv6 without brackets. That is clear only here, where a port must come before the '@'.
+    Servers print IPv6 addresses without brackets. That is unambiguous only here, where a port must come
+    before the '@'.
     """
 
     def short_form(column: re.Match[str]) -> str:
@@ -152,12 +155,12 @@ def _without_hostnames(text: str) -> str:
 
 
 def endpoint(host: str, port: int) -> Endpoint:
-    """Return an address in the form that is equal for all its spellings."""
+    """Return the canonical form of an address, so that all its spellings compare equal."""
     return Endpoint(host.lower(), port)
 
 
 def endpoint_in(text: str) -> Endpoint | None:
-    """Return the one address that `text` stands for, in that form; None if it is not one address."""
+    """Return the canonical form of the address in `text`, or None unless it is exactly one address."""
     with suppress(AddressError):
         pattern = parse(text)
         return endpoint(*next(pattern.addresses())[:2]) if pattern.count == 1 else None
@@ -165,22 +168,22 @@ def endpoint_in(text: str) -> Endpoint | None:
 
 
 def _split(front: str) -> tuple[str, str]:
-    """Split host:port or [host]:port, without the brackets."""
+    """Split host:port or [host]:port into host and port, dropping the brackets."""
     if front.startswith("["):
         host, closed, rest = front[1:].partition("]")
         if not closed or not rest.startswith(":"):
-            raise AddressError(f"{quoted(front)} has no port; an IPv6 address is written [::1]:7001")
+            raise AddressError(f"{quoted(front)} has no port; an IPv6 address looks like [::1]:7001")
         if ":" not in host:
-            raise AddressError(f"brackets are for IPv6 addresses, as in [::1]:7001; {quoted(host)} is none")
+            raise AddressError(f"only an IPv6 address goes in brackets, as in [::1]:7001, not {quoted(host)}")
         return host, rest[1:]
     host, colon, port = front.rpartition(":")
     if not colon:
         example = f"{front}:6379" if re.fullmatch(r"(\d+\.){3}\d+|[A-Za-z][\w.-]{,60}", front) else EXAMPLES
-        raise AddressError(f"{quoted(front)} has no port; a node is host:port, as in {example}")
+        raise AddressError(f"{quoted(front)} has no port; use host:port, as in {example}")
     if ":" in host:
         if _ipv6(front) or _ipv6(host):
             raise AddressError(f"{quoted(front)} needs brackets around the IPv6 address, as in [::1]:7001")
-        raise AddressError(f"{quoted(front)} has more than one ':'; a node is host:port, as in {EXAMPLES}")
+        raise AddressError(f"{quoted(front)} has more than one ':'; use host:port, as in {EXAMPLES}")
     return host, port
 
 
@@ -188,17 +191,17 @@ def _ports(text: str, what: str) -> range:
     match = _PORTS.fullmatch(text)
     if match is None:
         if _BRACES.search(text):
-            raise AddressError(f"a range of ports is 7001-7006 or {{7001..7006}}, not {quoted(text)}")
+            raise AddressError(f"a port range must look like 7001-7006 or {{7001..7006}}, not {quoted(text)}")
         wanted = f"a number from 1 to {MAX_PORT} or a range such as 7001-7006"
         raise AddressError(f"the {what} must be {wanted}, not {quoted(text)}")
     low, high = int(match[1]), int(match[2] or match[1])
     for spelled in filter(None, match.groups()):
         if spelled.startswith("0") and spelled != "0":
-            raise AddressError(f"the {what} {quoted(spelled)} has a leading zero; write {int(spelled)}")
+            raise AddressError(f"the {what} {quoted(spelled)} has a leading zero; use {int(spelled)}")
         if not 1 <= int(spelled) <= MAX_PORT:
             raise AddressError(f"the {what} must be from 1 to {MAX_PORT}, not {spelled}")
     if low > high:
-        raise AddressError(f"the {what} range {text} runs backwards")
+        raise AddressError(f"the {what} range {text} is reversed")
     return range(low, high + 1)
 
 
@@ -207,26 +210,26 @@ def _different_lengths(ports: range, bus_ports: range) -> str:
         return f"one port needs one bus port, not {len(bus_ports)}"
     last = bus_ports[0] + len(ports) - 1
     example = f", as in @{bus_ports[0]}-{last}" if last <= MAX_PORT else ""
-    return f"{len(ports)} ports need a range of as many bus ports{example}, not {len(bus_ports)}"
+    return f"{len(ports)} ports need the same number of bus ports{example}, not {len(bus_ports)}"
 
 
 def _numbers(piece: str) -> tuple[range, int]:
     match = _NUMBERS.fullmatch(piece)
     if match is None:
         wanted = "a range of numbers such as {0..5} or {00..11}"
-        raise AddressError(f"braces hold {wanted}, not {quoted(piece)}")
+        raise AddressError(f"braces must contain {wanted}, not {quoted(piece)}")
     low, high = int(match[1]), int(match[2])
     if low > high:
-        raise AddressError(f"the range {{{piece}}} runs backwards; write {{{match[2]}..{match[1]}}}")
+        raise AddressError(f"the range {{{piece}}} is reversed; use {{{match[2]}..{match[1]}}}")
     padded = any(len(end) > 1 and end.startswith("0") for end in match.groups())
     return range(low, high + 1), max(map(len, match.groups())) if padded else 0
 
 
 @lru_cache(maxsize=4096)
 def check_host(host: str) -> str:
-    """Return `host` as a topology keeps it: IPv6 in its shortest form, everything else as written.
+    """Return `host` as a topology stores it: IPv6 in its shortest form, everything else as written.
 
-    Raises AddressError for all but host names (RFC 1123, underscores allowed) and IP addresses of one node.
+    Raises AddressError unless it is a hostname (RFC 1123, underscores allowed) or a single node's IP address.
     """
     if _DOTTED.fullmatch(host):
         return _check_ipv4(host)
@@ -240,44 +243,44 @@ def check_host(host: str) -> str:
         return _check_ipv6(host)
     if hosts:
         written = f"{hosts[1]}{{{hosts[2]}..{hosts[3]}}}"
-        raise AddressError(f"{quoted(host)} is no host; a range of hosts is written {written}")
+        raise AddressError(f"{quoted(host)} is not a valid host; for a range of hosts, use {written}")
     if not host.isascii():
-        raise AddressError(f"write the host {quoted(host)} in its ASCII form, which starts with xn--")
-    rule = "between dots are 1 to 63 letters, digits, '-' or '_' and do not start or end with '-'"
-    raise AddressError(f"{quoted(host)} is not a host name: {rule}; 253 characters in all")
+        raise AddressError(f"the host {quoted(host)} must be in its ASCII form, which starts with xn--")
+    rule = "each part between dots must be 1 to 63 letters, digits, '-' or '_' and not start or end with '-'"
+    raise AddressError(f"{quoted(host)} is not a valid hostname (253 characters at most); {rule}")
 
 
 def _check_ipv4(host: str) -> str:
     if host.isdecimal():
         example = f"127.0.0.1:{host}" if len(host) < 6 else EXAMPLES
-        raise AddressError(f"{quoted(host)} is no host; a node is host:port, as in {example}")
+        raise AddressError(f"{quoted(host)} is not a valid host; use host:port, as in {example}")
     octets = host.split(".")
     if len(octets) != 4 or not all(octets):
-        raise AddressError(f"{quoted(host)} is not an IPv4 address, which has four numbers")
+        raise AddressError(f"{quoted(host)} is not a valid IPv4 address; it needs exactly four numbers")
     for octet in octets:
         if len(octet) > 1 and octet.startswith("0"):
             # inet_aton reads such numbers as octal, other parsers as decimal.
-            wrong = f"has a leading zero in {quoted(octet)}, which programs read differently"
+            wrong = f"has a leading zero in {quoted(octet)}, which different programs interpret differently"
             raise AddressError(f"{quoted(host)} {wrong}")
         if len(octet) > 3 or int(octet) > 255:
-            raise AddressError(f"{quoted(host)} is not an IPv4 address: {quoted(octet)} is above 255")
+            raise AddressError(f"{quoted(host)} is not a valid IPv4 address: {quoted(octet)} is above 255")
     if {*octets} in ({"0"}, {"255"}) or 224 <= int(octets[0]) < 240:  # any address, broadcast, multicast
-        raise AddressError(f"{quoted(host)} is not the address of one node")
+        raise AddressError(f"{quoted(host)} is not the address of a single node")
     return host
 
 
 def _check_ipv6(host: str) -> str:
     front, _, back = host.rpartition(":")
     if back.isdecimal() and ":" not in front and front.isprintable():
-        raise AddressError(f"a host comes without a port, not {quoted(host)}")
+        raise AddressError(f"the host {quoted(host)} must not include a port")
     if "%" in host:
-        message = "has a scope after '%', which CLUSTER MEET refuses; use an address without one"
+        message = "has a scope after '%', which CLUSTER MEET rejects; use an address without one"
         raise AddressError(f"{quoted(host)} {message}")
     address = _ipv6(host)
     if address is None:
-        raise AddressError(f"{quoted(host)} is not an IPv6 address")
+        raise AddressError(f"{quoted(host)} is not a valid IPv6 address")
     if address.is_unspecified or address.is_multicast:
-        raise AddressError(f"{quoted(host)} is not the address of one node")
+        raise AddressError(f"{quoted(host)} is not the address of a single node")
     return address.compressed
 
 

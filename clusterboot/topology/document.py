@@ -1,8 +1,8 @@
-"""The bytes of a file to text, and its YAML to plain values, with the place of every key and value.
+"""Decode a file and parse its YAML into plain values, recording the position of every key and value.
 
-Reads the parser's events: `yaml.compose` loses where an alias stands and crashes the interpreter on deep
-nesting (the C loader recurses without a limit). Here the depth is limited, and so is the number of values,
-with each alias counted in full ("billion laughs").
+This module reads the parser's events, because `yaml.compose` loses the position of aliases and crashes the
+interpreter on deep nesting (the C loader recurses without a limit). It limits the depth and the number of
+values, and counts each alias at its expanded size ("billion laughs").
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ _STANDARD = "tag:yaml.org,2002:"
 EMPTY: Final = object()
 """A key or an entry without a value (YAML's null)."""
 BROKEN: Final = object()
-"""A value whose problem has been reported already."""
+"""A value whose problem has already been reported."""
 
 # Everything outside the printable set of YAML 1.1 and 1.2 (c-printable).
 _FORBIDDEN = re.compile("[^\t\n\r\x20-\x7e\x85\xa0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
-# By the byte-order mark in front. The one of UTF-32 comes first: it begins like that of UTF-16.
+# Encodings by byte-order mark. UTF-32 comes first, because its mark starts with the UTF-16 mark.
 _ENCODINGS = {
     **dict.fromkeys((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
     **dict.fromkeys((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
 }
-# Scalars without quotes are read as in YAML 1.2, but yes/no/on/off as booleans, as in YAML 1.1. Numbers that
-# the two read differently (octal, 7_001, 12:30) stay text: no port becomes another one.
+# Unquoted scalars follow YAML 1.2, except that yes/no/on/off are booleans, as in YAML 1.1. Numbers on which
+# the two versions disagree (octal, 7_001, 12:30) remain text, so that a port never turns into another port.
 _INT = re.compile(r"[-+]?(?:0|[1-9][0-9]{0,17})")
 _FLOAT = re.compile(r"[-+]?(?:\.[0-9]+|(?:0|[1-9][0-9]*)(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]{1,4})?")
 _WORDS: dict[str, object] = {
@@ -49,11 +49,11 @@ _Value = tuple[Any, Span]
 
 
 def decode(data: bytes, problems: Problems) -> str:
-    """Return the text of a file: UTF-8, or as its byte-order mark says; TopologyError for all else."""
+    """Decode a file as UTF-8, or according to its byte-order mark. Raises TopologyError if that fails."""
     if len(data) > MAX_BYTES:
-        problems.fail("topology-too-large", "a topology file is at most 1 MiB, this one is larger", None)
+        problems.fail("topology-too-large", "the topology file is larger than the limit of 1 MiB", None)
     encoding = next((name for mark, name in _ENCODINGS.items() if data.startswith(mark)), "utf-8")
-    hint = "save the file again with the encoding UTF-8"
+    hint = "save the file as UTF-8"
     if encoding == "utf-8" and data[:2].count(0) == 1:
         message = "this file is UTF-16 or UTF-32 without a byte-order mark"
         problems.fail("topology-encoding", message, None, hint)
@@ -61,19 +61,23 @@ def decode(data: bytes, problems: Problems) -> str:
         return data.decode(encoding).removeprefix("\ufeff")
     except UnicodeDecodeError as error:
         valid = data[: error.start].decode(encoding).removeprefix("\ufeff")
-        why = "a topology file is UTF-8" if encoding == "utf-8" else "as its byte-order mark says"
-        message = f"the byte 0x{data[error.start]:02x} is not {encoding.upper()}, {why}"
+        why = (
+            "the encoding of topology files" if encoding == "utf-8" else "which its byte-order mark declares"
+        )
+        message = (
+            f"the file has a byte (0x{data[error.start]:02x}) that is not valid {encoding.upper()}, {why}"
+        )
         problems.fail("topology-encoding", message, span_of(valid, len(valid)), hint)
 
 
 def read_yaml(text: str, problems: Problems) -> _Value:
-    """Return the value of the only document in `text` and its span.
+    """Return the value and the span of the only document in `text`.
 
-    A part that cannot be read is BROKEN, and a problem. Raises TopologyError where the parser gives up.
+    An unreadable part becomes BROKEN and is reported as a problem. Raises TopologyError if the parser fails.
     """
     if match := _FORBIDDEN.search(text):
         message = f"the control character U+{ord(match[0]):04X} is not allowed in a topology file"
-        hint = "delete it; inside double quotes an escape such as \\x1b stands for it"
+        hint = "delete it, or use an escape such as \\x1b inside double quotes"
         problems.fail("topology-control-character", message, span_of(text, match.start()), hint)
     try:
         document = _Parser(text, problems).document()
@@ -93,7 +97,7 @@ class _Parser:
         self._events: Any = yaml.parse(text, Loader=_LOADER)
         self._text = text
         self._problems = problems
-        # By name: the value, and how many values it holds (0: still being read).
+        # By anchor name: the value, and how many values it contains (0 while it is still being read).
         self._anchors: dict[str, tuple[_Value, int]] = {}
         self._count = 0
 
@@ -103,8 +107,8 @@ class _Parser:
             if isinstance(event, yaml.NodeEvent):
                 document = self._value(event, 0)
             elif isinstance(event, yaml.DocumentStartEvent) and document is not None:
-                message = "a second document starts here; a topology file is one document"
-                place, hint = span_at(event.start_mark), "one file per cluster"
+                message = "a second YAML document starts here, but a topology file can have only one"
+                place, hint = span_at(event.start_mark), "use one file per cluster"
                 self._problems.fail("topology-documents", message, place, hint)
         return document
 
@@ -123,7 +127,7 @@ class _Parser:
             else:
                 self._tag(span)
         elif depth >= MAX_DEPTH:
-            message = f"this is nested deeper than {MAX_DEPTH} levels; a topology file needs 4"
+            message = f"this is nested more than {MAX_DEPTH} levels deep; a topology file needs only 4"
             self._problems.fail("topology-nesting", message, span)
         else:
             if event.tag not in (None, "!", _STANDARD + "map", _STANDARD + "seq"):
@@ -151,14 +155,14 @@ class _Parser:
             value, value_spot = self._value(next(self._events), depth)
             if key is None:
                 message = "a key must be a word, not a list or a mapping"
-                hint = "put a value that starts with '{' or '[' in quotes"
+                hint = "if a value starts with '{' or '[', put it in quotes"
                 self._problems.add("topology-key", message, key_spot, hint=hint)
             elif key == "<<" and key_spot.plain:
                 merged += self._merged(value, value_spot)
             elif key in values:
-                # The key is not repeated: under auth it may be a password, as in {hunter2, hunter2}.
-                message = f"this key is given twice, first on line {span.keys[key].line}"
-                hint = "keep one of the two"
+                # Do not quote the key. Under auth it may be a password, as in {hunter2, hunter2}.
+                message = f"this key appears twice, first on line {span.keys[key].line}"
+                hint = "remove one of them"
                 self._problems.add("topology-duplicate-key", message, key_spot, hint=hint, secret=True)
             else:
                 values[key], span.keys[key], span.items[key] = value, key_spot, value_spot
@@ -177,7 +181,7 @@ class _Parser:
         if isinstance(value, list) and all(isinstance(part, dict) for part in value):
             return [(part, span.items[index]) for index, part in enumerate(value)]
         if value is not BROKEN:
-            message = "'<<' takes a mapping, or a list of mappings, to copy keys from"
+            message = "'<<' needs a mapping, or a list of mappings, to copy keys from"
             self._problems.add("topology-merge", message, span)
         return []
 
@@ -186,29 +190,29 @@ class _Parser:
         self._add_to_count(size + 1, span)
         if size:
             return anchored
-        # The name is not repeated: it may be a password that starts with a *.
-        message = "a '*' starts a YAML alias, and no anchor '&' of that name comes before it"
+        # Do not quote the name, because it may be a password that starts with *.
+        message = "'*' starts a YAML alias, but no anchor ('&') with that name comes before it"
         if name in self._anchors:
-            message = "this alias stands for a value that holds the alias itself"
-        hint = "put the value in quotes if the '*' is meant"
+            message = "this alias refers to a value that contains the alias itself"
+        hint = "if the '*' is part of the value, put the value in quotes"
         self._problems.add("topology-alias", message, span, hint=hint)
         return BROKEN, span
 
     def _tag(self, span: Span) -> None:
-        # What follows the ! is not repeated: it may be a password that starts with one.
-        message = "a '!' starts a YAML tag, which a topology file does not use"
-        hint = "put the value in quotes if the '!' is meant"
+        # Do not quote the tag, because it may be a password that starts with !.
+        message = "'!' starts a YAML tag, and topology files do not support tags"
+        hint = "if the '!' is part of the value, put the value in quotes"
         self._problems.add("topology-tag", message, span, hint=hint, secret=True)
 
     def _add_to_count(self, size: int, span: Span) -> None:
         self._count += size
         if self._count > MAX_VALUES:
-            message = f"the file has more than {MAX_VALUES:,} values, each alias counted in full"
+            message = f"the file has more than {MAX_VALUES:,} values once all aliases are expanded"
             self._problems.fail("topology-too-many-values", message, span)
 
 
 def plain_value(text: str) -> object:
-    """Return the value of a scalar without quotes: a boolean, a number, text, or EMPTY for null."""
+    """Return the value of an unquoted scalar: a boolean, a number, text, or EMPTY for null."""
     if text in _WORDS:
         return _WORDS[text]
     if _INT.fullmatch(text):

@@ -1,6 +1,6 @@
-"""What messages show of a file: the places in it, safe quotes of its values, and why the system refuses it.
+"""Helpers for messages about a file: positions in it, safely quoted values, and operating system errors.
 
-A value can hold a password or control characters: messages repeat one only through `quoted` or `but_not`.
+A value can contain a password or control characters, so messages quote it only through `quoted` or `but_not`.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ _PASSWORD = re.compile(r"(pass\w{0,20}[\s=:]{1,20}|\s-a\s{1,20}|[?&]auth=)\S.*",
 
 @dataclass(slots=True)
 class Span:
-    """A place in the text, counted from 1 (columns are characters), and how the value there is written.
+    """A position in the text, counted from 1 (columns in characters), and how the value there is written.
 
-    `text` is the raw scalar (None for lists and mappings), `plain` whether it has no quotes, `source` how it
-    stands in the file (of a list or a mapping, only the bracket in front). `keys` and `items` are the spans
-    of the keys and values of a mapping; `items` also those of a list.
+    `text` is the raw scalar (None for lists and mappings), and `plain` is True if it is unquoted. `source` is
+    the value as it appears in the file (only the opening bracket for a list or a mapping). `keys` has the
+    spans of a mapping's keys, and `items` has the spans of the values in a mapping or a list.
     """
 
     line: int
@@ -32,7 +32,7 @@ class Span:
     items: dict[str | int, Span] = field(default_factory=dict)
 
     def at(self, *path: str | int) -> Span:
-        """Return the span at `path` below this one, or the nearest one above it that exists."""
+        """Return the span at `path` below this one, or its nearest ancestor if there is none."""
         span = self
         for step in path:
             if step not in span.items:
@@ -42,13 +42,13 @@ class Span:
 
 
 def span_at(mark: Any) -> Span:
-    """Return the place of a mark of the YAML parser."""
+    """Return the position of a YAML parser mark."""
     return Span(mark.line + 1, mark.column + 1)
 
 
 def span_of(text: str, index: int, start: Span | None = None) -> Span:
-    """Return the place of the character at `index` of `text`, which begins at `start`, or with the file."""
-    # YAML counts the same line breaks as splitlines, but for control characters, which it refuses.
+    """Return the position of `text[index]`. `text` begins at `start`, by default the start of the file."""
+    # YAML has the same line breaks as splitlines, except for control characters, which YAML rejects.
     lines = f"{text[:index]}^".splitlines()
     line, column = len(lines), len(lines[-1])
     before = start or Span(1, 1)
@@ -56,34 +56,34 @@ def span_of(text: str, index: int, start: Span | None = None) -> Span:
 
 
 def may_hold_secret(text: str) -> bool:
-    """Return whether `text` may hold a password before an @, as in user:password@host."""
+    """Return whether `text` may contain a password before an @, as in user:password@host."""
     return any(char in text for char in "@＠﹫")
 
 
 def may_be_shown(text: str) -> bool:
-    """Return whether `text` can be repeated as it is: it has no password and no unprintable character."""
+    """Return whether `text` is safe to print as is, with no password and no unprintable characters."""
     return text.isprintable() and not may_hold_secret(text) and not _PASSWORD.search(text)
 
 
 def quoted(text: str) -> str:
-    """Return at most 40 characters of `text` in single quotes, unprintable ones as escapes.
+    """Return at most 40 characters of `text` in single quotes, with unprintable characters escaped.
 
-    What follows the name of a password, as in 'requirepass x' or 'h:1 -a x', is left out.
+    Anything after a password keyword, as in 'requirepass x' or 'h:1 -a x', is masked.
     """
     shown = cut(_PASSWORD.sub(r"\1*****", text), _MAX_QUOTED)
     return f"'{''.join(char if char.isprintable() else repr(char)[1:-1] for char in shown)}'"
 
 
 def but_not(text: str) -> str:
-    """Return ", not 'text'", or nothing where `text` may hold a password."""
+    """Return ", not 'text'", or an empty string if `text` may contain a password."""
     return "" if may_hold_secret(text) else f", not {quoted(text)}"
 
 
 def system_reason(error: OSError | ValueError) -> str:
-    """Return why the system refused something, for the end of a sentence: "permission denied"."""
+    """Return the operating system's error text for the end of a sentence, such as "permission denied"."""
     return (getattr(error, "strerror", None) or str(error)).lower()
 
 
 def cut(text: str, limit: int = 300) -> str:
-    """Return `text`, cut to `limit` characters."""
+    """Return `text`, truncated to `limit` characters."""
     return text if len(text) <= limit else text[: limit - 1] + "…"

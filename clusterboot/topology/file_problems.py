@@ -1,4 +1,4 @@
-"""The problems of one file: collected, and raised together."""
+"""Collect the problems in one file and raise them together."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ MAX_PROBLEMS = 100
 
 
 class Problems:
-    """The problems of one file, each kept once, and at most `MAX_PROBLEMS` of them.
+    """The problems in one file, without duplicates and limited to `MAX_PROBLEMS`.
 
-    `is_yaml` is False once the YAML parser has given up.
+    `is_yaml` is False once the YAML parser has failed.
     """
 
     def __init__(self, file: str) -> None:
@@ -38,9 +38,9 @@ class Problems:
         peer: str | None = None,
         secret: bool = False,
     ) -> None:
-        """Add a problem at a place in the file (None: in the whole file); its text may be a `secret`.
+        """Add a problem at a position in the file, or for the whole file if `at` is None.
 
-        If there is a typing error at that place, it is reported instead.
+        A typo at that position is reported instead. `secret` means that the text there may be a password.
         """
         if at and (typo := typo_in_value(at, message, secret)):
             message, at, hint = typo
@@ -55,23 +55,23 @@ class Problems:
         self.warnings += (Problem(code, message, node, None, hint, Exit.DONE, *place),)
 
     def fail(self, code: str, message: str, at: Span | None, hint: str | None = None) -> NoReturn:
-        """Add a problem that leaves nothing more to check, and raise TopologyError with all."""
+        """Add a problem that prevents further checks, and raise TopologyError with all problems."""
         self.add(code, message, at, hint=hint)
         self.finish()
         raise AssertionError("a problem was added")
 
     def full(self) -> bool:
-        """Return whether no more problems fit; if so, `finish` says that there are more."""
+        """Return whether the limit has been reached. If so, `finish` reports that there are more problems."""
         self._more = len(self._problems) >= MAX_PROBLEMS
         return self._more
 
     def finish(self) -> None:
-        """Raise TopologyError with all problems, in the order of the file; return if there are none."""
+        """Raise TopologyError with all problems in file order, or return if there are none."""
         if not self._problems:
             return
         problems = [self._problems[key] for key in sorted(self._problems)]
         if self._more:
-            more = f"only the first {MAX_PROBLEMS} problems that were found are listed; there are more"
-            code, hint = "topology-more-problems", "repair those above first"
+            more = f"there are more problems; only the first {MAX_PROBLEMS} found are listed"
+            code, hint = "topology-more-problems", "fix the problems above first"
             problems.append(Problem(code, more, hint=hint, exit=Exit.USAGE, file=self._file))
         raise TopologyError(*problems) from None

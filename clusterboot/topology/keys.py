@@ -1,6 +1,7 @@
-"""The keys of a topology file: one table that is checked, named in messages, and published as a JSON Schema.
+"""The table of topology keys, which drives validation, error messages and the published JSON Schema.
 
-Rules between values are in `nodes` and `rules`. No key takes null: one without a value is usually a mistake.
+Rules that involve several values are in `node_list` and `rules`. No key accepts null, because a key without a
+value is usually a mistake.
 """
 
 from __future__ import annotations
@@ -22,11 +23,11 @@ Schema = dict[str, Any]
 
 
 class Must(NamedTuple):
-    """What a value must be; `says` follows "must be" in messages.
+    """The requirement on a value. In messages, `says` follows "must be".
 
-    `schema` is its JSON Schema. `make` checks what that cannot express and returns the value to keep; it
-    raises ValueError, with a sentence where `says` is not enough. A mapping has the keys of the `section`.
-    The entries of a list, and the values of free keys, must be `entry`.
+    `schema` is its JSON Schema. `make` checks anything that the schema cannot express, and returns the value
+    to store. It raises ValueError, with a message if `says` is not enough. A mapping has the keys of
+    `section`. List entries, and the values of free-form keys, must satisfy `entry`.
     """
 
     says: str
@@ -37,7 +38,7 @@ class Must(NamedTuple):
 
 
 class Key(NamedTuple):
-    """What the value of a key must be, and its description; the default in the schema is that of `model`."""
+    """A key's requirement and description. `default` is for the schema, and must match `model`."""
 
     must: Must
     description: str = ""
@@ -45,7 +46,7 @@ class Key(NamedTuple):
 
 
 class Section(NamedTuple):
-    """A mapping with these keys, and what is made of it."""
+    """A mapping with a fixed set of keys. `make` builds an object from their values."""
 
     title: str
     description: str
@@ -56,10 +57,10 @@ class Section(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Draft:
-    """A node, or a member that is to leave, while the file is checked; `span` is its entry.
+    """A node or a retiring member while the file is being validated. `span` is its entry in the file.
 
-    The fields are those of `Node` and `Retire`. `host` is empty where the file has only the `id` of a member.
-    `node_list.expand` sets `endpoint`, which is equal for all spellings of the address.
+    The fields are those of `Node` and `Retire`. `host` is empty if the file gives only a member's `id`.
+    `node_list.expand` sets `endpoint`, the canonical form of the address.
     """
 
     host: str = ""
@@ -86,7 +87,7 @@ def _line(text: str) -> str:
 
 def _path(text: str) -> Path:
     if text.startswith("~"):
-        raise ValueError("'~' is not expanded; write the whole path, or one relative to this file")
+        raise ValueError("'~' is not expanded; use an absolute path, or one relative to this file")
     return Path(_line(text))
 
 
@@ -97,19 +98,19 @@ def _setting(value: str | float | bool) -> str:
 
 
 def _member(text: str) -> Pattern | str:
-    """Return an address or a node id; nodes write their ids in lower case."""
+    """Return an address pattern or a node ID. IDs become lower case, which is how nodes report them."""
     if re.fullmatch("[0-9a-fA-F]{40}", text):
         return text.lower()
     if re.fullmatch("[0-9a-fA-F]{20,}", text):
-        raise ValueError(f"a node id has 40 hex digits, and {quoted(text)} has {len(text)}")
+        raise ValueError(f"a node ID has 40 hex digits, but {quoted(text)} has {len(text)}")
     if ":" not in text and not may_hold_secret(text):
-        unknown = f"{quoted(text)} is neither an address, which has a port"
-        raise ValueError(f"{unknown}, nor a node id of 40 hex digits")
+        unknown = f"{quoted(text)} is neither an address (host:port)"
+        raise ValueError(f"{unknown} nor a node ID (40 hex digits)")
     return parse(text)
 
 
 def _slots(given: str | int | list[str | int]) -> Slots:
-    """Return the slots of a node, the empty set for `none`."""
+    """Return a node's slots, or the empty set for `none`."""
     parts = given if isinstance(given, list) else [given]
     if "none" not in parts:
         slots = Slots.parse(",".join(map(str, parts)))
@@ -117,7 +118,7 @@ def _slots(given: str | int | list[str | int]) -> Slots:
             raise ValueError
         return slots
     if len(parts) > 1:
-        raise ValueError("'none' stands alone; the list has other slots too")
+        raise ValueError("'none' cannot be combined with other slots")
     return Slots()
 
 
@@ -127,7 +128,7 @@ def _some_slots(given: str | int) -> str | int:
 
 
 def _typed(kind: str, **limits: Any) -> Schema:
-    """Return the schema of a value of this type, within limits that have the names of JSON Schema."""
+    """Return the schema for a value of this type. `limits` are JSON Schema keywords."""
     return dict(sorted({"type": kind, **limits}.items()))
 
 
@@ -146,18 +147,18 @@ _VARIABLE = _typed("string", maxLength=1000, pattern="^[A-Za-z_][A-Za-z0-9_]*$")
 _SETTINGS = _typed("object", additionalProperties=_SETTING, propertyNames={"pattern": "^[a-z0-9-]+$"})
 
 NAME = Must("1 to 128 letters, digits or any of . _ - : [ ]", _NAME)
-HOST = Must("one host name or IP address", _HOST, check_host)
-ANNOUNCED = Must("a host name or an IP address", _HOST, check_host)
-SERVER_NAME = Must("a host name", _HOST, check_host)
+HOST = Must("a single hostname or IP address", _HOST, check_host)
+ANNOUNCED = Must("a hostname or an IP address", _HOST, check_host)
+SERVER_NAME = Must("a hostname", _HOST, check_host)
 PORT = Must("a whole number from 1 to 65535", _typed("integer", maximum=65535, minimum=1))
-ID = Must("a node id of 40 hex digits, in quotes", _typed("string", pattern="^[0-9a-fA-F]{40}$"), str.lower)
-TEXT = Must("text on one line, without spaces around it", _LINE, _line)
+ID = Must("a node ID of 40 hex digits, in quotes", _typed("string", pattern="^[0-9a-fA-F]{40}$"), str.lower)
+TEXT = Must("a single line of text without leading or trailing spaces", _LINE, _line)
 PRIMARY = Must("the name or address of a primary in this file", _LINE, _line)
 HUB = Must("the name or address of a node in this file", _LINE, _line)
-COMMAND = Must("the name or path of a server program", _LINE, _line)
-FILE = Must("the path of a file, relative to this one", _typed("string", maxLength=4096, minLength=1), _path)
+COMMAND = Must("the name or path of a server binary", _LINE, _line)
+FILE = Must("a file path, relative to this file", _typed("string", maxLength=4096, minLength=1), _path)
 VARIABLE = Must("the name of an environment variable", _VARIABLE)
-PASSWORD = Must("text in quotes, not empty", _typed("string", minLength=1), Secret)
+PASSWORD = Must("non-empty text in quotes", _typed("string", minLength=1), Secret)
 SWITCH = Must("true or false", _BOOLEAN)
 ROLE = Must("primary or replica", _typed("string", enum=["primary", "replica"]))
 STRATEGY = Must("star or chain", _typed("string", enum=["star", "chain"]))
@@ -167,10 +168,10 @@ TLS_VERSION = Must('"1.2" or "1.3", in quotes', _typed("string", enum=["1.2", "1
 VERSION = Must("1", _typed("integer", const=1, maximum=1, minimum=1))
 PRIMARIES = Must("a whole number from 1 to 2000", _typed("integer", maximum=2000, minimum=1))
 REPLICAS = Must("a whole number from 0 to 1999", _typed("integer", maximum=1999, minimum=0))
-WEIGHT = Must("a number above 0, at most 1000", _typed("number", exclusiveMinimum=0, maximum=1000), float)
+WEIGHT = Must("a number above 0 and up to 1000", _typed("number", exclusiveMinimum=0, maximum=1000), float)
 SOME_SLOTS = Must("a slot or a range such as 0-5460", _SOME_SLOTS, _some_slots)
-SLOTS = Must('slots such as 0-5460 or "0-100,200", a list of such, or none', _SLOTS, _slots, entry=SOME_SLOTS)
-SETTING = Must("text on one line, a number, true or false", _SETTING, _setting)
+SLOTS = Must('slots such as 0-5460 or "0-100,200", a list of them, or none', _SLOTS, _slots, entry=SOME_SLOTS)
+SETTING = Must("a single line of text, a number, true or false", _SETTING, _setting)
 SETTINGS = Must("a mapping of server settings", _SETTINGS, lambda given: tuple(given.items()), entry=SETTING)
 ANNOUNCE = Must("a mapping with 'host'", {"$ref": "#/$defs/AnnounceForm"}, section="announce")
 AUTH = Must("a mapping with password_env, password_file or password", _AUTH, section="auth")
@@ -179,105 +180,109 @@ SERVERS = Must("a mapping", {"$ref": "#/$defs/ServersForm"}, section="servers")
 TLS = Must("true, false or a mapping", _TLS, lambda on: Tls() if on else None, section="tls")
 _ADDRESS = f"an address such as {EXAMPLES}"
 NODE = Must(f"{_ADDRESS}, or a mapping with 'host' and 'port'", _NODE, parse, "nodes")
-NODES = Must("a list of nodes, at least one", {"items": _NODE, "minItems": 1, "type": "array"}, entry=NODE)
-_ADDRESS_OR_ID = f"{_ADDRESS}, a node id of 40 hex digits, or a mapping with 'host' and 'port', or 'id'"
+NODES = Must("a list of at least one node", {"items": _NODE, "minItems": 1, "type": "array"}, entry=NODE)
+_ADDRESS_OR_ID = f"{_ADDRESS}, a node ID of 40 hex digits, or a mapping with 'host' and 'port' or with 'id'"
 MEMBER = Must(_ADDRESS_OR_ID, _MEMBER, _member, "retire")
-MEMBERS = Must("a list of members that are to leave", {"items": _MEMBER, "type": "array"}, entry=MEMBER)
+MEMBERS = Must("a list of members to remove", {"items": _MEMBER, "type": "array"}, entry=MEMBER)
 TOPOLOGY = Must("a mapping with the keys 'version' and 'nodes'", {"type": "object"}, section="")
 
-_BUS_PORT = Key(PORT, "Cluster bus port. Default: as the node reports it, else port + 10000.")
-_OWN_AUTH = Key(AUTH, "Replaces the auth for all nodes.")
+_BUS_PORT = Key(PORT, "Cluster bus port. Default: the one that the node reports, otherwise port + 10000.")
+_OWN_AUTH = Key(AUTH, "Overrides the top-level auth for this node.")
 _FILE_KEYS = {
-    "version": Key(VERSION, "Version of this format."),
+    "version": Key(VERSION, "Version of the file format."),
     "name": Key(NAME, "Name of the cluster."),
-    "nodes": Key(NODES, "Addresses, ranges of addresses, or mappings; at most 2000 nodes."),
+    "nodes": Key(NODES, "Addresses, address ranges or mappings. At most 2000 nodes."),
     "retire": Key(
-        MEMBERS, "Members that are to leave the cluster: addresses, node ids, or mappings; at most 2000."
+        MEMBERS, "Members to remove from the cluster, as addresses, node IDs or mappings. At most 2000."
     ),
     "primaries": Key(
-        PRIMARIES, "Number of primaries with slots. Only with this key does --rebalance change it."
+        PRIMARIES, "Number of primaries with slots. --rebalance changes that number only if this key is set."
     ),
-    "replicas": Key(REPLICAS, "Replicas per primary, unless every role is given. Default: 0."),
-    "slots": Key(ALL_SLOTS, "auto: cover all 16384 slots. none: only join the nodes.", "auto"),
-    "balance": Key(BALANCE, "What --rebalance gives each primary its share of.", "slots"),
+    "replicas": Key(REPLICAS, "Replicas per primary, unless every node's role is set. Default: 0."),
+    "slots": Key(ALL_SLOTS, "auto: assign all 16384 slots. none: only join the nodes.", "auto"),
+    "balance": Key(BALANCE, "What --rebalance balances across the primaries.", "slots"),
     "plan": Key(PLAN),
     "auth": Key(AUTH, "How to authenticate with every node."),
-    "tls": Key(TLS, "TLS for client connections. true: with the CA certificates of the system."),
-    "servers": Key(SERVERS, "For --spawn and run only."),
+    "tls": Key(TLS, "TLS for client connections. true: use the system's CA certificates."),
+    "servers": Key(SERVERS, "Only used by --spawn and run."),
 }
 _NODE_KEYS = {
     "name": Key(NAME, "Name of the node. Default: host:port."),
-    "host": Key(HOST, "Host name or IP address that clusterboot connects to, without brackets or ranges."),
+    "host": Key(HOST, "Hostname or IP address that clusterboot connects to, without brackets or ranges."),
     "port": Key(PORT, "Client port."),
     "bus_port": _BUS_PORT,
-    "zone": Key(TEXT, "Failure zone. Replicas are placed in another zone than their primary."),
-    "role": Key(ROLE, "Role at the start. Default: assigned automatically."),
+    "zone": Key(TEXT, "Failure zone. A replica is placed in a different zone from its primary."),
+    "role": Key(ROLE, "Initial role. Default: assigned automatically."),
     "replica_of": Key(PRIMARY, "Name or address of the node's primary. Implies role: replica."),
-    "slots": Key(SLOTS, "Slots of this primary at the start. Default: an even share of the remaining slots."),
-    "weight": Key(WEIGHT, "Share of the automatic split, relative to the other primaries. Default: 1."),
-    "announce": Key(ANNOUNCE, "How the other nodes reach this one (NAT). The node must announce the same."),
+    "slots": Key(SLOTS, "Initial slots of this primary. Default: an even share of the remaining slots."),
+    "weight": Key(
+        WEIGHT, "Share of the automatically assigned slots, relative to other primaries. Default: 1."
+    ),
+    "announce": Key(ANNOUNCE, "How other nodes reach this node (NAT). Must match what the node announces."),
     "auth": _OWN_AUTH,
 }
 _MEMBER_KEYS = {
-    "name": Key(NAME, "Name of the member. Default: host:port, or else the id."),
-    "host": Key(HOST, "Host name or IP address that clusterboot connects to. Needs port."),
-    "port": Key(PORT, "Client port. Needs host."),
+    "name": Key(NAME, "Name of the member. Default: host:port, otherwise the node ID."),
+    "host": Key(HOST, "Hostname or IP address that clusterboot connects to. Requires port."),
+    "port": Key(PORT, "Client port. Requires host."),
     "bus_port": _BUS_PORT,
-    "id": Key(ID, "Node id, as CLUSTER NODES shows it. Enough for a member that is gone for good."),
+    "id": Key(ID, "Node ID, as shown by CLUSTER NODES. A permanently lost member needs only this key."),
     "auth": _OWN_AUTH,
 }
 _ANNOUNCE_KEYS = {
-    "host": Key(ANNOUNCED, "Host under which the other nodes reach this one."),
+    "host": Key(ANNOUNCED, "Host that other nodes use to reach this node."),
     "port": Key(PORT, "Client port. Default: the node's port."),
-    "bus_port": Key(PORT, "Cluster bus port. Default: as the node reports it, else its port + 10000."),
+    "bus_port": Key(PORT, "Cluster bus port. Default: the one the node reports, otherwise its port + 10000."),
 }
 _AUTH_KEYS = {
-    "username": Key(TEXT, "ACL user. Default: default."),
+    "username": Key(TEXT, "ACL user. Default: the user named default."),
     "password_env": Key(VARIABLE, "Environment variable that holds the password."),
-    "password_file": Key(FILE, "File that holds the password, relative to this one."),
-    "password": Key(PASSWORD, "The password itself. Prefer one of the other two keys."),
+    "password_file": Key(FILE, "File that contains the password, relative to the topology file."),
+    "password": Key(PASSWORD, "The password itself. Prefer password_env or password_file."),
 }
 _PLAN_KEYS = {
-    "strategy": Key(STRATEGY, "star: one hub meets all others. chain: each node meets the next.", "star"),
-    "hub": Key(HUB, "Name or address of the node in the middle of the star. Default: chosen automatically."),
-    "boost": Key(SWITCH, "Lower the timers of fresh nodes while they meet, then restore them.", True),
+    "strategy": Key(
+        STRATEGY, "star: one hub meets every other node. chain: each node meets the next.", "star"
+    ),
+    "hub": Key(HUB, "Name or address of the node at the center of the star. Default: chosen automatically."),
+    "boost": Key(SWITCH, "Lower the timers on fresh nodes while they meet, then restore them.", True),
     "extra_meets": Key(SWITCH, "Repeat MEET from joining nodes to nodes with a stale view.", True),
 }
 _TLS_KEYS = {
-    "ca": Key(FILE, "CA certificates. Default: those of the system."),
-    "cert": Key(FILE, "Client certificate. Needs key."),
-    "key": Key(FILE, "Client key. Needs cert."),
-    "verify": Key(SWITCH, "Check the server's certificate.", True),
+    "ca": Key(FILE, "CA certificates. Default: the system's CA certificates."),
+    "cert": Key(FILE, "Client certificate. Requires key."),
+    "key": Key(FILE, "Client key. Requires cert."),
+    "verify": Key(SWITCH, "Verify the server's certificate.", True),
     "server_name": Key(
-        SERVER_NAME, "Name that certificates must carry, if it is not the host. Also sent as SNI."
+        SERVER_NAME, "Name to expect in certificates, if it differs from the host. Also sent as SNI."
     ),
-    "min_version": Key(TLS_VERSION, "Lowest TLS version. Default: that of Python's ssl module."),
+    "min_version": Key(TLS_VERSION, "Minimum TLS version. Default: determined by Python's ssl module."),
 }
 _SERVERS_KEYS = {
-    "command": Key(COMMAND, "Server program. Default: valkey-server or redis-server on PATH."),
+    "command": Key(COMMAND, "Server binary. Default: valkey-server or redis-server on PATH."),
     "config": Key(SETTINGS, "Server settings, as in redis.conf."),
 }
 SECTIONS = {
     "": Section(
-        "clusterboot topology, version 1", "A whole topology file.", dict, _FILE_KEYS, ("version", "nodes")
+        "clusterboot topology, version 1", "A topology file.", dict, _FILE_KEYS, ("version", "nodes")
     ),
     "nodes": Section("NodeForm", "One node in long form.", Draft, _NODE_KEYS, ("host", "port")),
     "announce": Section(
         "AnnounceForm",
-        "How the other nodes reach this one, where that is not the address in the file.",
+        "How other nodes reach this node, if that differs from its address in the topology.",
         Announce,
         _ANNOUNCE_KEYS,
         ("host",),
     ),
     "auth": Section(
         "AuthForm",
-        "How to authenticate: one of the three password keys, and a user name if it is not `default`.",
+        "How to authenticate: one of the three password keys, plus a username unless it is `default`.",
         Auth,
         _AUTH_KEYS,
     ),
     "retire": Section(
         "RetireForm",
-        "One member that is to leave, in long form: its address, its id, or both.",
+        "One member to remove, in long form: its address, its node ID, or both.",
         Draft,
         _MEMBER_KEYS,
     ),
@@ -285,7 +290,7 @@ SECTIONS = {
     "tls": Section("TlsForm", "TLS for client connections.", Tls, _TLS_KEYS),
     "servers": Section("ServersForm", "How --spawn and run start servers.", Servers, _SERVERS_KEYS),
 }
-"""Every section by the key that it stands under; the file itself under ""."""
+"""Each section, by the key that it appears under. The top level of the file is under ""."""
 
 
 def json_schema() -> Schema:

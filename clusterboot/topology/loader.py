@@ -1,4 +1,4 @@
-"""From a file to its `Topology`: all stages in order."""
+"""Turn a file into a `Topology` by running all stages in order."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ from clusterboot.topology.rules import check_nodes, check_sections
 
 
 def load(data: bytes | str, file: str) -> Topology:
-    """Return the checked topology that a file describes, with ranges expanded and defaults filled in.
+    """Return the validated topology that a file describes, with ranges expanded and defaults filled in.
 
-    `file` is named in problems, and relative paths (`tls.*`, `password_file`) start at its folder; no file is
-    read. Raises TopologyError with every problem of shape, or else of meaning, in the order of the file.
+    `file` is the name shown in problems, and the base for relative paths (`tls.*`, `password_file`). No file
+    is read. Raises TopologyError with all structural problems, or if there are none, with all semantic
+    problems, in file order.
     """
     problems = Problems(file)
     text = data if isinstance(data, str) else decode(data, problems)
@@ -29,7 +30,7 @@ def load(data: bytes | str, file: str) -> Topology:
 
         lines = [problem.line for problem in error.problems if problem.line]
         if foreign := syntax.find_foreign(text, lines, parsed=problems.is_yaml):
-            Problems(file).fail("topology-syntax", *foreign)  # replaces all problems that follow from it
+            Problems(file).fail("topology-syntax", *foreign)  # replaces all the problems that it caused
         if not problems.is_yaml and (clearer := syntax.with_keys(text)) != text:
             return load(clearer, file)
         raise
@@ -66,6 +67,6 @@ def _load(text: str, folder: Path, problems: Problems) -> Topology:
 
 
 def _finished(draft: Draft, auth: Auth | None) -> Node:
-    """Return the node, with its own auth or else the one for all."""
+    """Return the node with its own auth, or with the top-level auth if it has none."""
     own = {field: getattr(draft, field) for field in Node._fields}
     return Node(**{**own, "auth": draft.auth or auth})

@@ -1,7 +1,7 @@
-"""The topology as other rooms see it: frozen, expanded, checked, with defaults filled in.
+"""The topology as other rooms see it: frozen, expanded, validated, and with defaults filled in.
 
-Only `clusterboot.topology.load` makes one, so it is valid. Passwords stay references (a variable, a file)
-until a connection needs them; a literal one is hidden from repr.
+A topology from `clusterboot.topology.load` is always valid. Passwords remain references (a variable or a
+file) until a connection needs them. A literal password is hidden from repr.
 """
 
 from __future__ import annotations
@@ -17,25 +17,25 @@ from clusterboot.slots import Slots
 Role = Literal["primary", "replica"]
 Balance = Literal["slots", "keys", "memory", "load"]
 Strategy = Literal["star", "chain"]
-Credential = tuple[str | None, str | None]  # user name and password
+Credential = tuple[str | None, str | None]  # username and password
 
 MAX_NODES = 2000
 OWN_SETTINGS = {
     "port": "it comes from the node's address",
     "cluster-port": "it comes from the node's bus port",
     "cluster-enabled": "every server here is a cluster node",
-    "cluster-config-file": "each server keeps its own in its folder",
-    "dir": "each server has its own folder",
-    "daemonize": "clusterboot watches over the process itself",
-    "logfile": "each server logs into its folder",
-    "pidfile": "clusterboot remembers the process itself",
+    "cluster-config-file": "each server keeps this file in its own directory",
+    "dir": "each server has its own directory",
+    "daemonize": "clusterboot manages the process itself",
+    "logfile": "each server logs to its own directory",
+    "pidfile": "clusterboot tracks the process itself",
 }
-"""Settings that clusterboot makes for each spawned server, and why a file cannot set them."""
+"""The settings that clusterboot sets on each spawned server, and why a topology cannot override them."""
 
 
 @dataclass(frozen=True, slots=True)
 class Secret:
-    """A literal password from the file; shows as stars everywhere but in `value`."""
+    """A literal password from the topology file. Only `value` reveals it."""
 
     value: str = field(repr=False)
 
@@ -64,7 +64,7 @@ class Tls(NamedTuple):
 
 
 class Announce(NamedTuple):
-    """The address under which the other nodes reach a node, where it is not the one dialled."""
+    """The address that other nodes use to reach a node, if it differs from the one that clusterboot uses."""
 
     host: str
     port: int | None = None
@@ -74,9 +74,9 @@ class Announce(NamedTuple):
 class Node(NamedTuple):
     """One node of the topology.
 
-    `name` is unique, by default the address. `role`, `replica_of` (a name) and `slots` are None where the
-    file leaves them to clusterboot; `slots` is the empty set for `none`. `auth` is the node's own or the one
-    for all.
+    `name` is unique, and defaults to the address. `role`, `replica_of` (a name) and `slots` are None if the
+    file leaves them to clusterboot. `slots` is the empty set for `none`. `auth` is the node's own auth, or
+    the top-level auth if it has none.
     """
 
     name: str
@@ -98,10 +98,10 @@ class Node(NamedTuple):
 
 
 class Retire(NamedTuple):
-    """A member that is to leave: a `node` with an address, an `id`, or both.
+    """A member listed under `retire`, identified by an address (in `node`), an `id`, or both.
 
-    `name` is the node's, by default the address, or else the id. The `node` has no role, slots or zone.
-    `line` is where the file lists it, for messages.
+    `name` defaults to the address, or to the ID if there is no address. `node` has no role, slots or zone.
+    `line` is the line on which the file lists it, for messages.
     """
 
     name: str
@@ -111,21 +111,21 @@ class Retire(NamedTuple):
 
 
 class Servers(NamedTuple):
-    """How `--spawn` and `run` start servers: the binary and settings for all of them."""
+    """How `--spawn` and `run` start servers: the binary, and the settings for all servers."""
 
     command: str | None = None
     config: tuple[tuple[str, str], ...] = ()
 
 
 class Topology(NamedTuple):
-    """A whole topology file, with `nodes` in its order.
+    """A whole topology file, with `nodes` in file order.
 
-    `primaries` is the number of primaries with slots, if the file gives one. `slots` is "none" if the nodes
-    are only joined. With --rebalance each primary gets its share of what `balance` measures.
+    `primaries` is the number of primaries with slots, if the file sets it. `slots` is "none" if the nodes are
+    only joined. `balance` is what --rebalance balances across the primaries.
 
-    `hub` is a node name. `retire` are members that are to
-    leave; their names differ from those of all `nodes`. A run adds those that it finds alive to its `nodes`,
-    with their names in `leaving`; the ids of the others are in `gone`. `warnings` are non-fatal problems.
+    `hub` is a node name. `retire` lists the members to remove, whose names differ from those in `nodes`. A
+    run adds the retiring members that it finds running to `nodes` and puts their names in `leaving`. The IDs
+    of the remaining ones go in `gone`. `warnings` are non-fatal problems.
     """
 
     nodes: tuple[Node, ...]
@@ -147,7 +147,7 @@ class Topology(NamedTuple):
 
     @property
     def staying(self) -> Topology:
-        """The same topology without the nodes that are to leave."""
+        """The same topology without the retiring nodes."""
         if not self.leaving:
             return self
         nodes = tuple(node for node in self.nodes if node.name not in self.leaving)
@@ -155,9 +155,9 @@ class Topology(NamedTuple):
 
     @property
     def reached(self) -> tuple[Node, ...]:
-        """Every node that is connected to: `nodes`, then those under `retire` that have an address."""
+        """All nodes that clusterboot connects to: `nodes`, then the retiring members that have an address."""
         return (*self.nodes, *(member.node for member in self.retire if member.node is not None))
 
     def with_strategy(self, strategy: Strategy | None) -> Topology:
-        """Return the topology with this strategy, without its hub if it is another one; None is no change."""
+        """Return the topology with this strategy, dropping the hub if that is a change. None keeps it."""
         return self if strategy in (None, self.strategy) else self._replace(strategy=strategy, hub=None)

@@ -1,4 +1,4 @@
-"""The nodes of a file, and the members under `retire`: ranges expanded, names given, none listed twice."""
+"""Build the lists under `nodes` and `retire`: expand ranges, assign names, and detect duplicates."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ Index = dict[str | Endpoint, Draft]
 
 
 def expand(key: str, entries: Entries, span: Span, problems: Problems) -> list[Draft]:
-    """Return a draft for each node under a key; TopologyError for too many, before any is made."""
+    """Return a draft for each node under `key`. Raises TopologyError up front if there are too many."""
     if not entries:
         return []
     total = sum(entry.count if isinstance(entry, Pattern) else 1 for entry in entries)
     if total > MAX_NODES:
         number = f"{total:,}" if total < 10**12 else "more than 10^12"
-        message = f"'{key}' stands for {number} nodes; a topology has at most {MAX_NODES:,}"
+        message = f"'{key}' expands to {number} nodes, but a topology can have at most {MAX_NODES:,}"
         problems.fail("topology-too-many-nodes", message, span.at(key))
     drafts: list[Draft] = []
     for entry, place in zip(entries, span.items[key].items.values(), strict=True):
@@ -48,12 +48,12 @@ def by_name(drafts: Iterable[Draft]) -> Index:
 
 
 def named(text: str, index: Index) -> Draft | None:
-    """Return the node with the name or the address `text`."""
+    """Return the node whose name or address is `text`."""
     return index.get(text) or index.get(endpoint_in(text) or "")
 
 
 def check_unique(drafts: list[Draft], problems: Problems) -> Index:
-    """Return the drafts by name and by address; a name or an address that is not unique is a problem."""
+    """Return the drafts by name and by address, and report duplicate names and addresses."""
     index = _check_listed_once(drafts, "topology-duplicate-address", "list each node once", problems)
     for draft in drafts:
         if "name" not in draft.span.keys:
@@ -61,7 +61,7 @@ def check_unique(drafts: list[Draft], problems: Problems) -> Index:
         place, name = draft.span.at("name"), quoted(draft.name)
         first = index.setdefault(draft.name, draft)
         if first is not draft:
-            message = f"the name {name} is given twice, first on line {first.span.line}"
+            message = f"the name {name} is used twice, first on line {first.span.line}"
             problems.add("topology-duplicate-name", message, place, node=draft.name)
         node = index.get(endpoint_in(draft.name) or "")
         if node is not None and node is not draft:
@@ -71,7 +71,7 @@ def check_unique(drafts: list[Draft], problems: Problems) -> Index:
 
 
 def _check_listed_once(drafts: Iterable[Draft], code: str, hint: str, problems: Problems) -> Index:
-    """Return the drafts by address; one that is listed twice is a problem."""
+    """Return the drafts by address, and report addresses that are listed twice."""
     index: Index = {}
     firsts = [(draft, index.setdefault(draft.endpoint, draft)) for draft in drafts]
     duplicates = [(draft, first) for draft, first in firsts if first is not draft]
@@ -82,7 +82,7 @@ def _check_listed_once(drafts: Iterable[Draft], code: str, hint: str, problems: 
 
 
 def _by_entry(pairs: Iterable[tuple[Draft, Draft]]) -> Iterator[tuple[Draft, Draft, str]]:
-    """Yield the first pair of each two entries, and a subject for all: a range given twice is one problem."""
+    """Yield one pair for each pair of entries, with a message subject. A duplicate range is one problem."""
     groups: dict[tuple[int, int], list[tuple[Draft, Draft]]] = {}
     for draft, other in pairs:
         groups.setdefault((id(draft.span), id(other.span)), []).append((draft, other))
@@ -93,7 +93,7 @@ def _by_entry(pairs: Iterable[tuple[Draft, Draft]]) -> Iterator[tuple[Draft, Dra
 
 
 def check_addresses(drafts: list[Draft], leavers: list[Draft], problems: Problems) -> None:
-    """Check bus ports, announced addresses, and members that leave beside nodes that stay."""
+    """Check bus ports, announced addresses, and conflicts between retiring members and the other nodes."""
     _check_bus_ports(drafts, problems)
     _check_announced(drafts, problems)
     _check_leavers(leavers, drafts, problems)
@@ -113,17 +113,17 @@ def _check_announced(drafts: list[Draft], problems: Problems) -> None:
             first = seen.setdefault((what, *endpoint(shown.host, port)), draft)
             if first.endpoint != draft.endpoint:
                 address, place = quoted(str(Endpoint(shown.host, port))), draft.span.at(written)
-                message = f"the {what} {address} is that of {quoted(first.name)} too; each node needs its own"
+                message = f"{quoted(first.name)} already has the {what} {address}; each node needs its own"
                 problems.add("topology-duplicate-address", message, place, node=draft.name, peer=first.name)
 
 
 def _check_bus_ports(drafts: list[Draft], problems: Problems) -> None:
-    """Find ports that leave no room for the bus port; such a server does not start."""
+    """Find ports that leave no room for the bus port, which prevents the server from starting."""
     too_high: dict[int, list[Draft]] = {}
     for draft in drafts:
         bus_port = draft.bus_port or (draft.announce and draft.announce.bus_port)
         if draft.bus_port == draft.port:
-            message = f"the bus port of {quoted(draft.name)} is its client port; it needs another one"
+            message = f"{quoted(draft.name)} has the same bus port and client port; they must differ"
             problems.add("topology-bus-port", message, draft.span.at("bus_port"), node=draft.name)
         elif draft.port + BUS_OFFSET > MAX_PORT and not bus_port:
             too_high.setdefault(id(draft.span), []).append(draft)
@@ -133,22 +133,22 @@ def _check_bus_ports(drafts: list[Draft], problems: Problems) -> None:
         which = f"port{'s' if ports[1:] else ''} {join_words([str(port) for port in ports])}"
         if len(ports) > 3:
             which = f"ports {ports[0]} to {ports[-1]}"
-        message = f"{which} without a bus port: the default, port + {BUS_OFFSET}, would be above {MAX_PORT}"
-        hint = "give the bus port (bus_port, or host:port@bus_port), or a port up to 55535"
+        message = f"the default bus port (port + {BUS_OFFSET}) would be above {MAX_PORT} for {which}"
+        hint = "set the bus port (bus_port, or host:port@bus_port), or use a port up to 55535"
         problems.add("topology-bus-port", message, draft.span.at("port"), node=draft.name, hint=hint)
 
 
 def expand_retired(entries: Entries, topology: Topology, span: Span, problems: Problems) -> list[Draft]:
-    """Return the members that are to leave, in the order of the file; raises TopologyError for too many."""
+    """Return the retiring members in file order. Raises TopologyError if there are too many."""
     if entries and topology.slots == "none":
-        message = "'retire' has no effect with slots: none, which moves no slots away from a member"
-        hint = "leave out 'retire', or use slots: auto"
+        message = "'retire' has no effect with slots: none, which never moves slots off a member"
+        hint = "remove 'retire', or set slots: auto"
         problems.add("topology-no-effect", message, span.keys["retire"], hint=hint)
     return [leaver for leaver in expand("retire", entries, span, problems) if _names_member(leaver, problems)]
 
 
 def _names_member(leaver: Draft, problems: Problems) -> bool:
-    """Whether an entry names a member: by host and port, by its id, or by both."""
+    """Return whether an entry identifies a member by host and port, by ID, or both."""
     place = leaver.span
     if bool(leaver.host) != bool(leaver.port):
         given, missing = ("host", "port") if leaver.host else ("port", "host")
@@ -156,23 +156,23 @@ def _names_member(leaver: Draft, problems: Problems) -> bool:
         problems.add("topology-missing-key", message, place.keys[given])
         return False
     if not leaver.host and not leaver.id:
-        problems.add("topology-missing-key", "this member has neither 'host' and 'port' nor 'id'", place)
+        problems.add("topology-missing-key", "this member needs 'host' and 'port', or 'id'", place)
         return False
     for name in ("bus_port", "auth"):
         if not leaver.host and name in place.keys:
-            message = f"'{name}' has no effect without 'host' and 'port', which clusterboot connects to"
-            problems.add("topology-no-effect", message, place.keys[name], hint=f"leave out '{name}'")
+            message = f"'{name}' has no effect without a 'host' and 'port' to connect to"
+            problems.add("topology-no-effect", message, place.keys[name], hint=f"remove '{name}'")
     return True
 
 
 def _check_leavers(leavers: list[Draft], drafts: list[Draft], problems: Problems) -> None:
-    """Find members that are listed twice, or that a node that stays has the address or the name of."""
+    """Find retiring members that are listed twice, or that share an address or name with a remaining node."""
     once = "list each member once"
     ids: dict[str, Draft] = {}
     for leaver in leavers:
         first = ids.setdefault(leaver.id, leaver) if leaver.id else leaver
         if first is not leaver:
-            message = f"the id {leaver.id} is listed twice, first on line {first.span.line}"
+            message = f"the ID {leaver.id} is listed twice, first on line {first.span.line}"
             problems.add("topology-retire", message, leaver.span.at("id"), node=leaver.name, hint=once)
     reached = [leaver for leaver in leavers if leaver.host]
     _check_listed_once(reached, "topology-retire", once, problems)
@@ -181,26 +181,26 @@ def _check_leavers(leavers: list[Draft], drafts: list[Draft], problems: Problems
     stays |= {node.endpoint: node for node in drafts}
     both = [(leaver, stays[leaver.endpoint]) for leaver in reached if leaver.endpoint in stays]
     for leaver, draft, these_are in _by_entry(both):
-        where = "under 'nodes'" if draft.endpoint == leaver.endpoint else "announced"
-        message = f"{these_are} {where} too, on line {draft.span.line}"
-        hint = "leave it under 'nodes' if it stays, under 'retire' if it leaves"
+        where = "listed under 'nodes'" if draft.endpoint == leaver.endpoint else "announced by the node"
+        message = f"{these_are} also {where} on line {draft.span.line}"
+        hint = "list it only under 'nodes' to keep it, or only under 'retire' to remove it"
         problems.add("topology-retire", message, leaver.span, node=leaver.name, peer=draft.name, hint=hint)
     _check_names(leavers, drafts, problems)
 
 
 def _check_names(leavers: list[Draft], drafts: list[Draft], problems: Problems) -> None:
-    """Find names that two have: messages, passwords and connections go by name."""
+    """Find duplicate names. Messages, passwords and connections all identify nodes by name."""
     stays = by_name(drafts)
     seen: dict[str, Draft] = {}
     for leaver in leavers:
         draft = named(leaver.name, stays)
         first = seen.setdefault(leaver.name, leaver)
-        # A member with the same address or id is already a problem.
+        # A member with the same address or ID has already been reported.
         same = (leaver.host and leaver.endpoint == first.endpoint) or (leaver.id and leaver.id == first.id)
         if draft is not None and draft.endpoint != leaver.endpoint:
-            where = f"that of the node on line {draft.span.line}, which stays"
+            where = f"already used under 'nodes', on line {draft.span.line}"
         elif not same:
-            where = f"given twice, first on line {first.span.line}"
+            where = f"used twice, first on line {first.span.line}"
         else:
             continue
         message = f"the name {quoted(leaver.name)} is {where}"

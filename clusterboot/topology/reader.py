@@ -1,4 +1,4 @@
-"""Read and check the values of a file by the table of keys; `wrong_values` explains the refused ones."""
+"""Read a file's values and validate them against the table of keys. `wrong_values` explains the errors."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from clusterboot.topology.keys import MEMBERS, NODES, SECTIONS, TOPOLOGY, Must, 
 from clusterboot.topology.model import MAX_NODES
 
 Steps = tuple[str | int, ...]
-"""The keys and the positions in lists that lead to a value."""
+"""The keys and list indexes that lead to a value."""
 MISSING: Final = object()
 UNKNOWN: Final = object()
-# By the words of JSON Schema.
+# These tables use the terms of JSON Schema.
 _TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", list: "array", dict: "object"}
 _LIMITS: dict[str, Callable[[Any, Any], object]] = {
     "minimum": ge,
@@ -32,17 +32,17 @@ _LIMITS: dict[str, Callable[[Any, Any], object]] = {
 
 
 class Refusal(NamedTuple):
-    """A value that is not what it `must` be, or a key that is MISSING or UNKNOWN in the mapping at `span`."""
+    """A value that does not satisfy `must`, or a key that is MISSING or UNKNOWN in the mapping at `span`."""
 
     path: Steps
     span: Span
     value: Any
     must: Must
-    reason: str = ""  # a sentence
+    reason: str = ""  # a complete message
 
 
 def read_values(values: Any, span: Span, folder: Path = Path()) -> tuple[Any, list[Refusal]]:
-    """Return what is kept of a whole file, or BROKEN, and what was refused; paths start at `folder`."""
+    """Return a file's converted values (or BROKEN) and its refusals. Paths are relative to `folder`."""
     reader = _Reader(folder)
     return reader.read(TOPOLOGY, values, span, ()), reader.refusals
 
@@ -53,13 +53,13 @@ class _Reader:
         self.refusals: list[Refusal] = []
 
     def read(self, must: Must, value: Any, span: Span, path: Steps) -> Any:
-        """Return what is kept of the `value` at `path`, or BROKEN if it is refused."""
+        """Return the converted form of the `value` at `path`, or BROKEN if it is invalid."""
         if value is BROKEN:
             return BROKEN
         if isinstance(value, dict) and must.section is not None:
             return self._read_section(must, value, span, path)
         reason = ""
-        # A list with more entries than a topology has nodes is not even read.
+        # Do not even read a list that has more entries than a topology can have nodes.
         if _has_type(value, must.schema) and not (must in (NODES, MEMBERS) and len(value) > MAX_NODES):
             inner = self._read_entries(must.entry, value, span, path) if must.entry else value
             if inner is BROKEN:
@@ -88,7 +88,7 @@ class _Reader:
         return section.make(**kept)
 
     def _read_entries(self, must: Must, values: Any, span: Span, path: Steps) -> Any:
-        """Read the entries of a list, or the values of free keys; a single value stays as it is."""
+        """Read the entries of a list, or the values of free-form keys. A scalar is returned unchanged."""
         if not span.items:
             return values
         kept = {step: self.read(must, values[step], at, (*path, step)) for step, at in span.items.items()}

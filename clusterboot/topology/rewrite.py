@@ -1,6 +1,6 @@
-"""Nodes in the forms of other tools, written as a topology file has them: for messages only.
+"""Translate nodes from other tools' formats into topology syntax, for use in hints only.
 
-None of these forms is read, since each would be one more promise of the format.
+None of these formats is accepted as input, because each would become another compatibility promise.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from clusterboot.topology.writer import flow, scalar
 
 _MAX_LINES = 100
 _NODE_KEYS = SECTIONS["nodes"].keys
-# The keys of a node in other tools, by ours.
+# For each of our node keys, the names that other tools use.
 _OTHER_KEYS = {
     "host": "hosts hostname ip address addr url node server servers endpoint ansible_host",
     "port": "ports tls-port tls_port",
@@ -36,10 +36,10 @@ _ROLES = {
 }
 
 _OPENED, _TO, _CLOSED = r"[\[{(]", r"(?:-|:|\.{2,3})", r"[\])}]"
-# Patterns in the address of another tool, and our form of them. The order counts.
+# Patterns in other tools' addresses, and our equivalents. The order matters.
 _FORMS = (
     (r"^\w+://|/\d*$", ""),
-    # Ansible has redis[01:06], others redis-[1-6] and redis-{1-6}.
+    # Ansible uses redis[01:06]. Other tools use redis-[1-6] or redis-{1-6}.
     (rf"{_OPENED}(\d+){_TO}(\d+){_CLOSED}", r"{\1..\2}"),
     (r"^((?:\d+\.){3})(\d+)-(?:[\d.]+\.)?(\d+)(?=:)", r"\1{\2..\3}"),
     (r":(\d*)\{(\d+)\.\.(\d+)\}$", r":\1\2-\1\3"),
@@ -57,13 +57,13 @@ Entry = tuple[str, dict[str, Any]]
 
 
 def rewrite(path: Steps, values: Any, span: Span) -> str | None:
-    """Return what to write in the place of a node, of all nodes, or of the file; None if that is not clear.
+    """Return a hint with replacement text for a node, the node list or the whole file, or None if unclear.
 
-    `path` leads there from `values` and `span`, which are those of the file.
+    `path` leads to that part. `values` and `span` are those of the whole file.
     """
     value = values
     if path and path[0] not in values:
-        # Under 'servers', for example, which is a mapping here.
+        # The nodes may be under another key, such as 'servers', which is a mapping in our format.
         lists = {key: nodes for key, nodes in values.items() if isinstance(nodes, list) and key != "retire"}
         value = lists if lists.keys() <= _ROLES.keys() else [*lists.values()]
     else:
@@ -79,21 +79,22 @@ def rewrite(path: Steps, values: Any, span: Span) -> str | None:
     if not 0 < len(nodes) <= _MAX_LINES or not _are_nodes(one_line):
         return None
     if len(path) < 2:
-        return "\n  - ".join((f"write\n{path[0]}:" if path else "write\nversion: 1\nnodes:", *nodes))
+        head = f"use this instead:\n{path[0]}:" if path else "use this instead:\nversion: 1\nnodes:"
+        return "\n  - ".join((head, *nodes))
     if span.at(*path[:-1]).source == "[" or not nodes[1:]:
-        return f"write {one_line}"
-    return "\n- ".join(("write", *nodes))
+        return f"use this instead: {one_line}"
+    return "\n- ".join(("use this instead:", *nodes))
 
 
 def _are_nodes(entries: str) -> bool:
-    """Whether nodes, written between brackets, have no problem of shape."""
+    """Return whether `entries`, placed between brackets, is a structurally valid node list."""
     problems = Problems("")
     _, refusals = read_values(*read_yaml(f"version: 1\nnodes: [{entries}]", problems))
     return not (problems or refusals)
 
 
 def _written(value: Any) -> Iterator[str]:
-    """Yield the text of each node that `value` was meant to be; raises AddressError if that is not clear."""
+    """Yield the text of each node that `value` was meant to describe. Raises AddressError if unclear."""
     for address, keys in _nodes(value):
         if not keys:
             yield scalar(address)
@@ -109,7 +110,7 @@ def _written(value: Any) -> Iterator[str]:
 
 
 def node_key(key: str, value: Any) -> tuple[str, Any]:
-    """Return a key of a node and its value as a topology file has them, or as they are."""
+    """Translate a node's key and value into topology syntax. Unknown keys are returned unchanged."""
     role = _ROLES.get(key.lower())
     if role and isinstance(value, bool):
         return "role", "primary" if value is (role == "primary") else "replica"
@@ -133,7 +134,7 @@ def _nodes(value: Any) -> Iterator[Entry]:
 
 
 def _mapping(values: Mapping[str, Any]) -> Iterator[Entry]:
-    """Yield the nodes of a mapping: of one node, of a shard, or of nodes by name or address."""
+    """Yield the nodes in a mapping that describes one node, one shard, or nodes by name or address."""
     keys = dict(node_key(key, value) for key, value in values.items())
     if len(keys) < len(values):
         raise AddressError  # a name and an IP address, for example
@@ -156,7 +157,7 @@ def _mapping(values: Mapping[str, Any]) -> Iterator[Entry]:
     own = {key: value for key, value in keys.items() if key in _NODE_KEYS}
     others = {key: value for key, value in keys.items() if key not in _NODE_KEYS}
     if own and not (len(others) == 1 and re.search("[.:]", next(iter(others)))):
-        raise AddressError  # beside keys of a node, only an address
+        raise AddressError  # only an address may appear alongside node keys
     for key, value in others.items():
         yield from _item(key, value, own)
 
@@ -177,7 +178,7 @@ def _item(key: str, value: Any, keys: dict[str, Any]) -> Iterator[Entry]:
 
 
 def _joined(host: str, port: Any) -> str:
-    """Return host and port in short form; a port without quotes may be a list, or a range in braces."""
+    """Return host and port in short form. YAML may have read an unquoted port as a list or a mapping."""
     if isinstance(port, list | dict):
         port = ",".join(map(str, port))
     if re.fullmatch(r"[\da-fA-F.]*:[\da-fA-F.]*:[\da-fA-F:.]*", host):
@@ -186,7 +187,7 @@ def _joined(host: str, port: Any) -> str:
 
 
 def _addresses(text: str) -> Iterator[str]:
-    """Yield the addresses in a text, with their ranges as they are written here."""
+    """Yield the addresses in `text`, with ranges converted to our notation."""
     if not 0 < len(text) <= MAX_LENGTH:
         raise AddressError
     text = re.sub(r"(?<=\d) +(?:-|to) +(?=\d)", "-", text)  # 7001 - 7006
@@ -202,6 +203,6 @@ def _addresses(text: str) -> Iterator[str]:
 
 
 def _expanded(address: re.Match[str]) -> str:
-    """Return an address for each number of a list in braces or brackets."""
+    """Expand a list of numbers in braces or brackets into one address per number."""
     front, numbers, end = address.groups()
     return " ".join(f"{front}{number}{end}" for number in numbers.split(","))

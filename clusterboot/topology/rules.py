@@ -1,6 +1,6 @@
-"""Rules between the nodes of a file, about their roles and slots, and between the keys of one mapping.
+"""Rules that involve several values: the roles and slots of the nodes, and related keys in one mapping.
 
-Implied roles are filled in: a node with slots, or named by another's `replica_of`, is a primary.
+Implied roles are filled in. A node is a primary if it has slots or if another node's `replica_of` names it.
 """
 
 from __future__ import annotations
@@ -20,23 +20,23 @@ from clusterboot.topology.typos import in_ascii, nearest
 from clusterboot.wording import agree, count, join_words, shortened
 
 Find = Callable[[str, Span, str | None], Draft | None]
-"""`_find_node`, for the nodes of this file."""
+"""`_find_node`, bound to the nodes of this file."""
 _SETTING_CHARACTERS = frozenset("abcdefghijklmnopqrstuvwxyz0123456789-")
 
 
 def check_nodes(
     topology: Topology, drafts: list[Draft], leavers: list[Draft], span: Span, problems: Problems
 ) -> Draft | None:
-    """Check how nodes refer to each other and to `leavers`; fill in roles, and return the hub."""
+    """Check references between nodes and to `leavers`, fill in roles, and return the hub."""
     find = partial(_find_node, check_unique(drafts, problems), by_name(leavers), problems)
     _check_roles(drafts, find, problems)
-    # Counts are only checked where no other problem distorts them.
+    # Check the counts only if no other problem could distort them.
     check_counts = _check_counts if topology.primaries is None else partial(_check_primaries, bool(leavers))
     primaries = 0 if problems else check_counts(drafts, topology, span, problems)
     _check_keys(drafts, topology, problems)
     if topology.slots == "none" and topology.balance != "slots":
         message = "'balance' has no effect with slots: none, which assigns no slots"
-        place, hint = span.keys["balance"], "leave out 'balance', or use slots: auto"
+        place, hint = span.keys["balance"], "remove 'balance', or set slots: auto"
         problems.add("topology-no-effect", message, place, hint=hint)
     _check_overlaps(drafts, problems)
     if not problems and topology.slots == "auto":
@@ -52,15 +52,15 @@ def check_nodes(
 def _find_node(
     index: Index, leavers: Index, problems: Problems, text: str, place: Span, name: str | None
 ) -> Draft | None:
-    """Return the node with the name or the address `text`; a missing one is a problem at `place`.
+    """Return the node whose name or address is `text`. If there is none, report a problem at `place`.
 
-    `name` is that of the node whose key names it.
+    `name` is the name of the node that contains the reference.
     """
     if (node := named(text, index)) or problems.full():
-        return node  # looking for the nearest name takes time
+        return node  # searching for the closest name is slow
     leaver = named(text, leavers)
     if leaver:
-        message = f"{quoted(leaver.name)} is to leave, on line {leaver.span.line}; name a node that stays"
+        message = f"{quoted(leaver.name)} is under 'retire' on line {leaver.span.line}; use a node that stays"
     else:
         meant = nearest(text[:128], (draft.name for draft in index.values()))
         ask = f"; did you mean {quoted(meant)}?" if meant else ""
@@ -71,10 +71,10 @@ def _find_node(
 
 
 def _check_roles(drafts: list[Draft], find: Find, problems: Problems) -> None:
-    """Fill in `role` and `replica_of` of each draft; a primary must exist and not be a replica."""
+    """Fill in each draft's `role` and `replica_of`. A replica's primary must exist and not be a replica."""
     for draft in drafts:
         if draft.replica_of is not None and draft.role == "primary":
-            message = f"{quoted(draft.name)} has role: primary and replica_of; it can be one of them"
+            message = f"{quoted(draft.name)} cannot have both role: primary and replica_of"
             problems.add("topology-role", message, draft.span.at("replica_of"), node=draft.name)
         elif draft.replica_of is not None:
             draft.role = "replica"
@@ -90,12 +90,12 @@ def _check_roles(drafts: list[Draft], find: Find, problems: Problems) -> None:
         if cycle := _cycle_from(draft, primaries):
             cyclic |= cycle.keys()
             names = shortened([quoted(node.name) for node in cycle])
-            message = f"{names} are replicas of each other; one of them has to be a primary"
+            message = f"{names} are replicas of each other; one of them must be a primary"
         elif primary.role == "replica":
             above = primaries.get(primary)
             of = f" of {quoted(above.name)}" if above else ""
-            message = f"{quoted(peer)} is itself a replica{of}; a replica's primary has to be a primary"
-            hint = f"write replica_of: {above.name}" if above and above not in primaries else None
+            message = f"{quoted(peer)} is itself a replica{of}, but replica_of must name a primary"
+            hint = f"set replica_of: {above.name}" if above and above not in primaries else None
         else:
             primary.role = "primary"
             continue
@@ -103,7 +103,7 @@ def _check_roles(drafts: list[Draft], find: Find, problems: Problems) -> None:
 
 
 def _cycle_from(draft: Draft, primaries: dict[Draft, Draft]) -> dict[Draft, None]:
-    """Return a replica, its primary, the primary of that and so on, if this leads back to the replica."""
+    """Follow the chain of primaries from `draft`, and return its nodes if it leads back to `draft`."""
     cycle: dict[Draft, None] = {}
     node = draft
     while node in primaries and node not in cycle:
@@ -113,7 +113,7 @@ def _cycle_from(draft: Draft, primaries: dict[Draft, Draft]) -> dict[Draft, None
 
 
 def _find_primaries(drafts: list[Draft], find: Find, problems: Problems) -> dict[Draft, Draft]:
-    """Return by replica the node that its `replica_of` names."""
+    """Map each replica to the node that its `replica_of` names."""
     primaries: dict[Draft, Draft] = {}
     for draft in drafts:
         if (text := draft.replica_of) is None:
@@ -123,7 +123,7 @@ def _find_primaries(drafts: list[Draft], find: Find, problems: Problems) -> dict
         if primary is draft:
             message = f"{quoted(draft.name)} cannot be a replica of itself"
             problems.add("topology-replica-of", message, place, node=draft.name)
-        elif primary and draft.role == "replica":  # not with role: primary, which is a problem already
+        elif primary and draft.role == "replica":  # a conflict with role: primary has already been reported
             primaries[draft] = primary
     return primaries
 
@@ -135,15 +135,15 @@ def _check_keys(drafts: list[Draft], topology: Topology, problems: Problems) -> 
         code, hint, name = "topology-no-effect", None, quoted(draft.name)
         if draft.role == "replica":
             code = "topology-role"
-            message = f"{name} is a replica, which holds no slots; '{key}' is for primaries"
+            message = f"{name} is a replica and owns no slots; '{key}' only applies to primaries"
         elif topology.slots == "none":
             message = f"'{key}' has no effect with slots: none, which assigns no slots"
-            hint = f"leave out '{key}', or use slots: auto for the whole file"
+            hint = f"remove '{key}', or set slots: auto at the top level"
         elif key == "slots" and topology.balance != "slots":
-            message = f"{name} has 'slots', but with balance: {topology.balance} clusterboot chooses them"
-            hint = "leave out one of the two"
+            message = f"{name} has 'slots', but balance: {topology.balance} lets clusterboot choose the slots"
+            hint = "remove either 'slots' or 'balance'"
         elif key == "weight" and draft.slots is not None:
-            message = f"{name} has 'slots' and 'weight'; a weight only shares out slots not given"
+            message = f"{name} has both 'slots' and 'weight', but weights only apply to nodes without 'slots'"
         else:
             continue
         problems.add(code, message, draft.span.at(key), node=draft.name, hint=hint)
@@ -155,21 +155,21 @@ def _check_hub(topology: Topology, span: Span, find: Find, problems: Problems) -
     place = span.at("plan", "hub")
     if topology.strategy == "chain":
         message = "a chain has no hub, so 'hub' has no effect"
-        problems.add("topology-no-effect", message, place, hint="leave out hub, or use strategy: star")
+        problems.add("topology-no-effect", message, place, hint="remove 'hub', or set strategy: star")
     return find(topology.hub, place, None)
 
 
 def _check_counts(drafts: list[Draft], topology: Topology, span: Span, problems: Problems) -> int:
-    """Check that roles and `replicas` fit the number of nodes; return the number of primaries.
+    """Check that the roles and `replicas` fit the number of nodes, and return the number of primaries.
 
-    Without `replicas`, if some nodes are replicas, all others become primaries.
+    If `replicas` is not set and some nodes are replicas, all other nodes become primaries.
     """
     total = len(drafts)
     fixed = sum(draft.role == "primary" for draft in drafts)
     replicas = sum(draft.role == "replica" for draft in drafts)
     if "replicas" not in span.keys:
         if replicas == total:
-            message = "every node is a replica; at least one has to be a primary"
+            message = "every node is a replica; at least one must be a primary"
             problems.add("topology-replicas", message, span.at("nodes"))
         for draft in drafts:
             if replicas and draft.role is None:
@@ -180,13 +180,15 @@ def _check_counts(drafts: list[Draft], topology: Topology, span: Span, problems:
     make = f"{count(primaries, 'primary', 'primaries')} and {count(most, 'replica')}"
     rule = f"{count(total, 'node')} with replicas: {topology.replicas} make {make}"
     message, least = "", 1 + topology.replicas
-    hint = "leave out replicas: then all nodes that are no replicas become primaries" if primaries else None
+    hint = (
+        "remove 'replicas' so that every node that is not a replica becomes a primary" if primaries else None
+    )
     if primaries == 0:
-        message = f"replicas: {topology.replicas} needs at least {least} nodes, the file lists {total}"
+        message = f"replicas: {topology.replicas} needs at least {least} nodes, but the file lists {total}"
     elif fixed > primaries:
-        message = f"{rule}, but by role, slots or replica_of there are {count(fixed, 'primary', 'primaries')}"
+        message = f"{rule}, but role, slots or replica_of define {count(fixed, 'primary', 'primaries')}"
     elif replicas > most:
-        message = f"{rule}, but by role or replica_of there are {replicas}"
+        message = f"{rule}, but role or replica_of define {count(replicas, 'replica')}"
     meant = _replicas_meant(topology.replicas, total)
     if message:
         problems.add("topology-replicas", message, span.at("replicas"), hint=meant or hint)
@@ -196,24 +198,24 @@ def _check_counts(drafts: list[Draft], topology: Topology, span: Span, problems:
 
 
 def _replicas_meant(replicas: int, nodes: int) -> str | None:
-    """Return what to write if `replicas` looks like a total: of all replicas or, as in Kubernetes, all nodes.
+    """Return a hint if `replicas` looks like the total number of replicas or, as in Kubernetes, of nodes.
 
-    The sign is that it leaves no primary, or a single one with more replicas than it asks for.
+    That is the case if the value leaves no primary, or a single primary with more replicas than requested.
     """
     if replicas < 2 or nodes == 1 + replicas or nodes >= 2 * (1 + replicas):
         return None
     meant = max(1, replicas // (nodes - replicas)) if replicas < nodes else int(nodes >= 6)
-    return f"'replicas' is per primary: did you mean {meant}?"
+    return f"'replicas' is per primary; did you mean {meant}?"
 
 
 def _check_primaries(
     retires: bool, drafts: list[Draft], topology: Topology, span: Span, problems: Problems
 ) -> int:
-    """Check that `primaries` fits the roles and the nodes; return the number with those that get no slots."""
+    """Check `primaries` against the roles and nodes. Return the count, including primaries without slots."""
     wanted, place = topology.primaries or 0, span.at("primaries")
     if topology.slots == "none":
         message = "'primaries' has no effect with slots: none, which assigns no slots"
-        problems.add("topology-no-effect", message, place, hint="leave out 'primaries', or use slots: auto")
+        problems.add("topology-no-effect", message, place, hint="remove 'primaries', or set slots: auto")
         return 0
     empty = sum(draft.slots == NONE for draft in drafts)
     replicas = sum(draft.role == "replica" for draft in drafts)
@@ -221,28 +223,27 @@ def _check_primaries(
     most = len(drafts) - replicas - empty
     if wanted < least:
         message = (
-            f"primaries: {wanted}, but role, slots or replica_of make {least} nodes primaries with slots"
+            f"'primaries' is {wanted}, but role, slots or replica_of define {least} primaries with slots"
         )
-        hint = f"write primaries: {least}, or remove these keys for the nodes that are to become replicas"
+        hint = f"set primaries: {least}, or remove those keys from the nodes that should become replicas"
         problems.add("topology-primaries", message, place, hint=hint)
     elif wanted > most:
-        excluded = {"replicas by role or replica_of": replicas, "nodes with slots: none": empty}
+        excluded = {"replicas (set by role or replica_of)": replicas, "nodes with slots: none": empty}
         others = [words for words, number in {**excluded, "nodes under 'retire'": retires}.items() if number]
         nodes = f"only {count(most, 'node')}" if most else "no node"
-        message = f"primaries: {wanted}, but {nodes} can have slots"
-        message += f": {join_words(others)} do not count" if others else ""
+        message = f"'primaries' is {wanted}, but {nodes} can own slots"
+        message += f"; {join_words(others)} do not count" if others else ""
         hint = "add nodes" + (", or remove role and replica_of from some replicas" if replicas else "")
-        hint = f"write primaries: {most}; or {hint}" if most else hint
+        hint = f"set primaries: {most}, or {hint}" if most else hint
         problems.add("topology-primaries", message, place, hint=hint)
     elif (left := len(drafts) - wanted - empty) < wanted * topology.replicas:
         needed = wanted * (1 + topology.replicas) + empty
-        message = (
-            f"primaries: {wanted} with replicas: {topology.replicas} needs {needed} nodes, and the file "
-        )
-        message += f"lists {len(drafts)}: {count(left, 'node')} {agree('is', range(left))} left for replicas"
-        hint = f"add {count(needed - len(drafts), 'node')}, or write replicas: {left // wanted}"
+        message = f"primaries: {wanted} with replicas: {topology.replicas} needs {needed} nodes, "
+        message += f"but the file lists {len(drafts)}, "
+        message += f"so {count(left, 'node')} {agree('is', range(left))} left for replicas"
+        hint = f"add {count(needed - len(drafts), 'node')}, or set replicas: {left // wanted}"
         if left == topology.replicas and left >= wanted:
-            hint = f"'replicas' is per primary: did you mean {left // wanted}?"
+            hint = f"'replicas' is per primary; did you mean {left // wanted}?"
         problems.warn("topology-replicas", message, span.at("replicas"), None, hint)
     return wanted + empty
 
@@ -250,21 +251,21 @@ def _check_primaries(
 def _check_overlaps(drafts: list[Draft], problems: Problems) -> None:
     given = [draft.slots or Slots() for draft in drafts]
     claims = sorted((*ends, number) for number, slots in enumerate(given) for ends in slots.ranges)
-    top, owner = -1, -1  # of the claim so far that reaches furthest
+    top, owner = -1, -1  # the highest slot claimed so far, and the node that claims it
     for low, high, number in claims:
         if low <= top and number != owner:
             first, second = (drafts[index] for index in sorted((number, owner)))
             shared = given[number] & given[owner]
-            are_given = f"{shared.named} {agree('is', shared)} given"
-            message = f"{are_given} to {quoted(first.name)} and to {quoted(second.name)}"
-            place, hint = second.span.at("slots"), "each slot has one primary"
+            are_given = f"{shared.named} {agree('is', shared)} assigned"
+            message = f"{are_given} to both {quoted(first.name)} and {quoted(second.name)}"
+            place, hint = second.span.at("slots"), "assign each slot to only one primary"
             problems.add("topology-slots", message, place, node=second.name, peer=first.name, hint=hint)
         if high > top:
             top, owner = high, number
 
 
 def _check_cover(drafts: list[Draft], primaries: int, problems: Problems) -> None:
-    """Check that there are primaries for the slots left over, and slots for the primaries left over."""
+    """Check that the remaining slots have a primary, and that the remaining primaries can get slots."""
     given = [draft for draft in drafts if draft.slots is not None]
     if not given:
         return
@@ -272,27 +273,29 @@ def _check_cover(drafts: list[Draft], primaries: int, problems: Problems) -> Non
     takers = primaries - len(given)
     place = given[-1].span.at("slots")
     if free and not takers:
-        message = f"no primary is left to take the slots {free.short}; every one has its own 'slots'"
-        hint = "give these slots to a primary, or leave out the 'slots' of one"
+        message = f"no primary is left for slots {free.short}, because every primary has its own 'slots'"
+        hint = "assign these slots to a primary, or remove 'slots' from one primary"
         hint = next(filter(None, map(_range_meant, given)), hint)
         problems.add("topology-slots", message, place, hint=hint)
     elif takers > len(free):
         slots = f"{len(free)} of {COUNT} slots {agree('is', free)} left"
         message = f"{slots} for {count(takers, 'primary', 'primaries')} without 'slots' in the file"
-        hint = "leave slots for them, give them slots: none, or remove 'slots' from all for even shares"
+        hint = (
+            "leave them some slots, give them slots: none, or remove every 'slots' for an even distribution"
+        )
         problems.add("topology-slots", message, place, hint=hint)
 
 
 def _range_meant(draft: Draft) -> str | None:
-    """Return what to write for a list of two slots, as in [0, 5460], if a range is meant."""
+    """Return a hint if a list of two slots, such as [0, 5460], looks like it was meant as a range."""
     ends = [slot.text or "" for slot in draft.span.at("slots").items.values()]
     if len(ends) != 2 or not all(map(str.isdecimal, ends)) or int(ends[0]) + 1 >= int(ends[1]):
         return None
-    return f"write slots: {'-'.join(ends)} if that is a range"
+    return f"if you meant a range, set slots: {'-'.join(ends)}"
 
 
 def _warn_of_slots(drafts: list[Draft], problems: Problems) -> None:
-    """Find lists of the two ends of a range: all slots between them would go to another primary."""
+    """Warn about lists that look like the ends of a range. The slots between would go to another primary."""
     for draft in drafts:
         if draft.slots and (hint := _range_meant(draft)):
             message = f"{quoted(draft.name)} gets only the two slots {draft.slots}"
@@ -300,20 +303,20 @@ def _warn_of_slots(drafts: list[Draft], problems: Problems) -> None:
 
 
 def _check_weights(drafts: list[Draft], primaries: int, topology: Topology, problems: Problems) -> None:
-    """Check that each weight gives at least one slot, where the file itself names the primaries."""
+    """Check that each weight yields at least one slot, if the file itself determines the primaries."""
     candidates = sum(draft.role != "replica" for draft in drafts)
     chosen = primaries < candidates if topology.primaries else topology.replicas
     if chosen and any(draft.role is None for draft in drafts):
         return
     takers = [draft for draft in drafts if draft.role != "replica" and draft.slots is None]
     shares = split(_free_slots(drafts), [draft.weight for draft in takers]) if takers else []
-    hint = "give it slots: none if that is meant"
+    hint = "if that is intended, give the node slots: none"
     if topology.balance != "slots":
-        hint = "raise it, or let this node be a replica"
+        hint = "increase the weight, or make this node a replica"
     for draft, share in zip(takers, shares, strict=True):
         if not share:
             weight = f"the weight of {quoted(draft.name)}"
-            message = f"{weight} is too small beside the others to get even one slot"
+            message = f"{weight} is so small compared to the other weights that it gets no slots"
             problems.add("topology-slots", message, draft.span.at("weight"), node=draft.name, hint=hint)
 
 
@@ -322,35 +325,35 @@ def _free_slots(drafts: list[Draft]) -> Slots:
 
 
 def _warn_of_loopback(drafts: list[Draft], problems: Problems) -> None:
-    """Find the first address that only works on one machine, where other nodes have others."""
+    """Warn about the first loopback address if other nodes have non-loopback addresses."""
     local = [draft for draft in drafts if is_loopback((draft.announce or draft).host)]
     if local and len(local) < len(drafts):
         name = local[0].name
-        only = f"{quoted(name)} is a loopback address and other nodes have none"
-        message = f"{only}; nodes on other machines cannot reach it"
-        hint = "use an address of the machine, or announce one"
+        only = f"{quoted(name)} has a loopback address, but other nodes do not"
+        message = f"{only}; nodes on other hosts cannot reach it"
+        hint = "use the host's network address, or announce it"
         problems.warn("topology-loopback-mixed", message, local[0].span.at("host"), name, hint)
 
 
 def _warn_of_zones(drafts: list[Draft], problems: Problems) -> None:
-    """Find zones that a reader takes for one: a replica could share the zone of its primary."""
+    """Warn about zones that look the same but differ, because a replica could land in its primary's zone."""
     firsts: dict[str, str] = {}
     reported: set[str] = set()
     for draft in drafts:
         zone = draft.zone
         if zone and zone not in (first := firsts.setdefault(in_ascii(zone).strip("'\""), zone), *reported):
             reported.add(zone)
-            message = f"the zones {quoted(first)} and {quoted(zone)} look alike, and are two"
-            hint = "if they are one zone, spell it the same everywhere"
+            message = f"the zones {quoted(first)} and {quoted(zone)} look alike, but count as different zones"
+            hint = "if they are the same zone, spell it the same way everywhere"
             problems.warn("topology-zones-alike", message, draft.span.at("zone"), draft.name, hint)
 
 
 def check_sections(span: Span, drafts: Iterable[Draft], problems: Problems) -> None:
-    """Check the mappings under the keys of the file, whose `span` it is, and under those of its nodes."""
+    """Check the `auth`, `tls` and `servers` mappings, both at the top level (`span`) and in each node."""
     checks = {"auth": _check_auth, "tls": _check_tls, "servers": _check_servers}
     owners = (*(draft.span for draft in drafts), span)
     places = ((check, owner.items.get(key)) for owner in owners for key, check in checks.items())
-    # Nodes may have the same mapping, by an alias.
+    # Several nodes may share a mapping through an alias.
     for check, place in {id(place): (check, place) for check, place in places if place}.values():
         check(place, problems)
 
@@ -362,12 +365,14 @@ def _check_auth(span: Span, problems: Problems) -> None:
         problems.add("topology-auth", message, span)
     elif len(given) > 1:
         place = max((span.keys[key] for key in given), key=lambda at: (at.line, at.column))
-        problems.add("topology-auth", f"'auth' has {join_words(given)}; it takes one of them", place)
+        problems.add("topology-auth", f"'auth' has {join_words(given)}; only one of them is allowed", place)
     place = span.at("password")
     if variable := re.fullmatch(r"\$(?:\{(\w+)[^{}]*\}|[A-Z_]+)", place.text or ""):
-        message = "'password' has the form of a variable, and a topology file does not fill in variables"
-        # $NAME is not repeated: it may be a password.
-        hint = f"write password_env: {variable[1]}" if variable[1] else "give its name as password_env"
+        message = "'password' looks like a variable, but variables are not expanded in a topology file"
+        # Do not quote $NAME, because it may be a password.
+        hint = (
+            f"use password_env: {variable[1]}" if variable[1] else "set password_env to the variable's name"
+        )
         problems.warn("topology-variable", message, place, None, hint)
 
 
@@ -383,10 +388,10 @@ def _check_servers(span: Span, problems: Problems) -> None:
     for name, place in config.keys.items() if config else ():
         setting = name.lower()
         if setting in OWN_SETTINGS:
-            message = f"{quoted(name)} is set by clusterboot: {OWN_SETTINGS[setting]}"
-            problems.add("topology-setting", message, place, hint="leave it out")
+            message = f"{quoted(name)} is set by clusterboot, because {OWN_SETTINGS[setting]}"
+            problems.add("topology-setting", message, place, hint="remove this setting")
         elif not name or not _SETTING_CHARACTERS.issuperset(name):
-            message = f"a server setting is named with a-z, 0-9 and '-'{but_not(name)}"
+            message = f"the name of a server setting must consist of a-z, 0-9 and '-'{but_not(name)}"
             meant = setting.replace("_", "-")
-            hint = f"write {meant}" if meant and _SETTING_CHARACTERS.issuperset(meant) else None
+            hint = f"use {meant}" if meant and _SETTING_CHARACTERS.issuperset(meant) else None
             problems.add("topology-setting", message, place, hint=hint)

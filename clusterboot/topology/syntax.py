@@ -1,4 +1,4 @@
-"""Why a text is not valid YAML: the errors of the parser, explained, and lines of other formats."""
+"""Explain why text is not valid YAML: reword parser errors, and recognize lines from other formats."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from clusterboot.topology.excerpts import Span, may_be_shown, span_at
 from clusterboot.topology.typos import ENTRY, KEY, Typo, typo_for_closing, typo_in_lines
 
 _Reason = tuple[str, Span | None, str | None]
-"""The message, the place, and the hint if a next step is likely."""
+"""The message, the position, and a hint if there is a likely fix."""
 
 _NODE = r" *([\w.-]+:\d(?:\d*@\d+,[\w.,=-]*|[\d@-]*))\s*"
 # An entry that is only an address, with its indentation.
 _ADDRESS = r"( *)- +\S+:\d+['\"]?(?=\s*$|\s+#)"
 
-# The end of an address in CLUSTER NODES, up to the comma in front of its host name, which may be empty.
+# The end of a CLUSTER NODES address, up to the comma before its hostname, which may be empty.
 _BEFORE_HOSTNAME = re.compile(rf":[0-9]+@[0-9]+(?=,,|,{HOSTNAME}(?![^\s,\]}}]))")
-# Enough for the most nodes of a file. Scanning takes quadratic time where brackets are nested deeply.
+# Enough for a file with the maximum number of nodes. Scanning deeply nested brackets takes quadratic time.
 _MAX_TOKENS = 10_000
 
 _KEYS_IN_LINE = rf" *((?:- +)?)((?:(?:{KEY}): [^\s,{{}}]+, *)+(?:{KEY}): [^\s,{{}}]+)\s*"
@@ -31,82 +31,82 @@ _QUOTED = r"'[^']*'|<[^>]*>"
 _BRACKETED = r"\[[0-9A-Fa-f.]*:[0-9A-Fa-f:.]*\]:"
 _BRACED = r"(?<![\w.-])[\w.-]*(?:\{[0-9]+\.\.[0-9]+\}[\w.-]*)+(?::[\d-]+|:\{[0-9]+\.\.[0-9]+\})?"
 _QUOTE = "put the value in quotes"
-_QUOTE_FLOW = "quote a value that holds , : { or ["
-_BACKSLASH = "write the backslash twice, or use single quotes"
-_LIST = "an entry of a list starts with '- '; put other text in quotes"
+_QUOTE_FLOW = "put the value in quotes if it contains , : { or ["
+_BACKSLASH = "double the backslash, or use single quotes"
+_LIST = "start a list entry with '- ', and put other text in quotes"
 _INDENT = "check the indentation of this line and the one above"
 # Part of the parser's message, our message, the hint.
 _MESSAGES = (
-    ("cannot start any token", "a value without quotes cannot start with this character", _QUOTE),
-    ("mapping values are not allowed", "a ': ' stands where no second value can follow", _QUOTE),
+    ("cannot start any token", "an unquoted value cannot start with this character", _QUOTE),
+    ("mapping values are not allowed", "found ': ' where another value is not allowed", _QUOTE),
     ("found unknown escape", "a backslash in double quotes starts an unknown escape", _BACKSLASH),
-    ("found invalid Unicode", "an escape stands for a character that does not exist", None),
-    ("<document start>", "something follows the end of the document", None),
-    ("expected alphabetic", "a '*' or '&' starts a YAML alias or anchor here, without a name", _LIST),
-    ("found undefined tag handle", "a '!' starts a YAML tag, which a topology file does not use", _QUOTE),
-    ("expected '-' indicator", "this line is neither an entry of the list above nor its end", _INDENT),
-    ("did not find expected key", "this line is not a 'key: value' of the mapping above", _INDENT),
+    ("found invalid Unicode", "an escape refers to a character that does not exist", None),
+    ("<document start>", "there is content after the end of the YAML document", None),
+    ("expected alphabetic", "'*' or '&' starts a YAML alias or anchor here, but no name follows", _LIST),
+    ("found undefined tag handle", "'!' starts a YAML tag, and topology files do not support tags", _QUOTE),
+    ("expected '-' indicator", "this line neither continues nor ends the list above", _INDENT),
+    ("did not find expected key", "this line is not a 'key: value' pair of the mapping above", _INDENT),
     ("did not find expected node content", "a value is missing here, or needs quotes", _QUOTE),
     ("expected ',' or", "a ',' or the closing bracket is missing here", _QUOTE_FLOW),
-    ("could not find expected ':'", "a key here has no ': ' behind it", _INDENT),
+    ("could not find expected ':'", "a key here is not followed by ': '", _INDENT),
 )
-# What is open at the end of the file: part of the parser's context, our text.
+# Constructs that can be left open at the end of the file: part of the parser's context, and our text.
 _OPEN = (
     ("flow sequence", "a list in [ ]"),
     ("flow mapping", "a mapping in { }"),
     ("flow node", "a list in [ ] or a mapping in { }"),
-    ("quoted scalar", "text in quotes"),
+    ("quoted scalar", "quoted text"),
     ("", "YAML reads to the end of the file"),
 )
 
 _COMMENT = r"(?:^|\s)#.*"
-# Not on the line of a password in quotes.
+# Skips lines that have a quoted password.
 _SOMEWHERE = r"(?!.*\bpassword:\s*['\"]).*?"
-# Lines of other formats: a pattern, our message, and the hint.
+# Lines from other formats: a pattern, our message, and the hint.
 _FOREIGN = {
     r"(?:<{7}|\|{7}|={7}|>{7})(?= |\r?$)": (
-        "this is a conflict marker of git: the file has two versions of the lines that follow",
+        "this is a Git conflict marker, so the file has two versions of the lines that follow",
         "keep one version, and delete the lines with <<<<<<<, ======= and >>>>>>>",
     ),
     r" *(?:```|~~~)": (
-        "this is a Markdown fence, which is not part of a topology file",
+        "this is a Markdown code fence, which does not belong in a topology file",
         "delete the lines with ``` or ~~~, and the text around them",
     ),
     _SOMEWHERE + r"(\{\{(?!\d)[^{}]*\}\}|\{%[^{}]*%\})": (
-        "this is a template of Helm or Jinja that was not rendered",
+        "this is an unrendered Helm or Jinja template",
         "render it first, for example with 'helm template'",
     ),
     r"\s*(?:auth|password|password_env): *['\"]?(\$\{(\w+)\})": (
-        "this is a variable, and a topology file does not fill in variables",
-        r"write password_env: \2 under 'auth'",
+        "this is a variable, but variables are not expanded in a topology file",
+        r"set password_env: \2 under 'auth'",
     ),
     _SOMEWHERE + r"(\$\{[A-Za-z_][^{}]*\})": (
-        "this is a variable, and a topology file does not fill in variables",
-        "fill it in first, for example with 'envsubst'",
+        "this is a variable, but variables are not expanded in a topology file",
+        "expand it first, for example with 'envsubst'",
     ),
     r"\s*(?:[+>|]|\d+[:.|]?)\s*(?:version|nodes):": (
-        "something stands in front of the key: a line number, or a sign of a diff or a quotation",
-        "delete it on every line",
+        "the key is preceded by a line number, a diff marker or a quote marker",
+        "delete that prefix from every line",
     ),
-    r"\s*(//|;)": ("this does not start a comment", "write '#' instead"),
-    r"\s*<(?i:!doctype|html|\?xml)": ("this is a web page, not a topology file", "download the file itself"),
-    # Docker Compose, Ansible, redis.conf, and under 'nodes' too CLUSTER NODES and redis-cli
+    r"\s*(//|;)": ("this does not start a comment in YAML", "use '#' instead"),
+    r"\s*<(?i:!doctype|html|\?xml)": ("this is a web page, not a topology file", "download the raw file"),
+    # Docker Compose, Ansible and redis.conf. CLUSTER NODES output and redis-cli commands also under 'nodes'.
     r"services:|(?:all:|\[[\w:-]+\])\s*$|port +\d|(?:bind|cluster-enabled|appendonly) +\w"
     r"|[\s-]*(?:[0-9a-f]{40}|(?:redis|valkey)-cli) +[\w-]": (
-        "this is a file of another tool, not a topology file",
-        "'clusterboot init HOST:PORT …' writes one, with --from for a running cluster",
+        "this file is for another tool and is not a topology file",
+        "create one with 'clusterboot init HOST:PORT …'; add --from for a running cluster",
     ),
     r"apiVersion:": (
-        "this is an object of Kubernetes, not a topology file",
-        "take the topology out of it, for example with 'yq .data.topology'",
+        "this is a Kubernetes object, not a topology file",
+        "extract the topology from it, for example with 'yq .data.topology'",
     ),
 }
 
 
 def explain_error(error: yaml.YAMLError | ValueError, text: str) -> _Reason:
-    """Return why the parser has given up."""
+    """Explain why the parser failed."""
     if isinstance(error, ValueError):  # the pure Python scanner, on "\U00110000"
-        return "an escape stands for a character that does not exist", None, None
+        return "an escape refers to a character that does not exist", None, None
     if not isinstance(error, yaml.MarkedYAMLError) or error.problem_mark is None:
         return "this is not valid YAML", None, None
     mark, opened, problem = error.problem_mark, error.context_mark, error.problem or ""
@@ -119,25 +119,25 @@ def explain_error(error: yaml.YAMLError | ValueError, text: str) -> _Reason:
 def _explain_unclosed(text: str, opened: yaml.Mark, context: str) -> _Reason:
     typo = typo_in_lines(text, opened.line + 1) or typo_for_closing(text, opened.index)
     what = next(words for part, words in _OPEN if part in context)
-    return typo or (f"what starts here is never closed ({what})", span_at(opened), None)
+    return typo or (f"this is opened but never closed ({what})", span_at(opened), None)
 
 
 def _explain_line(text: str, mark: yaml.Mark, opened: yaml.Mark | None, problem: str) -> Iterator[_Reason]:
-    """Yield what may be wrong at `mark`, where the parser gave up; the most likely comes first."""
+    """Yield the possible causes of the parser's failure at `mark`, most likely first."""
     lines, place = text.splitlines(), span_at(mark)
     line = lines[mark.line] if mark.line < len(lines) else ""
     if re.match(r" *\t|.*\t$", line[: mark.column + 1]):
-        yield "a tab stands here; YAML is indented with spaces only", place, "replace the tab by spaces"
+        yield "found a tab, but YAML can only be indented with spaces", place, "replace the tab with spaces"
     if "mapping values" in problem and (typo := _key_too_far_right(text, mark.line, mark.column)):
         yield typo
     if (keys := re.fullmatch(_KEYS_IN_LINE, line)) and may_be_shown(line):
-        yield "keys on one line stand between braces", place, f"write {keys[1]}{{{keys[2]}}}"
+        yield "several keys on one line must be inside braces", place, f"change it to {keys[1]}{{{keys[2]}}}"
     if "expected ':'" in problem and opened and (node := re.fullmatch(_NODE, lines[opened.line])):
-        yield "a '- ' is missing in front of this node", span_at(opened), f"write - {node[1]}"
+        yield "a '- ' is missing before this node", span_at(opened), f"change it to - {node[1]}"
     if "<document start>" in problem and text.lstrip("\r\n")[:1] == " ":
-        yield "this line begins further left than the first one", place, "begin both in the same column"
+        yield "this line is indented less than the first line", place, "indent both lines equally"
     if line[mark.column :].strip() == ",":
-        yield "a ',' stands behind an entry that ends with its line", place, "delete it"
+        yield "there is a stray ',' at the end of this line", place, "delete it"
     # An address that starts with a bracket, or has braces.
     address = re.search(rf"{_BRACKETED}[\d@-]*|{_BRACED}", line)
     hint = f'put the address in quotes: "{address[0]}"' if address else None
@@ -146,7 +146,7 @@ def _explain_line(text: str, mark: yaml.Mark, opened: yaml.Mark | None, problem:
 
 
 def _key_too_far_right(text: str, line: int, column: int) -> Typo | None:
-    """Return the problem of a key that begins further right than the one above, which has a value."""
+    """Return the problem if a key is indented more than the key above it, which already has a value."""
     *rows, row = text.splitlines()[: line + 1]
     key = re.match(rf"{ENTRY}(?:{KEY})", row)
     above = next((line for line in reversed(rows) if re.match(r"\s*[^\s#]", line)), "")
@@ -154,12 +154,12 @@ def _key_too_far_right(text: str, line: int, column: int) -> Typo | None:
     if key is None or key_above is None or key.end() != column:
         return None
     place = Span(line + 1, len(row) - len(row.lstrip()) + 1)
-    hint = f"begin it right below '{key_above[1]}'"
-    return Typo("this line begins further right than the one above", place, hint)
+    hint = f"align it with '{key_above[1]}'"
+    return Typo("this line is indented more than the one above", place, hint)
 
 
 def with_keys(text: str) -> str:
-    """Return `text` with a colon after each address that has keys below it: YAML reads that as a mapping."""
+    """Add a colon after each address in `text` that has keys below it, so that YAML reads it as a mapping."""
     rows = text.splitlines(keepends=True)
     above, at = None, 0
     for number, row in enumerate(rows):
@@ -171,11 +171,11 @@ def with_keys(text: str) -> str:
 
 
 def find_foreign(text: str, lines: Iterable[int], *, parsed: bool) -> Typo | None:
-    """Return the line of another format in `text` that causes the problems on `lines` (from 1), if any."""
+    """Return the line from another format, if any, that causes the problems on `lines` (counted from 1)."""
     rows = [re.sub(_COMMENT, "", row) for row in text.splitlines()]
     near = set(lines)
     if not parsed:
-        # The parser may read a line as text that continues, and fail at the next.
+        # The parser may read a line as the start of multi-line text, and fail on the next line.
         near |= {next((at for at in range(line - 1, 0, -1) if rows[at - 1].strip()), 1) for line in near}
     for pattern, (message, hint) in _FOREIGN.items():
         if any(re.match(pattern, row) for line in near for row in rows[line - 1 : line]):
@@ -186,7 +186,7 @@ def find_foreign(text: str, lines: Iterable[int], *, parsed: bool) -> Typo | Non
 
 
 def _split_address(text: str, lines: Iterable[int]) -> Typo | None:
-    """Return the problem of an address of CLUSTER NODES on one of `lines`, if YAML splits it at its comma."""
+    """Return the problem if YAML splits a CLUSTER NODES address on one of `lines` at its comma."""
     rows = text.splitlines()
     commas = {
         (line, address.end() + 1)
@@ -194,12 +194,12 @@ def _split_address(text: str, lines: Iterable[int]) -> Typo | None:
         for row in rows[line - 1 : line]
         for address in _BEFORE_HOSTNAME.finditer(row)
     }
-    # Only the scanner knows whether a comma is within brackets, and outside of quotes.
+    # Only the scanner knows whether a comma is inside brackets and outside quotes.
     tokens = yaml.scan(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader)) if commas else ()
     with suppress(yaml.YAMLError, ValueError):
         for token in islice(tokens, _MAX_TOKENS):
             place = span_at(token.start_mark)
             if isinstance(token, yaml.FlowEntryToken) and (place.line, place.column) in commas:
-                message = "within [ ] or { }, this comma splits the address from its host name"
+                message = "inside [ ] or { }, this comma splits the address from its hostname"
                 return Typo(message, place, "put the whole address in quotes, or end it after the bus port")
     return None

@@ -1,6 +1,6 @@
-"""Typing errors in a topology file: characters that look like others, missing spaces, misspelled words.
+"""Find typos in a topology file: lookalike characters, missing spaces and misspelled words.
 
-All of them may be valid in zones, passwords and comments: only refused values are searched for them.
+All of these can be valid in zones, passwords and comments, so only rejected values are searched.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import NamedTuple
 from clusterboot.topology.excerpts import Span, span_of
 from clusterboot.topology.keys import SECTIONS
 
-# Characters whose Unicode properties do not tell what they look like; the last row is Cyrillic.
+# Lookalikes that cannot be derived from Unicode properties. The last row is Cyrillic.
 _PLAIN = {
     **dict.fromkeys("−•·⁃", "-"),
     **dict.fromkeys("‘’‚‛′", "'"),
@@ -25,12 +25,12 @@ _PLAIN = {
 _PLAIN_OF_CATEGORY = {"Cf": "", "Zs": " ", "Zl": " ", "Zp": " ", "Pd": "-"}
 KEY = "|".join({key: None for section in SECTIONS.values() for key in section.keys})
 ENTRY = r"^\s*(?:-\s+)*"
-# Patterns are text, so that they are compiled when they are needed first.
+# The patterns are strings, so that they are compiled only on first use.
 _NO_SPACE = rf"{ENTRY}({KEY})\s*(?::(?=[^\s,}}])|=)"
-# The same, or an address right after its dash.
+# The same, or an address with no space after its dash.
 _NO_SPACE_IN_LINE = rf"{_NO_SPACE}|\s*-(?=[^\s-].*:)"
 _NO_COLON = rf"{ENTRY}({KEY})(?=\s*$|\s+[^\s:=])"
-# What YAML reads of a line before a value: indentation, dashes and keys, then the quote that opens the value.
+# The YAML structure before a value: indentation, dashes and keys, then the value's opening quote.
 _TO_VALUE = rf"(?:{ENTRY}|[{{,]\s*)['\"]?(?:{KEY})['\"]?\s*:\s*"
 _STRUCTURE = rf"{_TO_VALUE}|{ENTRY}"
 _STRUCTURE_AND_QUOTE = rf"{_TO_VALUE}['\"]?|{ENTRY}"
@@ -38,7 +38,7 @@ _BUS_PORT = r"[^@]*:[\d-]+@[\d-]+"
 
 
 class Typo(NamedTuple):
-    """Something that looks right and is wrong: what, where, and the next step."""
+    """A mistake that is hard to spot, with its message, position and hint."""
 
     message: str
     at: Span
@@ -46,7 +46,7 @@ class Typo(NamedTuple):
 
 
 def ascii_of(char: str) -> str | None:
-    """Return the ASCII text that `char` looks like, empty for an invisible one; None for any other."""
+    """Return the ASCII text that `char` looks like, "" if it is invisible, or None if not a lookalike."""
     if char.isascii():
         return None
     plain = _PLAIN.get(char, _PLAIN_OF_CATEGORY.get(unicodedata.category(char)))
@@ -57,12 +57,12 @@ def ascii_of(char: str) -> str | None:
 
 
 def in_ascii(text: str) -> str:
-    """Return `text` with ASCII characters in the place of all that look like them."""
+    """Return `text` with each lookalike character replaced by its ASCII equivalent."""
     return "".join(char if (plain := ascii_of(char)) is None else plain for char in text)
 
 
 def typo_in_value(at: Span, message: str, secret: bool) -> Typo | None:
-    """Return why the key or value `at` a span was refused; of a `secret` no character is named."""
+    """Return the typo, if any, in the rejected key or value at `at`. Never names a `secret`'s characters."""
     text = at.source
     if typo := _missing_space(re.match(_NO_SPACE, text), at):
         return typo
@@ -70,21 +70,21 @@ def typo_in_value(at: Span, message: str, secret: bool) -> Typo | None:
     if secret or ("@" in spelled and not re.fullmatch(_BUS_PORT, spelled)):
         return None
     typo = _lookalike(text, range(len(text)), at)
-    return typo and typo._replace(message=f"{typo.message}: {message}")
+    return typo and typo._replace(message=f"{typo.message}; {message}")
 
 
 def typo_in_lines(text: str, line: int) -> Typo | None:
-    """Return what is wrong in the structure of the lines that end with `line`, where a YAML parser gave up.
+    """Return a typo in the YAML structure on or just above `line`, where the parser failed.
 
-    The parser reads such a line as text that continues, and fails at one of the next.
+    The parser reads a line with such a typo as the start of multi-line text, and fails on a later line.
     """
     lines = text.splitlines()[:line]
     first = None
     for number in range(len(lines), 0, -1):
         row, start = lines[number - 1], Span(number, 1)
-        # Each character keeps its place here: an invisible one becomes a space.
+        # An invisible character becomes a space, so that every character keeps its column.
         spelled = "".join(char if ascii_of(char) is None else (ascii_of(char) or " ")[0] for char in row)
-        # A quote further up is part of a value that was read.
+        # A quote on an earlier line is part of a value that has already been parsed.
         structure = _STRUCTURE_AND_QUOTE if number == line else _STRUCTURE
         places = (at for part in re.finditer(structure, spelled) for at in range(*part.span()))
         typo = _missing_space(re.match(_NO_SPACE_IN_LINE, row), start) or _lookalike(row, places, start)
@@ -96,7 +96,7 @@ def typo_in_lines(text: str, line: int) -> Typo | None:
 
 
 def typo_for_closing(text: str, start: int) -> Typo | None:
-    """Return the character that was to close the quotes or brackets which open at `start`, and does not."""
+    """Return the lookalike that was meant to close the quote or bracket that opens at `start`."""
     partner = {"[": "]", "{": "}", "'": "'", '"': '"'}.get(text[start : start + 1], "no character")
     return _lookalike(text, (at for at in range(start + 1, len(text)) if ascii_of(text[at]) == partner))
 
@@ -105,39 +105,39 @@ def _missing_space(key: re.Match[str] | None, start: Span) -> Typo | None:
     if key is None:
         return None
     meant = f"{key[1]}:" if key[1] else "-"
-    message, end = f"a space is missing behind '{meant}'", key.end()
+    message, end = f"a space is missing after '{meant}'", key.end()
     if key[0].endswith("="):
-        message, end = f"'=' stands behind '{key[1]}', not ':'", end - 1
-    return Typo(message, span_of(key.string, end, start), f"write '{meant} ' in front of the value")
+        message, end = f"'{key[1]}' is followed by '=' instead of ':'", end - 1
+    return Typo(message, span_of(key.string, end, start), f"put '{meant} ' before the value")
 
 
 def _missing_colon(row: str, start: Span) -> Typo | None:
     key = re.match(_NO_COLON, row)
     if key is None:
         return None
-    return Typo(f"a ':' is missing behind '{key[1]}'", span_of(row, key.end(), start), f"write '{key[1]}: '")
+    return Typo(f"a ':' is missing after '{key[1]}'", span_of(row, key.end(), start), f"use '{key[1]}: '")
 
 
 def _lookalike(text: str, places: Iterable[int], start: Span | None = None) -> Typo | None:
     """Return the first lookalike at one of `places`."""
     for at in places:
         char, meant = text[at], ascii_of(text[at])
-        # In a word of their own script, letters are not a mistake.
+        # A letter is not a mistake inside a word in its own script.
         if meant is None or (meant.isalpha() and not re.search("[A-Za-z]", text[max(0, at - 1) : at + 2])):
             continue
         name = "byte-order mark" if char == "\ufeff" else unicodedata.name(char).lower()
-        wrong, place = f"U+{ord(char):04X} ({name}) stands here", span_of(text, at, start)
+        wrong, place = f"found U+{ord(char):04X} ({name})", span_of(text, at, start)
         if not meant:
-            return Typo(f"{wrong} and cannot be seen", place, "delete it")
+            return Typo(f"{wrong}, which is invisible", place, "delete it")
         what = "a space" if meant == " " else f'"{meant}"' if meant == "'" else f"'{meant}'"
         several = sum(text.count(letter) for letter in set(text) if ascii_of(letter) == meant) > 1
-        hint = f"type {what} {'in place of each one' if several else 'instead'}"
-        return Typo(f"{wrong}, not {what}", place, hint)
+        hint = f"replace {'each occurrence' if several else 'it'} with {what}"
+        return Typo(f"{wrong} instead of {what}", place, hint)
     return None
 
 
 def nearest(word: str, names: Iterable[str]) -> str | None:
-    """Return the one of `names` that `word` most likely stands for, or None."""
+    """Return the entry of `names` that was most likely meant by `word`, or None."""
     from difflib import get_close_matches
 
     folded = {_fold(name): name for name in names}

@@ -1,6 +1,6 @@
-"""The text of new topology files: one to start with, and one that describes a running cluster.
+"""Generate new topology files: a starter file, or a file that describes a running cluster.
 
-The lines are written here, since yaml writes no comments. What they say is checked by `load`, not here.
+The lines are built by hand, because yaml cannot write comments. Their content is validated only by `load`.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from clusterboot.slots import NONE
 from clusterboot.topology.document import BROKEN, EMPTY, plain_value
 from clusterboot.topology.model import Auth, Node, Tls, Topology
 
-_KEYS = "All keys: clusterboot schema. To check this file in an editor: clusterboot schema --help"
-# Text that needs no quotes, also within { }.
+_KEYS = "For all keys, run 'clusterboot schema'. For editor validation, see 'clusterboot schema --help'."
+# Text that needs no quotes, even inside { }.
 _PLAIN = re.compile(r"[A-Za-z0-9_./][A-Za-z0-9_./@-]*(:[A-Za-z0-9@-]+)?")
-# JSON is YAML but for these, which YAML takes for line breaks or refuses.
+# JSON is valid YAML except for these characters, which YAML rejects or treats as line breaks.
 _UNSAFE = re.compile("[\x7f-\x9f\u2028\u2029\ufeff]")
 
 
@@ -29,14 +29,14 @@ def starter(
     spare: Endpoint | None = None,
     primaries: int = 0,
 ) -> str:
-    """Return a file with `entries` (addresses and ranges) as nodes, and what is often needed as comments.
+    """Return a file with `entries` (addresses and ranges) as its nodes, and common keys commented out.
 
-    Each comment after `version` is a line that may be uncommented; one of them adds a node at `spare`.
+    Every comment line after `version` can be uncommented. One of them adds a node at `spare`.
     """
     lines = [f"# {_KEYS}", "version: 1", "nodes:", *(f"  - {scalar(entry)}" for entry in entries)]
     if spare is not None:
         node = flow({"host": spare.host, "port": spare.port, "zone": "eu-1a"})
-        lines.append(f"  # - {node}  # a replica goes to another zone than its primary")
+        lines.append(f"  # - {node}  # replicas avoid their primary's zone")
     lines.append(f"replicas: {replicas}  # per primary")
     lines += _primaries(primaries)
     if auth is None:
@@ -47,19 +47,22 @@ def starter(
 
 
 def described(topology: Topology, source: str, auth: Auth | None = None, tls: Tls | None = None) -> str:
-    """Return the file for `topology`, as `goal.describe` makes it, of the cluster of the node `source`.
+    """Return the file for the cluster that the node `source` belongs to. `goal.describe` builds `topology`.
 
-    What it has under `retire` is only a comment: it may come back.
+    The members under `retire` are commented out, because they may come back.
     """
-    lines = [f"# The running cluster of {source}.", f"# {_KEYS}", "version: 1", "nodes:"]
+    lines = [f"# Generated from the running cluster at {source}.", f"# {_KEYS}", "version: 1", "nodes:"]
     lines += [f"  - {flow(_keys(node))}" for node in topology.nodes]
     if topology.retire:
-        lines += ["# Listed without an address of their own. Uncomment what is gone for good:", "# retire:"]
+        lines += [
+            "# Members without their own address. Uncomment any that are permanently lost:",
+            "# retire:",
+        ]
         lines += [f"#   - {flow({'id': entry.id})}" for entry in topology.retire]
     if any(node.slots for node in topology.nodes):
-        lines.append("# 'slots' are as they lie now. Without them --rebalance moves slots to even shares.")
+        lines.append("# 'slots' is the current distribution. Without it, --rebalance spreads slots evenly.")
     if topology.replicas:
-        lines.append(f"replicas: {topology.replicas}  # per primary, for nodes that are added")
+        lines.append(f"replicas: {topology.replicas}  # per primary; applies to nodes that you add")
     if topology.slots == "none":
         lines.append("slots: none")
     else:
@@ -69,7 +72,7 @@ def described(topology: Topology, source: str, auth: Auth | None = None, tls: Tl
 
 def _primaries(number: int) -> list[str]:
     return (
-        [f"# primaries: {number}  # with this key, --rebalance changes the number of primaries"]
+        [f"# primaries: {number}  # if set, --rebalance changes the number of primaries to match"]
         if number
         else []
     )
@@ -100,12 +103,12 @@ def _keys(node: Node) -> dict[str, object]:
 
 
 def flow(values: Mapping[str, object]) -> str:
-    """Return a mapping on one line, without the keys that are None."""
+    """Return a mapping as one line of YAML, omitting keys whose value is None."""
     return f"{{{', '.join(f'{key}: {scalar(value)}' for key, value in values.items() if value is not None)}}}"
 
 
 def scalar(value: object) -> str:
-    """Return a value as text on one line; a missing or refused one is null."""
+    """Return a value as one line of YAML. A missing or invalid value becomes null."""
     if isinstance(value, Mapping):
         return flow(value)
     if isinstance(value, list):

@@ -1,4 +1,4 @@
-"""The address column of CLUSTER NODES stands for the same node as host:port@bus."""
+"""The address column of CLUSTER NODES identifies the same node as host:port@bus."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Every problem of a file, with its place, its message and its hint: one case per behaviour.
+"""Every problem that a file can have, with its position, message and hint. One case per behavior.
 
-A case in `cases/*.txt` is a title, the text of a file, and after `---->` exactly the problems of the file. A
-character that cannot be seen, or told from a space, stands there as <U+200B>.
+A case in `cases/*.txt` has a title, the text of a file, and after `---->` the exact problems in that file.
+Characters that are invisible or look like a space are written in the form <U+200B>.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ CASES = [
 
 
 def problems_in(text: str) -> tuple[Problem, ...]:
-    """Return what is wrong with the file `text`, or what may be a mistake in one that loads."""
+    """Return the errors in the file `text`, or its warnings if it loads."""
     text = re.sub(r"<U\+(\w{4})>", lambda code: chr(int(code[1], 16)), text)
     try:
         problems, status = load(text, "t.yaml").warnings, Exit.DONE
@@ -35,7 +35,7 @@ def problems_in(text: str) -> tuple[Problem, ...]:
 
 
 def written(problems: tuple[Problem, ...]) -> str:
-    """Return problems as the case files have them."""
+    """Format problems as they appear in the case files."""
     return "".join(
         f"{problem.line or '-'}:{problem.column or '-'} {problem.code}: {problem.message}\n"
         + (f"    hint: {problem.hint}\n" if problem.hint else "")
@@ -59,7 +59,7 @@ def test_a_file_has_exactly_these_problems(text: str, expected: str) -> None:
 @pytest.mark.parametrize(
     ("nodes", "expected"),
     [
-        # Ranges and lists of shells, Ansible and others.
+        # Range and list syntax from shells, Ansible and other tools.
         ("- a:7001-6", ["a:7001-7006"]),
         ("- a:7001-12", ["a:7001-7012"]),
         ("- a:700{1..6}", ["a:7001-7006"]),
@@ -79,7 +79,7 @@ def test_a_file_has_exactly_these_problems(text: str, expected: str) -> None:
         ("- a:1\n  b:2", ["a:1", "b:2"]),
         ("[a:1 b:2]", ["a:1", "b:2"]),
         ("[[a:1, b:2]]", ["a:1", "b:2"]),
-        # One text, or a mapping, in the place of the list.
+        # A string or a mapping instead of the list.
         ("a:1, b:2", ["a:1", "b:2"]),
         ("\n a:1 a:2 \\\n a:3", ["a:1", "a:2", "a:3"]),
         ("{a: 1, b: 2}", ["a:1", "b:2"]),
@@ -100,7 +100,7 @@ def test_a_file_has_exactly_these_problems(text: str, expected: str) -> None:
             "- {primary: 'a:1', replicas: ['b:1']}",
             ["{host: a, port: 1, role: primary}", "{host: b, port: 1, replica_of: a:1}"],
         ),
-        # The keys of other tools.
+        # Key names from other tools.
         ("- {host: a, ports: [7001, 7002]}", ["a:7001", "a:7002"]),
         ("- {host: a, port: 7001-7002}", ["a:7001-7002"]),
         ("- {host: a, port: {7001..7002}}", ["a:7001-7002"]),
@@ -108,7 +108,7 @@ def test_a_file_has_exactly_these_problems(text: str, expected: str) -> None:
         ("- {host: 'a:1'}", ["a:1"]),
         ("- {address: 'a:1', az: z}", ["{host: a, port: 1, zone: z}"]),
         ("- {ansible_host: '::1', port: 1}", ['"[::1]:1"']),
-        # What is not clear, or may be a password.
+        # Entries that are ambiguous or may contain a password.
         ("\n - a:1\n", None),
         ("- 127.0.0.1:7001:6379", None),
         ("{x: 'a:1', y: ''}", None),
@@ -127,14 +127,16 @@ def test_the_message_about_a_form_of_another_tool_has_the_text_to_write(
     problems = problems_in("version: 1\nnodes:" + ("\n" if nodes[0] == "-" else " ") + nodes + "\n")
     hints = [problem.hint or "" for problem in problems]
     if expected is None:
-        assert not any(re.match(r"write\s(?!\w+: )", hint) for hint in hints)  # but a single key
+        # A hint may set a single key or describe the short form, but must not offer replacement text.
+        replacement = r"(use|set|change)\s(?!\w+: |host:port |the short form )"
+        assert not any(re.match(replacement, hint) for hint in hints)
         return
     if nodes[0] not in "-[":
-        assert hints == ["\n  - ".join(("write\nnodes:", *expected))]
+        assert hints == ["\n  - ".join(("use this instead:\nnodes:", *expected))]
     elif nodes[0] == "[" or not expected[1:]:
-        assert hints == [f"write {', '.join(expected)}"]
+        assert hints == [f"use this instead: {', '.join(expected)}"]
     else:
-        assert hints == ["\n- ".join(("write", *expected))]
+        assert hints == ["\n- ".join(("use this instead:", *expected))]
     assert load(f"version: 1\nnodes: [{', '.join(expected)}]\n", "t.yaml").warnings == ()
 
 
@@ -151,7 +153,7 @@ def test_without_the_c_parser_a_file_has_the_same_problems(monkeypatch: pytest.M
     monkeypatch.setattr(document, "_LOADER", yaml.SafeLoader)
     assert load(FULL, "t.yaml").name == "orders"
     (problem,) = problems_in('version: 1\nname: "\\U00110000"\n')
-    assert problem.message == "an escape stands for a character that does not exist"
+    assert problem.message == "an escape refers to a character that does not exist"
     for case in CASES:
         text, expected = case.values
         if not str(case.id).startswith(("yaml", "secrets")):
@@ -159,7 +161,7 @@ def test_without_the_c_parser_a_file_has_the_same_problems(monkeypatch: pytest.M
         problems = problems_in(str(text))
         assert "hunter2" not in repr(problems)
         if "topology-syntax" not in str(expected):
-            # The two parsers differ only in where an empty value stands.
+            # The two parsers differ only in the position that they report for an empty value.
             assert re.sub(r":\d+ ", ": ", written(problems)) == re.sub(r":\d+ ", ": ", str(expected))
 
 
@@ -190,16 +192,17 @@ def test_a_file_of_nonsense_has_a_bounded_number_of_problems(text: str) -> None:
     [
         (
             "version: 1\nnodes:\n" + "- h:1\n" * 2001,
-            "3:1 topology-too-many-nodes: 'nodes' has 2,001 entries; a topology has at most 2,000 nodes\n",
+            "3:1 topology-too-many-nodes: 'nodes' has 2,001 entries, "
+            "but a topology can have at most 2,000 nodes\n",
         ),
         (
             "version: 1\nnodes: ['" + "{0..9}" * 200 + ":1']\n",
-            "2:9 topology-invalid-address: an address is at most 1000 characters long\n",
+            "2:9 topology-invalid-address: an address must not be longer than 1000 characters\n",
         ),
         (
             "version: 1\nnodes: [" + "h," * 100_000 + "]\n",
-            "2:200003 topology-too-many-values: the file has more than 100,000 values, "
-            "each alias counted in full\n",
+            "2:200003 topology-too-many-values: the file has more than 100,000 values "
+            "once all aliases are expanded\n",
         ),
     ],
     ids=["entries", "address", "values"],

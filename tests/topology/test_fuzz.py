@@ -1,6 +1,6 @@
-"""Whatever stands in a file, loading it ends in a topology or in problems fit to be shown.
+"""Loading any file yields either a topology or problems that are safe to print.
 
-The same files in every run. What longer runs found is kept in `cases/`.
+Every run uses the same files. Failures found by longer runs are kept in `cases/`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ PASTED = [
 
 
 def attempt(text: str) -> None:
-    """Load `text`; each of its problems, if it has any, is fit to be shown."""
+    """Load `text`, and check that any problems are safe to print."""
     problems: tuple[Problem, ...] = ()
     try:
         load(text, "t.yaml")

@@ -1,4 +1,4 @@
-"""What a valid file becomes."""
+"""The `Topology` that a valid file loads into."""
 
 from __future__ import annotations
 

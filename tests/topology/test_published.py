@@ -1,4 +1,4 @@
-"""What is published about the format is true: the schema, the documentation, the example files."""
+"""The schema, the documentation and the example files all match the format."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_the_schema_describes_every_key_and_takes_no_null() -> None:
             assert says.get("description") or "$ref" in says, key
     assert "null" not in json.dumps(schema)
     assert schema["required"] == ["version", "nodes"]
-    assert "$id" not in schema, "an address would send editors there"
+    assert "$id" not in schema, "editors would try to fetch that URL"
 
 
 @pytest.mark.parametrize("text", EXAMPLES)
@@ -46,7 +46,7 @@ def test_every_example_of_the_documentation_loads(text: str) -> None:
 
 @pytest.mark.parametrize("text", [*EXAMPLES, *(file.read_text() for file in FILES)])
 def test_switches_are_what_editors_take_for_switches(text: str) -> None:
-    """They read YAML 1.2, where yes, no, on and off are text."""
+    """Editors use YAML 1.2, where yes, no, on and off are text."""
     assert not re.search(r": *(yes|no|on|off)\b", text, re.IGNORECASE)
 
 
@@ -83,7 +83,7 @@ def test_all_example_files_are_found() -> None:
 
 
 def test_helm_is_a_source_of_addresses(tmp_path: Path) -> None:
-    """With the yq that is here; without `-o yaml`, helm prints a title above the values."""
+    """Uses the installed yq. Without `-o yaml`, helm prints a heading above the values."""
     if shutil.which("yq") is None:
         pytest.skip("there is no yq")
     [line] = re.findall(r"^helm get values .*$", DOCUMENT, re.MULTILINE)

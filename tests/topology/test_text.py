@@ -1,4 +1,4 @@
-"""Bytes to text, with its encodings and sizes; and new files, of which every comment may be uncommented."""
+"""Decoding files (encodings and size limits), and writing new files whose comments can be uncommented."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ from clusterboot.topology.writer import starter
 from tests.harness.world import examples
 
 MIB = 1024 * 1024
-_NOT_UTF16 = "the byte 0x63 is not UTF-16, as its byte-order mark says"
+_NOT_UTF16 = "the file has a byte (0x63) that is not valid UTF-16, which its byte-order mark declares"
+_NOT_UTF8 = "the file has a byte (0x{:02x}) that is not valid UTF-8, the encoding of topology files"
 _CONTROL = "the control character U+{:04X} is not allowed in a topology file"
 
 
@@ -52,19 +53,19 @@ def test_windows_line_ends_load() -> None:
 @pytest.mark.parametrize(
     ("data", "line", "column", "message"),
     [
-        (b"#" * (MIB + 1), None, None, "a topology file is at most 1 MiB, this one is larger"),
+        (b"#" * (MIB + 1), None, None, "the topology file is larger than the limit of 1 MiB"),
         *(
             ("a: 1\n".encode(encoding), None, None, "this file is UTF-16 or UTF-32 without a byte-order mark")
             for encoding in ("utf-16-le", "utf-16-be", "utf-32-le")
         ),
-        # PowerShell's > writes UTF-16; places are counted in characters.
+        # PowerShell's > writes UTF-16. Columns are counted in characters.
         ("version: 1\r\nname: 😀\0".encode("utf-16"), 2, 8, _CONTROL.format(0)),
         ("é: 1\r\nb".encode("utf-16") + b"\0\0", 2, 2, _CONTROL.format(0)),
         ("é: 1\r\nb".encode("utf-16") + b"c", 2, 2, _NOT_UTF16),
-        (b"version: 1\nname: \xff\n", 2, 7, "the byte 0xff is not UTF-8, a topology file is UTF-8"),
-        (b"\xef\xbb\xbf\xff", 1, 1, "the byte 0xff is not UTF-8, a topology file is UTF-8"),
-        ("é: ".encode() + b"\xe9", 1, 4, "the byte 0xe9 is not UTF-8, a topology file is UTF-8"),
-        (b"a: \xc3", 1, 4, "the byte 0xc3 is not UTF-8, a topology file is UTF-8"),
+        (b"version: 1\nname: \xff\n", 2, 7, _NOT_UTF8.format(0xFF)),
+        (b"\xef\xbb\xbf\xff", 1, 1, _NOT_UTF8.format(0xFF)),
+        ("é: ".encode() + b"\xe9", 1, 4, _NOT_UTF8.format(0xE9)),
+        (b"a: \xc3", 1, 4, _NOT_UTF8.format(0xC3)),
         *(
             (f"a: 1\nb: {char}\n", 2, 4, _CONTROL.format(ord(char)))
             for char in "\0\x07\x1b\x7f\x9b\ufffe\ud800"
@@ -82,7 +83,7 @@ def test_a_file_that_is_not_text_is_refused(
 
 @pytest.mark.parametrize("part", ["pass", "pass ", "${a", "{{a ", "–", "-a ", "1:", ":"])
 def test_the_search_for_a_cause_in_a_long_value_is_linear(part: str) -> None:
-    """Otherwise this takes minutes."""
+    """A quadratic search would take minutes."""
     value = part * (MIB // 10)
     for text in (f"nodes: [a:1]\nservers: {value}\n", f"nodes: [{value}]\n"):
         with pytest.raises(TopologyError):
@@ -95,7 +96,7 @@ COMMENTS = [index for index, line in enumerate(LINES) if index > 0 and re.match(
 
 
 def test_a_file_to_start_with_is_short_and_says_where_all_keys_are() -> None:
-    assert LINES[0].startswith("# All keys: clusterboot schema. ")
+    assert LINES[0].startswith("# For all keys, run 'clusterboot schema'. ")
     assert len(LINES) < 15
     assert len(load("\n".join(LINES), "t.yaml").nodes) == 10
 
@@ -107,7 +108,7 @@ def test_every_comment_may_be_uncommented(which: list[int]) -> None:
     assert topology != load("\n".join(LINES), "t.yaml")
 
 
-# What the loader takes for a name or a path: printable, on one line, without spaces around it.
+# The names and paths that the loader accepts: one line of printable text, without surrounding spaces.
 _TEXT = st.text(st.characters(exclude_categories=["C", "Z"]), min_size=1).filter(lambda text: text[0] != "~")
 _ODD = st.sampled_from(
     ["yes", "null", "1e5", "007", "12:30", "a: b", "a #b", "-", "- a", "{a}", "'", '"', "😀"]
