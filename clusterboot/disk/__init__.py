@@ -1,1 +1,1 @@
-"""What is read from and written to disk: topology files, passwords, and the records of spawned clusters."""
+"""Reading and writing files: topology files, passwords, backups, and the records of spawned clusters."""

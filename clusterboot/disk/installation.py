@@ -1,4 +1,4 @@
-"""The command that installs packages into the environment of clusterboot: pip, pipx or uv."""
+"""Build the pip, pipx or uv command that installs packages into clusterboot's environment."""
 
 from __future__ import annotations
 
@@ -11,22 +11,22 @@ from clusterboot.errors import Remedy
 
 
 def install_command(*packages: str, force: bool = False) -> str:
-    """Return the command that installs packages here; with `force` it also replaces installed ones."""
+    """Return the command that installs `packages`. With `force`, it also reinstalls existing ones."""
     command, option = [sys.executable, "-m", "pip", "install"], "--force-reinstall"
     if Path(sys.prefix, "pipx_metadata.json").exists():
         command, option, packages = ["pipx", "inject"], "--force", (Path(sys.prefix).name, *packages)
-    elif find_spec("pip") is None:  # environments of uv have none
+    elif find_spec("pip") is None:  # uv environments have no pip
         command, option = ["uv", "pip", "install", "--python", sys.executable], "--reinstall"
     return join((*command, *([option] if force else ()), *packages))
 
 
 def reinstall() -> Remedy:
-    """Return the next step where a package that clusterboot needs is missing or broken."""
-    from importlib import metadata  # takes longer to import than all of the above
+    """Return the fix for a missing or broken dependency."""
+    from importlib import metadata  # slower to import than all of the above
 
     try:
         needed = metadata.requires("clusterboot") or ()
-    except metadata.PackageNotFoundError:  # it runs from a source tree
-        return {"hint": "install clusterboot as its README says"}
-    packages = (package for package in needed if ";" not in package)  # not those of extras
-    return {"hint": "install what it needs again:", "extra_lines": (install_command(*packages, force=True),)}
+    except metadata.PackageNotFoundError:  # running from a source tree
+        return {"hint": "install clusterboot as described in its README"}
+    packages = (package for package in needed if ";" not in package)  # skip the dependencies of extras
+    return {"hint": "reinstall its dependencies:", "extra_lines": (install_command(*packages, force=True),)}

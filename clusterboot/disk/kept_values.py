@@ -1,6 +1,6 @@
-"""Values that gave way in a run of `up --rebalance`: `kept/TIME-PROCESS.jsonl` in the state folder (0600).
+"""Save the conflicting values that `up --rebalance` removes from the cluster.
 
-Each line is a JSON object.
+They go to `kept/TIME-PROCESS.jsonl` (0600) in the state directory, one JSON object per line.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ from clusterboot.wording import count
 
 
 class KeptValues:
-    """The file of one run, which is made with its first value."""
+    """The file for one run, which is created when the first value is saved."""
 
     def __init__(self) -> None:
         self._path: Path | None = None
 
     def earlier(self) -> tuple[Problem, ...]:
-        """Return a warning about the files of earlier runs that may have died before they named them."""
+        """Return a warning about files from earlier runs, which may have crashed before reporting them."""
         with suppress(OSError, Refused):
             path = private_folder("kept", create=False)
             if files := [*path.iterdir()]:
-                message = f"{path} has {count(len(files), 'file')} with values that gave way in earlier runs."
-                hint = "look whether your application misses any, then delete the files"
+                message = f"{path} has {count(len(files), 'file')} with values that earlier runs displaced."
+                hint = "check whether your application needs any of these values, then delete the files"
                 return (warning("values-kept", message, hint=hint),)
         return ()
 
     def keep(self, value: Mapping[str, object]) -> str:
-        """Append `value` to the file so that it survives a crash; return the path of the file.
+        """Append `value` to the file so that it survives a crash, and return the file's path.
 
-        Raises Refused when the state folder is not safe to use, UsageError when it cannot be written.
+        Raises Refused if the state directory is not safe to use, and UsageError if it is not writable.
         """
         with explained():
             if self._path is None:
@@ -52,6 +52,6 @@ class KeptValues:
                         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
                     os.fsync(descriptor)
                 except OSError:
-                    os.ftruncate(descriptor, end)  # a full disk may have taken a part of the line
+                    os.ftruncate(descriptor, end)  # on a full disk, part of the line may have been written
                     raise
         return str(self._path)

@@ -1,6 +1,7 @@
-"""The file of --log, a JSON object on each line, which several runs can share; and the report of a defect.
+"""Write the --log file and bug reports.
 
-`defect.txt` in the state folder says where the last one happened.
+The log has one JSON object per line, and several runs can share it. `defect.txt` in the state directory has
+the traceback of the most recent internal error.
 """
 
 from __future__ import annotations
@@ -24,50 +25,50 @@ from clusterboot.wording import beginning, defused
 if TYPE_CHECKING:
     from clusterboot.wire.traffic import Exchange
 
-# Max characters of a reply: all of INFO, and CLUSTER NODES of 90 nodes. Of 2,000 nodes that has 250,000.
+# Characters to log per reply. Fits all of INFO, and CLUSTER NODES for 90 nodes (2,000 nodes need 250,000).
 MAX_REPLY = 10_000
 
 
 class LogFile:
-    """Appends whole lines to a file. On a full disk some are lost, but the run neither fails nor waits.
+    """Appends whole lines to a file. A full disk loses some lines, but never fails or blocks the run.
 
-    It can be pickled for another process, which opens the file again and writes as a part of the same run.
+    It can be pickled for another process, which reopens the file and logs as part of the same run.
     """
 
     def __init__(self, path: Path, run: int) -> None:
-        """Take the path, and the process id of the run, which tells its lines from those of others."""
+        """`run` is the run's process ID, which distinguishes its lines from those of other runs."""
         self._path = path
         self._run = run
         self._file: int | None = None
         self._error: OSError | None = None
-        # What comes before the next line: a newline where the last one was cut short.
+        # The prefix for the next line: a newline if the previous line was truncated.
         self._gap = b""
 
     def __reduce__(self) -> tuple[type[LogFile], tuple[Path, int]]:
         return type(self), (self._path, self._run)
 
     def start(self, arguments: Sequence[str]) -> None:
-        """Write the arguments, which have no secrets. Raises UsageError if the file cannot be written."""
+        """Log the arguments, which contain no secrets. Raises UsageError if the file is not writable."""
         self._write(clusterboot=__version__, arguments=arguments)
         if self._error is not None:
-            raise usage_error(f"--log {self.lost()}.", "name another file") from self._error
+            raise usage_error(f"--log {self.lost()}.", "choose another file") from self._error
 
     def __call__(self, exchange: Exchange) -> None:
-        """Write a command and its reply."""
+        """Log a command and its reply."""
         reply = {"error" if exchange.failed else "reply": beginning(exchange.reply, MAX_REPLY)}
         self._write(node=exchange.node, command=exchange.command, **reply, seconds=round(exchange.seconds, 6))
 
     def failed(self, problems: Iterable[Problem]) -> None:
-        """Write why the run fails, by code: a message may have the name of a key."""
+        """Log why the run failed. Only codes are logged, because a message may contain a key name."""
         for problem in problems:
             self._write(node=problem.node, problem=problem.code)
 
     def end(self, status: int) -> None:
-        """Write how the run ended."""
+        """Log the run's exit status."""
         self._write(exit=int(status))
 
     def lost(self) -> str:
-        """Return why lines are missing, or nothing."""
+        """Return why lines were lost, or an empty string if none were."""
         return f"{self._path} cannot be written: {system_reason(self._error)}" if self._error else ""
 
     def _write(self, **fields: object) -> None:
@@ -75,7 +76,7 @@ class LogFile:
         line = defused(json.dumps({"time": time, "run": self._run, **fields})).encode() + b"\n"
         try:
             if self._file is None:
-                # A pipe that nobody reads must not hold up the run.
+                # A pipe without a reader must not block the run.
                 flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK
                 self._file = os.open(self._path, flags, 0o600)
                 self._gap = b"\n" if self._cut_short() else b""
@@ -83,21 +84,21 @@ class LogFile:
             written = data[: os.write(self._file, data)]
             self._gap = b"" if written.endswith(b"\n") else b"\n"
             if len(written) < len(data):
-                raise OSError("there is no room for a whole line")
+                raise OSError("not enough space for a whole line")
         except OSError as error:
             self._error = self._error or error
 
     def _cut_short(self) -> bool:
-        """Return whether the file ends within a line: an earlier run had no room for the rest."""
-        if self._path.is_file():  # not a pipe: it would gain a reader
+        """Return whether the file ends in the middle of a line, because an earlier run ran out of space."""
+        if self._path.is_file():  # opening a pipe would give it a reader
             with suppress(OSError), self._path.open("rb") as file:
-                file.seek(-1, os.SEEK_END)  # an error where the file is empty
+                file.seek(-1, os.SEEK_END)  # fails if the file is empty
                 return file.read(1) != b"\n"
         return False
 
 
 def report(error: BaseException) -> str:
-    """Write the report, and return the next step."""
+    """Write the bug report, and return the hint for the user."""
     versions = f"clusterboot {__version__}, Python {platform.python_version()}, {platform.platform()}\n"
     try:
         file = private_folder(create=True) / "defect.txt"
@@ -105,12 +106,12 @@ def report(error: BaseException) -> str:
         with os.fdopen(descriptor, "w", encoding="utf-8", errors="backslashreplace") as stream:
             stream.writelines((versions, *_places(error)))
     except (OSError, ClusterbootError):
-        return "run it again with --debug, save what it prints, and report it where you got clusterboot"
-    return f"save {file}, and report it where you got clusterboot"
+        return "rerun with --debug, save the output, and report the bug where you got clusterboot"
+    return f"save {file}, and report the bug where you got clusterboot"
 
 
 def _places(error: BaseException) -> Iterator[str]:
-    """Yield type and traceback of an error and of its causes, but no message: it may quote a password."""
+    """Yield the type and traceback of an error and its causes. Messages are omitted to protect passwords."""
     errors = [error]
     for error in errors:
         yield f"\n{type(error).__name__}\n"

@@ -1,4 +1,4 @@
-"""The folder of a backup while it is written. No file has its final name before all of them are complete."""
+"""Write a backup directory. No file gets its final name until all files are complete."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _PARTIAL = ".partial"
 
 
 class PartialFile:
-    """A new file that only its owner can read. `header` has its first bytes."""
+    """A new file that only its owner can read. `header` holds its first bytes."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -37,22 +37,22 @@ class PartialFile:
         self.size += len(data)
 
     def sync(self) -> None:
-        """Wait until all that was written is on the disk."""
+        """Wait until everything written so far is on disk."""
         with _writing(self.path):
             self._stream.flush()
             os.fsync(self._stream.fileno())
 
     def close(self) -> None:
-        """Close the file; only what was synced is certain to be in it."""
+        """Close the file. Only synced data is guaranteed to be in it."""
         with suppress(OSError):
             self._stream.close()
 
 
 class NewBackup:
-    """A context manager that claims a new or empty folder, and removes its files unless `finish` succeeds.
+    """A context manager that claims a new or empty directory, and removes its files unless `finish` succeeds.
 
-    It takes over the partial files of a run that was killed. Raises Refused for a folder with other files,
-    UsageError if it cannot write.
+    It deletes partial files left by a killed run. Raises Refused if the directory has any other files, and
+    UsageError if it is not writable.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -65,7 +65,7 @@ class NewBackup:
         with _writing(folder):
             self._created = [path for path in (folder, *folder.parents) if not os.path.lexists(path)]
             if not self._created and not folder.is_dir():
-                raise self._exists("is not a folder")
+                raise self._exists("is not a directory")
             folder.mkdir(0o700, parents=True, exist_ok=True)
             self._descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
             try:
@@ -82,7 +82,7 @@ class NewBackup:
         except BlockingIOError:
             raise self._exists("is being written by another run") from None
         except OSError:
-            # Some network file systems have no locks: partial files may belong to a live run there.
+            # Some network file systems have no locks, so partial files may belong to a run in progress.
             locked = False
         paths = [*self.folder.iterdir()]
         if not all(locked and _is_partial(path.name) for path in paths):
@@ -93,7 +93,7 @@ class NewBackup:
             path.unlink()
 
     def _exists(self, state: str) -> Refused:
-        return Refused.of("backup-exists", f"{self.folder} {state}.", hint="name a new or empty folder")
+        return Refused.of("backup-exists", f"{self.folder} {state}.", hint="choose a new or empty directory")
 
     def create(self, name: str) -> PartialFile:
         """Return a new file, which gets this name in `finish`."""
@@ -101,7 +101,7 @@ class NewBackup:
         return self._files[-1]
 
     def finish(self, texts: Mapping[str, str]) -> None:
-        """Add text files by name, and give all files their final names in the order of their creation."""
+        """Add the text files in `texts`, then give all files their final names in the order of creation."""
         for name, text in texts.items():
             self.create(name).write(text.encode())
         for file in self._files:
@@ -109,7 +109,7 @@ class NewBackup:
         with _writing(self.folder):
             for file in self._files:
                 file.partial.rename(file.path)
-                # After a power cut, the manifest must not be there without the other names.
+                # After a power failure, the manifest must never exist without the other files.
                 _sync_folder(self.folder)
             for path in self._created:
                 _sync_folder(path.parent)
@@ -133,7 +133,7 @@ class NewBackup:
 
 
 def _is_partial(name: str) -> bool:
-    """Return whether a run of `backup` has left a file of this name."""
+    """Return whether `name` is that of a partial file left by `backup`."""
     stem = name.removesuffix(_PARTIAL)
     return stem != name and (
         stem in (manifest.NAME, manifest.TOPOLOGY) or stem.removesuffix(".rdb").isdigit()
@@ -141,7 +141,7 @@ def _is_partial(name: str) -> bool:
 
 
 def _sync_folder(folder: Path) -> None:
-    # Some file systems cannot sync a folder.
+    # Some file systems cannot sync a directory.
     with suppress(OSError):
         descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
         try:
@@ -156,5 +156,5 @@ def _writing(path: Path) -> Iterator[None]:
         yield
     except (OSError, ValueError) as error:
         message = f"cannot write {path}: {system_reason(error)}."
-        hint = "name a folder that you may write to, on a disk with enough room"
+        hint = "choose a directory that you can write to, on a disk with enough free space"
         raise UsageError.of("file-unwritable", message, hint=hint) from None

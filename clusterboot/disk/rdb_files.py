@@ -1,4 +1,4 @@
-"""The RDB files that `restore` reads: which files its sources stand for, and whether they are intact."""
+"""Find the RDB files that `restore` reads, and check that they are intact."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from clusterboot.topology.excerpts import system_reason
 
 _MAX_MANIFEST_BYTES = 16 * 2**20
 _PIECE = 4 * 2**20
-# An RDB file ends with this byte and a checksum of eight.
+# An RDB file ends with this byte, followed by an 8-byte checksum.
 _END, _END_BYTES = b"\xff", 9
 ANOTHER_COPY = "copy the backup here again, or use another backup"
 
 
 class RdbFile(NamedTuple):
-    """An RDB file and the number of its `format`; `shard` is its entry in a manifest, if it has one."""
+    """An RDB file. `format` is its RDB version, and `shard` is its manifest entry, if it has one."""
 
     path: Path
     format: int
@@ -36,7 +36,7 @@ class RdbFile(NamedTuple):
 
     @property
     def unchanged(self) -> bool:
-        """Whether it is still there, as it was when it was found."""
+        """Whether the file still exists and has not changed since it was found."""
         with suppress(OSError):
             status = self.path.stat()
             return (status.st_size, status.st_mtime_ns) == (self.size, self.modified)
@@ -44,21 +44,22 @@ class RdbFile(NamedTuple):
 
     @property
     def slots(self) -> Slots:
-        """The slots whose keys are valid: a node may still have outdated keys of slots that it gave away."""
+        """The slots whose keys are valid. A node may still have stale keys in slots that it has given up."""
         return self.shard.slots if self.shard else ALL
 
 
 def rdb_files(sources: Sequence[Path]) -> list[RdbFile]:
-    """Return the files of backup folders, and single files; reads only their first bytes.
+    """Return the RDB files for `sources`, which are backup directories or single files.
 
-    Raises UsageError for a source that cannot be read, Refused for missing, truncated or overlapping files.
+    Only a few bytes of each file are read. Raises UsageError for an unreadable source, and Refused for
+    missing, truncated or overlapping files.
     """
     files: list[RdbFile] = []
     for source in sources:
         files += _backup(source) if os.path.isdir(source) else [_rdb_file(source, _entry(source))]  # noqa: PTH112
     for first, second in combinations((file for file in files if file.shard), 2):
         if both := first.slots & second.slots:
-            message = f"{first.path} and {second.path} both have the {both.named}."
+            message = f"{first.path} and {second.path} both contain {both.named}."
             raise Refused(refusal("backup-overlaps", message, hint="restore one backup at a time"))
     return files
 
@@ -66,9 +67,9 @@ def rdb_files(sources: Sequence[Path]) -> list[RdbFile]:
 def _backup(folder: Path) -> list[RdbFile]:
     if not os.path.lexists(folder / manifest.NAME):
         with _reading(folder):
-            next(folder.iterdir(), None)  # tells a missing manifest from missing permissions
+            next(folder.iterdir(), None)  # distinguishes a missing manifest from missing permissions
         message = f"{folder} is not a complete backup: it has no {manifest.NAME}, which is written last."
-        hint = "use another backup; for RDB files from elsewhere, name the files instead of the folder"
+        hint = "use another backup; to restore RDB files from elsewhere, pass the files, not the directory"
         raise Refused(refusal("backup-incomplete", message, hint=hint))
     shards = _shards(folder / manifest.NAME)
     files: list[RdbFile] = []
@@ -79,7 +80,7 @@ def _backup(folder: Path) -> list[RdbFile]:
         except Refused as refused:
             problems += refused.problems
     if missing := ALL - union(shard.slots for shard in shards):
-        message = f"{folder / manifest.NAME} lists no file for the {missing.named}."
+        message = f"{folder / manifest.NAME} lists no file for {missing.named}."
         problems.append(refusal("backup-incomplete", message, hint=ANOTHER_COPY))
     if problems:
         raise Refused(*(with_other_files(problem, files) for problem in problems))
@@ -87,15 +88,15 @@ def _backup(folder: Path) -> list[RdbFile]:
 
 
 def with_other_files(problem: Problem, files: Sequence[RdbFile]) -> Problem:
-    """Return the problem of a file with how to restore the other `files` without it."""
+    """Add a remark to a file's problem that explains how to restore the other `files` without it."""
     paths = shlex.join(str(file.path) for file in files)
-    return problem.with_remarks(paths and f"to restore only the other shards, name their files: {paths}")
+    return problem.with_remarks(paths and f"to restore only the other shards, pass their files: {paths}")
 
 
 def _entry(path: Path) -> Shard | None:
-    """Return what the manifest beside a single file says of it, if anything."""
+    """Return a single file's entry in the manifest next to it, if there is one."""
     beside = path.parent / manifest.NAME
-    shards = _shards(beside) if os.path.isfile(beside) else []  # noqa: PTH113 - which raises for long names
+    shards = _shards(beside) if os.path.isfile(beside) else []  # noqa: PTH113 - pathlib raises on long names
     return next((shard for shard in shards if shard.file == path.name), None)
 
 
@@ -108,13 +109,13 @@ def _shards(path: Path) -> list[Shard]:
         message = f"{path} was written by a newer version of clusterboot."
         raise Refused(refusal("versions-cannot-load", message, hint="upgrade clusterboot")) from None
     except ValueError as error:
-        without = "or move the manifest away, and name the RDB files instead of the folder"
+        without = "or move the manifest elsewhere, and pass the RDB files instead of the directory"
         raise Refused(damaged(path, str(error)).with_remarks(without)) from None
 
 
 def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
     if shard and not os.path.lexists(path):
-        message = f"{path} is missing: it has the keys of the {shard.slots.named}."
+        message = f"{path} is missing. It holds the keys in {shard.slots.named}."
         raise Refused(refusal("backup-incomplete", message, hint=ANOTHER_COPY))
     with _opened(path) as stream:
         number, status = manifest.rdb_format(stream.read(manifest.HEADER_BYTES)), os.fstat(stream.fileno())
@@ -125,7 +126,7 @@ def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
     if number is None:
         if shard or path.suffix == ".rdb":
             raise Refused(damaged(path, "it has no RDB header"))
-        raise _unreadable(path, "it is not a backup folder, an RDB file or a topology (.yaml)")
+        raise _unreadable(path, "it is not a backup directory, an RDB file or a topology (.yaml)")
     if not (shard or complete):
         # A server would load only the first part of an AOF, without its later commands.
         raise Refused(damaged(path, "it is truncated, or it is an AOF and not an RDB file"))
@@ -133,7 +134,7 @@ def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
 
 
 def verify(file: RdbFile) -> Iterator[int]:
-    """Compare a file with the checksum in its manifest, and yield the size of each piece that was read.
+    """Compare a file with the checksum in its manifest, yielding the size of each chunk as it is read.
 
     Raises Refused if they differ.
     """
@@ -145,17 +146,17 @@ def verify(file: RdbFile) -> Iterator[int]:
             sha256.update(piece)
             yield len(piece)
     if sha256.hexdigest() != file.shard.sha256:
-        raise Refused(damaged(file.path, "its SHA-256 is not the one in the manifest"))
+        raise Refused(damaged(file.path, "its SHA-256 checksum does not match the manifest"))
 
 
 def damaged(path: Path, why: str) -> Problem:
-    """Return the refusal of a damaged file."""
+    """Return the refusal for a damaged file."""
     return refusal("backup-damaged", f"{path} is damaged: {why}.", hint=ANOTHER_COPY)
 
 
 @contextmanager
 def _opened(path: Path) -> Iterator[BinaryIO]:
-    # O_NONBLOCK: opening a FIFO without a writer would wait.
+    # Without O_NONBLOCK, opening a FIFO that has no writer would block.
     with _reading(path), os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY), "rb") as stream:
         if not stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
             raise _unreadable(path, "it is not a regular file")
@@ -171,5 +172,5 @@ def _reading(path: Path) -> Iterator[None]:
 
 
 def _unreadable(path: Path, why: str) -> UsageError:
-    hint = "name a backup folder, RDB files, HOST:PORT or a topology file first, and the target last"
+    hint = "pass a backup directory, RDB files, HOST:PORT or a topology file first, and the target last"
     return UsageError.of("backup-unreadable", f"cannot read {path}: {why}.", hint=hint)

@@ -1,16 +1,16 @@
-"""The state folder, and the records of spawned clusters in it.
+"""The state directory, and the records of spawned clusters in it.
 
-It is `$CLUSTERBOOT_STATE`, `$XDG_STATE_HOME/clusterboot` or `~/.local/state/clusterboot`. It and the folders
-in it are 0700 and must belong to the user. No link inside it is followed.
+The directory is `$CLUSTERBOOT_STATE`, `$XDG_STATE_HOME/clusterboot` or `~/.local/state/clusterboot`. It and
+its subdirectories have mode 0700 and must belong to the user. Symlinks inside it are never followed.
 
-    spawned/NAME.json   one record each, a JSON object (0600)
-    spawned/NAME.lock   its lock, while a process works on it
-    servers/NAME/       the folders of the spawned servers
-    borrowed/NAME.json  settings that a killed run of an early version has left lowered:
-                        {address of a node: {setting: own value, run_id: that of its server}}
+    spawned/NAME.json   one record per cluster, as a JSON object (0600)
+    spawned/NAME.lock   the record's lock, while a process is working on it
+    servers/NAME/       the data directories of the spawned servers
+    borrowed/NAME.json  settings left lowered by a killed run of an early version:
+                        {node address: {setting: original value, run_id: the server's run ID}}
 
-A record is replaced as a whole, so a crash leaves the old or the new one. Only writing needs the lock.
-Today's versions keep the values of lowered settings in the nodes (`nodes.borrowed`).
+A record is replaced atomically, so a crash leaves either the old or the new one. Only writers need the lock.
+Current versions store the original values of lowered settings on the nodes (`nodes.borrowed`).
 """
 
 from __future__ import annotations
@@ -39,29 +39,29 @@ _SCHEMA = 1
 MAX_BYTES = 16 << 20  # 2,000 nodes need about 1 MiB
 _RETRY_LOCK_SECONDS = 0.02
 _LOWERED = "borrowed"
-# Seconds for an earlier version to finish writing the same record.
+# Seconds to wait for an earlier version to finish writing the same record.
 _LOCK_SECONDS = 2.0
 
 
 def folder() -> Path:
-    """Return the state folder, which may not exist yet; UsageError with no variable and no home folder."""
+    """Return the state directory, which may not exist yet. Raises UsageError if its location is unknown."""
     if chosen := os.environ.get("CLUSTERBOOT_STATE"):
         return Path(chosen).absolute()
-    # By the XDG specification a relative path is invalid and has to be ignored.
+    # The XDG specification says that a relative path is invalid and must be ignored.
     if (xdg := os.environ.get("XDG_STATE_HOME", "")).startswith("/"):
         return Path(xdg) / "clusterboot"
     try:
         return Path.home().absolute() / ".local" / "state" / "clusterboot"
     except RuntimeError:
-        hint = "set CLUSTERBOOT_STATE to a folder of your own"
-        message = "there is no home folder to keep the state folder in."
+        hint = "set CLUSTERBOOT_STATE to a directory that you own"
+        message = "there is no home directory in which to create the state directory."
         raise UsageError.of("state-folder", message, hint=hint) from None
 
 
 def private_folder(*names: str, create: bool) -> Path:
-    """Return the folder `names` of the state folder once it is safe to use; with `create` it is made.
+    """Return the state directory's subdirectory `names` after checking it. With `create`, create it first.
 
-    Raises Refused when it is not safe, and OSErrors, which are for `explained`.
+    Raises Refused if it is not safe to use. Also raises OSError, which callers can convert with `explained`.
     """
     path = folder()
     if create:
@@ -70,7 +70,7 @@ def private_folder(*names: str, create: bool) -> Path:
     for name in names:
         path /= name
         if create:
-            with suppress(FileExistsError):  # not `_make`, which follows a link
+            with suppress(FileExistsError):  # not `_make`, which follows symlinks
                 path.mkdir(0o700)
         _check_inside(path)
     return path
@@ -88,50 +88,50 @@ def _check_root(root: Path) -> None:
     if info.st_uid != os.geteuid():
         raise _unsafe(f"it belongs to another user (uid {info.st_uid})")
     if info.st_mode & 0o077:
-        # Probably made with 'mkdir' for clusterboot. A home folder or /tmp must not be closed to others.
+        # Probably created for clusterboot with 'mkdir'. Never lock others out of a home directory or /tmp.
         if not {entry.name for entry in root.iterdir()} <= _OWN_NAMES:
-            raise _unsafe("it is open to other users and holds other files")
+            raise _unsafe("other users can access it, and it contains unrelated files")
         root.chmod(0o700)
 
 
 def _check_inside(path: Path) -> None:
     info = path.lstat()
     if not stat.S_ISDIR(info.st_mode):
-        raise _unsafe(f"{path.name} in it is not a folder but a link or a file")
+        raise _unsafe(f"its entry {path.name} is a link or a file, not a directory")
     if info.st_uid != os.geteuid():
-        raise _unsafe(f"{path.name} in it belongs to another user (uid {info.st_uid})")
+        raise _unsafe(f"its subdirectory {path.name} belongs to another user (uid {info.st_uid})")
     if info.st_mode & 0o077:
         path.chmod(0o700)
 
 
 def _unsafe(why: str) -> Refused:
-    hint = "set CLUSTERBOOT_STATE to a new folder of your own"
-    return Refused.of("state-unsafe", f"the state folder {folder()} is not safe to use: {why}.", hint=hint)
+    hint = "set CLUSTERBOOT_STATE to a new directory that you own"
+    return Refused.of("state-unsafe", f"the state directory {folder()} is not safe to use: {why}.", hint=hint)
 
 
 @contextmanager
 def explained() -> Iterator[None]:
-    """Turn an OSError into a UsageError that names the state folder and the next step."""
+    """Turn an OSError into a UsageError that names the state directory and the next step."""
     try:
         yield
     except OSError as error:
-        message = f"the state folder {folder()} cannot be used: {system_reason(error)}."
-        hint = "make room or give access to it, or run 'export CLUSTERBOOT_STATE=FOLDER' with another one"
+        message = f"the state directory {folder()} cannot be used: {system_reason(error)}."
+        hint = "free up space, fix its permissions, or choose another with 'export CLUSTERBOOT_STATE=DIR'"
         raise UsageError.of("state-folder", message, hint=hint) from error
 
 
 def path(key: str, kind: str = "spawned") -> Path:
-    """Return the file of the record of `key`, which may not exist."""
+    """Return the path of the record for `key`, which may not exist."""
     return folder() / kind / f"{_name(key)}.json"
 
 
 def servers_folder(key: str) -> Path:
-    """Return the real path of the folder in which the servers of `key` live; it may not exist."""
+    """Return the real path of the directory for the servers of `key`, which may not exist."""
     return Path(os.path.realpath(folder())) / "servers" / _name(key)
 
 
 def make_servers_folder(key: str) -> Path:
-    """Make the servers folder of `key` unless it exists; return its real path."""
+    """Create the directory for the servers of `key` if necessary, and return its real path."""
     with explained():
         private_folder("servers", _name(key), create=True)
     return servers_folder(key)
@@ -139,24 +139,24 @@ def make_servers_folder(key: str) -> Path:
 
 def _name(key: str) -> str:
     readable = re.sub(r"[^A-Za-z0-9._-]+", "-", key).strip(".-")[-60:]
-    # The digest tells apart a/b and a-b, and A and a where case does not count.
+    # The digest distinguishes a/b from a-b, and A from a on case-insensitive file systems.
     digest = hashlib.sha256(key.encode(errors="surrogateescape")).hexdigest()[:12]
     return f"{readable}-{digest}"
 
 
 class Record(NamedTuple):
-    """A record whose lock is held; made by `locked`, with the same errors."""
+    """A record whose lock is held. It is created by `locked`, and raises the same errors."""
 
     key: str
     kind: str = "spawned"
 
     def write(self, data: Mapping[str, Any]) -> None:
-        """Replace the record by `data`, whole or not at all."""
+        """Replace the record with `data` atomically."""
         content = {"schema": _SCHEMA, "kind": self.kind, "key": self.key, "data": dict(data)}
         file = path(self.key, self.kind)
         new = file.with_suffix(".tmp")
         with explained():
-            new.unlink(missing_ok=True)  # the lock is held: a crash has left it
+            new.unlink(missing_ok=True)  # we hold the lock, so this can only be left over from a crash
             try:
                 descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
                 with os.fdopen(descriptor, "wb") as stream:
@@ -166,7 +166,7 @@ class Record(NamedTuple):
                 new.replace(file)
             finally:
                 with suppress(OSError):
-                    new.unlink()  # it is still there if it could not be written
+                    new.unlink()  # it still exists if the write failed
 
     def delete(self) -> None:
         """Remove the record, if there is one."""
@@ -177,10 +177,11 @@ class Record(NamedTuple):
 
 @contextmanager
 def locked(key: str, kind: str = "spawned", *, wait: float) -> Iterator[Record]:
-    """Hold the lock of the record of `key`; waits up to `wait` seconds for another process to release it.
+    """Lock the record for `key`, waiting up to `wait` seconds for another process to release it.
 
-    The system releases it if the process dies. Raises Refused when another process keeps it, the state folder
-    is not safe or a record cannot be understood; UsageError when the folder cannot be made, read or written.
+    The operating system releases the lock if the process dies. Raises Refused if another process still holds
+    the lock, the state directory is unsafe, or a record is invalid. Raises UsageError if the directory cannot
+    be created, read or written.
     """
     end = time.monotonic() + wait
     file = path(key, kind).with_suffix(".lock")
@@ -188,20 +189,20 @@ def locked(key: str, kind: str = "spawned", *, wait: float) -> Iterator[Record]:
         private_folder(kind, create=True)
         while (lock := _try_lock(file)) is None:
             if time.monotonic() >= end:
-                message = f"another clusterboot (process {_holder(file)}) is at work on {key}."
-                raise Refused.of("state-busy", message, hint="wait until it is done and try again")
+                message = f"{key} is in use by another clusterboot process ({_holder(file)})."
+                raise Refused.of("state-busy", message, hint="wait for that process to finish, then retry")
             time.sleep(_RETRY_LOCK_SECONDS)
     try:
         yield Record(key, kind)
     finally:
-        # Removed while the lock is held: a process that has just opened it sees that it is not the lock.
+        # Remove the file while holding the lock, so that a process that just opened it sees that it is stale.
         with suppress(OSError):
             file.unlink()
         os.close(lock)
 
 
 def read(key: str, kind: str = "spawned") -> Data | None:
-    """Return the record of `key`, or None when there is none. Changes nothing; errors as in `locked`."""
+    """Return the record for `key`, or None if there is none. Read-only. Raises the errors of `locked`."""
     with explained(), suppress(FileNotFoundError):
         private_folder(kind, create=False)
         return _parse(path(key, kind))[1]
@@ -209,7 +210,7 @@ def read(key: str, kind: str = "spawned") -> Data | None:
 
 
 def read_all(kind: str = "spawned") -> tuple[dict[str, Data], tuple[Problem, ...]]:
-    """Return every record by its key, and a problem for each one that cannot be understood."""
+    """Return all records by key, and a problem for each invalid record."""
     data_by_key: dict[str, Data] = {}
     problems: list[Problem] = []
     with explained(), suppress(FileNotFoundError):
@@ -217,31 +218,31 @@ def read_all(kind: str = "spawned") -> tuple[dict[str, Data], tuple[Problem, ...
             try:
                 data_by_key.update([_parse(file)])
             except FileNotFoundError:
-                continue  # removed since
+                continue  # removed after it was listed
             except Refused as error:
                 problems.extend(error.problems)
     return data_by_key, tuple(problems)
 
 
 def corrupt(file: Path, why: str) -> Refused:
-    """Return the error for a record that cannot be understood."""
-    hint = "stop its servers yourself if they still run, then remove the file"
-    return Refused.of("state-record", f"the record {file} cannot be understood: {why}.", hint=hint)
+    """Return the error for an invalid record."""
+    hint = "stop its servers manually if they are still running, then remove the file"
+    return Refused.of("state-record", f"the record {file} cannot be used: {why}.", hint=hint)
 
 
 def _parse(file: Path) -> tuple[str, Data]:
-    """Return the key and the data in a record's file; FileNotFoundError when there is none."""
+    """Return the key and the data in a record file. Raises FileNotFoundError if it does not exist."""
     try:
-        # O_NONBLOCK: opening a FIFO would wait; it is refused below.
+        # Without O_NONBLOCK, opening a FIFO would block. FIFOs are rejected below.
         descriptor = os.open(file, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
     except OSError as error:
         if error.errno == errno.ELOOP:
-            raise corrupt(file, "it is a link") from None
+            raise corrupt(file, "it is a symbolic link") from None
         raise
     with os.fdopen(descriptor, "rb") as stream:
         info = os.fstat(descriptor)
         if not stat.S_ISREG(info.st_mode) or info.st_uid != os.geteuid():
-            raise corrupt(file, "it is not a plain file of yours")
+            raise corrupt(file, "it is not a regular file that you own")
         raw = stream.read(MAX_BYTES + 1)
     try:
         content = json.loads(raw)
@@ -249,19 +250,19 @@ def _parse(file: Path) -> tuple[str, Data]:
         raise corrupt(file, "it is not JSON") from None
     match content:
         case {"schema": int(schema)} if schema > _SCHEMA:
-            raise corrupt(file, "a newer version of clusterboot wrote it")
+            raise corrupt(file, "it was written by a newer version of clusterboot")
         case {"schema": int(), "key": str(key), "data": dict(data)}:
             return key, data
-    raise corrupt(file, "it is not a record of clusterboot")
+    raise corrupt(file, "it is not a clusterboot record")
 
 
 def _try_lock(file: Path) -> int | None:
-    """Return the open lock file once its lock is held; None when another process holds it."""
+    """Try to take the lock. Return the open lock file, or None if another process holds it."""
     lock = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
     with ExitStack() as not_held, suppress(BlockingIOError, FileNotFoundError):
         not_held.callback(os.close, lock)
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        # If the holder removed the file after it was opened here, it is not the lock any more.
+        # If the previous holder removed the file after we opened it, it is no longer the lock file.
         if os.path.samestat(file.lstat(), os.fstat(lock)):
             os.ftruncate(lock, 0)
             os.pwrite(lock, str(os.getpid()).encode(), 0)
@@ -277,7 +278,7 @@ def _holder(file: Path) -> str:
 
 
 def lowered_settings(topology: Topology) -> dict[str, Mapping[str, str]]:
-    """Return what is on record of each node, by its name; without a usable state folder nothing is."""
+    """Return the recorded settings by node name, or nothing if the state directory is unusable."""
     lowered: dict[str, Mapping[str, str]] = {}
     with suppress(ClusterbootError):
         for record in read_all(_LOWERED)[0].values():
@@ -288,10 +289,10 @@ def lowered_settings(topology: Topology) -> dict[str, Mapping[str, str]]:
 
 
 def forget_lowered_settings(topology: Topology, names: Iterable[str]) -> None:
-    """Remove these nodes of a topology from all records, and records without a node."""
+    """Remove the nodes in `names` from all records, and delete any records that become empty."""
     restored = set(names)
     addresses = {node.address for node in topology.reached if node.name in restored}
-    with suppress(ClusterbootError):  # as on a read-only disk: the next run finds nothing to do
+    with suppress(ClusterbootError):  # for example on a read-only disk; the next run finds nothing to do
         for key, record in read_all(_LOWERED)[0].items():
             if not addresses.isdisjoint(record):
                 with locked(key, _LOWERED, wait=_LOCK_SECONDS) as file:

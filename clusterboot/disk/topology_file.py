@@ -1,4 +1,4 @@
-"""Read a topology file, and the passwords that it names, which no message shows; write a new one."""
+"""Read and write topology files, and read the passwords that they refer to, which no message ever shows."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ from clusterboot.topology import Auth, Credential, Tls, Topology
 from clusterboot.topology.excerpts import system_reason
 
 STDIN = "-"  # as an argument
-# One byte more than `topology.loader` accepts, so that it notices a longer file.
+# One byte more than `topology.document` accepts, so that it can detect a longer file.
 MAX_BYTES = 1024 * 1024 + 1
 _MAX_PASSWORD_BYTES = 64 * 1024
 T = TypeVar("T")
 _NO_FILE = (errno.ENOENT, errno.ENOTDIR)
 _REASONS = {
     **dict.fromkeys(_NO_FILE, "there is no such file"),
-    errno.EISDIR: "it is a directory; name the file in it",
-    **dict.fromkeys((errno.EACCES, errno.EPERM), "you may not read it"),
-    errno.ELOOP: "its symbolic links go in a circle",
+    errno.EISDIR: "it is a directory; pass a file inside it",
+    **dict.fromkeys((errno.EACCES, errno.EPERM), "you do not have permission to read it"),
+    errno.ELOOP: "its symbolic links form a loop",
     errno.ENAMETOOLONG: "its name is too long",
 }
 
 
 def read(path: str | os.PathLike[str], seconds: float | None = None) -> Topology:
-    """Return the topology in the regular file at `path`, or of stdin for "-"; raises TopologyError.
+    """Read the topology from the regular file at `path`, or from stdin for "-". Raises TopologyError.
 
-    Raises OutOfTime after `seconds`. Relative paths from stdin start at the working directory.
+    Raises OutOfTime after `seconds`. Paths in a topology from stdin are relative to the working directory.
     """
     from clusterboot.topology.loader import load
 
@@ -47,16 +47,16 @@ def read(path: str | os.PathLike[str], seconds: float | None = None) -> Topology
 
 
 def refuse_existing(path: str | os.PathLike[str]) -> None:
-    """Raise UsageError if there is something at `path`."""
+    """Raise UsageError if anything exists at `path`."""
     if os.path.lexists(path):
-        hint = "name another file, or add --force to replace it" if os.path.isfile(path) else "name a file"  # noqa: PTH113
-        raise UsageError.of("file-exists", f"{os.fspath(path)} exists already.", hint=hint)
+        hint = "use another file, or add --force to replace it" if os.path.isfile(path) else "pass a filename"  # noqa: PTH113
+        raise UsageError.of("file-exists", f"{os.fspath(path)} already exists.", hint=hint)
 
 
 def write(path: str | os.PathLike[str], text: str, *, replace: bool) -> None:
-    """Write a new file, whole or not at all; only `replace` allows it to replace an existing one.
+    """Write a file completely or not at all. An existing file is replaced only with `replace`.
 
-    Links are followed then, and the permissions are kept. Raises UsageError if it cannot be written.
+    Replacing a file follows symlinks and preserves its permissions. Raises UsageError if the write fails.
     """
     file = os.fspath(path)
     if replace and os.path.exists(file) and not os.path.isfile(file):  # noqa: PTH110, PTH113
@@ -76,12 +76,12 @@ def write(path: str | os.PathLike[str], text: str, *, replace: bool) -> None:
         refuse_existing(file)
         raise
     except (OSError, ValueError) as error:
-        message, hint = f"cannot write {file}: {system_reason(error)}.", "name a file in another folder"
+        message, hint = f"cannot write {file}: {system_reason(error)}.", "choose a file in another directory"
         raise UsageError.of("file-unwritable", message, hint=hint) from None
 
 
 def label(path: str | os.PathLike[str]) -> str:
-    """Return the name of the topology file at `path` in messages."""
+    """Return the name that messages use for the topology file at `path`."""
     file = os.fspath(path)
     return "<stdin>" if file == STDIN else file
 
@@ -98,28 +98,30 @@ def _read_stdin() -> bytes:
 
 def _read(file: str) -> bytes:
     def opener(path: str, flags: int) -> int:
-        # O_NONBLOCK: opening a FIFO without a writer would wait.
+        # Without O_NONBLOCK, opening a FIFO that has no writer would block.
         return os.open(path, flags | os.O_NONBLOCK | os.O_NOCTTY)
 
     try:
         with open(file, "rb", opener=opener) as stream:
             if not stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
-                raise _unreadable(file, "it is not a regular file; save the topology to one, or pipe it to -")
+                raise _unreadable(
+                    file, "it is not a regular file; save the topology to a file, or pipe it to -"
+                )
             return stream.read(MAX_BYTES)
     except OSError as error:
         reason = _REASONS.get(error.errno or 0) or str(error.strerror)
         raise _unreadable(file, reason, _hint_to_find(file) if error.errno in _NO_FILE else None) from None
     except ValueError:
-        raise _unreadable(file, "its name has characters that no file name can have") from None
+        raise _unreadable(file, "its name contains characters that are not allowed in file names") from None
 
 
 def _hint_to_find(file: str) -> str:
-    """Return the next step where there is no such file; it may have the other ending."""
+    """Return the hint for a missing file, which may exist with the other YAML extension."""
     stem = file.removesuffix(".yaml").removesuffix(".yml")
     for path in (f"{stem}.yml", f"{stem}.yaml"):
-        if os.path.isfile(path):  # noqa: PTH113 - which raises for long names
+        if os.path.isfile(path):  # noqa: PTH113 - pathlib raises on long names
             return f"did you mean {path}?"
-    return "check the path; 'clusterboot init' writes a new file"
+    return "check the path, or create a new file with 'clusterboot init'"
 
 
 def _unreadable(file: str, reason: str, hint: str | None = None) -> TopologyError:
@@ -130,10 +132,10 @@ def _unreadable(file: str, reason: str, hint: str | None = None) -> TopologyErro
 def read_passwords(
     topology: Topology, typed: str | None = None, left: Callable[[], float | None] = lambda: None
 ) -> Mapping[str, Credential]:
-    """Return user name and password by node name; both None for a node without `auth`.
+    """Return the username and password by node name. Both are None for a node without `auth`.
 
-    `typed` is the password from the prompt, for all nodes without another source. Raises UsageError with all
-    that is not set or cannot be read, and OutOfTime when a file does not end while there are seconds `left`.
+    `typed` is the password from the prompt, used for all nodes that have no other source. Raises UsageError
+    with every password that is unset or unreadable, and OutOfTime if a read outlasts the seconds `left`.
     """
     auths = {node.name: node.auth or Auth() for node in topology.reached}
     credentials: dict[Auth, Credential] = {}
@@ -147,7 +149,7 @@ def read_passwords(
         raise UsageError(*dict.fromkeys(problems))
     tls = topology.tls or Tls()
     for path in filter(None, (tls.ca, tls.cert, tls.key)):
-        # `wire.tls` reads them in the event loop, which a file system that hangs would stop.
+        # `wire.tls` reads these files in the event loop, which a hanging file system would block.
         _in_time(left(), f"the file {path}", partial(_read_any, path))
     return {name: credentials[auth] for name, auth in auths.items()}
 
@@ -162,28 +164,28 @@ def security_warnings(topology: Topology, file: str | os.PathLike[str]) -> tuple
     for path in sorted(paths):
         with suppress(OSError):
             if path.stat().st_mode & (stat.S_IRGRP | stat.S_IROTH):
-                message = f"{path} holds a password and other users can read it."
+                message = f"{path} contains a password and is readable by other users."
                 hint = f"run 'chmod go-r {shlex.quote(str(path))}'"
                 warnings.append(warning("password-readable", message, hint=hint))
     if topology.tls is not None and not topology.tls.verify:
-        message = "certificates are not verified (tls.verify: false): an attacker on the network can "
+        message = "certificates are not verified (tls.verify: false), so an attacker on the network can "
         message += "read and change all traffic, including passwords."
         warnings.append(warning("tls-unverified", message, hint="set tls.ca instead"))
     return tuple(warnings)
 
 
 def _in_time(seconds: float | None, source: str, read: Callable[[], T]) -> T:
-    """Return what `read` returns; raises OutOfTime, which names the `source`, after `seconds`."""
+    """Return the result of `read`. After `seconds`, raise OutOfTime with a message that names `source`."""
     try:
         return within(seconds, read)
     except TimeoutError:
-        hint = "check what writes to it; --timeout sets a longer limit"
-        message = f"{source} was not read to its end within the time limit."
+        hint = "check the process that writes to it, or increase --timeout"
+        message = f"timed out while reading {source}."
         raise OutOfTime.of("out-of-time", message, hint=hint) from None
 
 
 def _read_any(path: Path) -> None:
-    """Read a file; `wire.tls` reports one that cannot be used."""
+    """Read a file and ignore errors, because `wire.tls` reports unusable files."""
     with suppress(OSError):
         if path.is_file():
             path.read_bytes()
@@ -193,7 +195,8 @@ def _read_password(path: Path) -> bytes:
     with path.open("rb") as stream:
         data = stream.read(_MAX_PASSWORD_BYTES)
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        # As PowerShell writes with >. A mark of UTF-8 stays: the server may have its password from this file.
+        # PowerShell's > writes UTF-16. A UTF-8 byte-order mark is kept, because the server may also get its
+        # password from this file.
         with suppress(UnicodeDecodeError):
             data = data.decode("utf-16").encode()
     return data.removesuffix(b"\n").removesuffix(b"\r")
@@ -206,19 +209,19 @@ def _password(auth: Auth, typed: str | None, left: Callable[[], float | None]) -
         name = auth.password_env
         data = os.environb.get(os.fsencode(name), b"")
         if not data and name != name.upper():
-            # Most likely the password itself, as of '--password-env $REDIS_PASSWORD': a log may keep this.
-            hint = "set it; or give the name of a variable, if this was the password itself"
-            raise _missing("the environment variable *** for a password is not set", hint)
-        source = f"the environment variable {name} for a password"
+            # Probably the password itself, as with '--password-env $REDIS_PASSWORD'. Keep it out of logs.
+            hint = "set the variable; if you passed the password itself, pass a variable name instead"
+            raise _missing("the password environment variable *** is not set", hint)
+        source = f"the password environment variable {name}"
         if not data:
-            hint = f"run 'export {name}=…', or name another source in the topology"
+            hint = f"run 'export {name}=…', or set another password source in the topology"
             raise _missing(f"{source} is not set", hint)
     elif auth.password_file is not None:
         source = f"the password file {auth.password_file}"
         try:
             data = _in_time(left(), source, partial(_read_password, auth.password_file))
         except OSError as error:
-            hint = "check password_file in the topology; it is relative to the topology's folder"
+            hint = "check password_file in the topology; the path is relative to the topology's directory"
             raise _missing(f"{source} cannot be read: {error.strerror}", hint) from None
         if not data:
             raise _missing(f"{source} is empty", "write the password to it")
@@ -226,8 +229,8 @@ def _password(auth: Auth, typed: str | None, left: Callable[[], float | None]) -
         return typed
     try:
         return data.decode()
-    except UnicodeDecodeError:  # which holds the password
-        raise _missing(f"{source} is not UTF-8 text", "write the password as UTF-8 text") from None
+    except UnicodeDecodeError:  # the exception contains the password
+        raise _missing(f"{source} is not UTF-8 text", "store the password as UTF-8 text") from None
 
 
 def _missing(message: str, hint: str) -> UsageError:
