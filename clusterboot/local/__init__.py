@@ -1,1 +1,1 @@
-"""Local servers: find a binary, start servers on loopback, keep them on record, stop exactly those."""
+"""Local servers: find a binary, start servers on loopback, record them, and stop only those servers."""

@@ -1,7 +1,7 @@
-"""Start and stop spawned clusters: the servers that 'up --spawn' starts, on record until 'down' stops them.
+"""Start and stop spawned clusters: the servers that 'up --spawn' starts and records, until 'down' stops them.
 
-The record is written before anything starts, and again with the pid of each process before it becomes a
-server (`launch`). So every server that runs is on record, even if clusterboot is killed.
+The record is written before anything starts, and again with each PID before that process becomes a server
+(see `launch`). As a result, every running server is on record, even if clusterboot is killed.
 """
 
 from __future__ import annotations
@@ -26,10 +26,11 @@ from clusterboot.topology import Topology
 
 
 class Spawned(NamedTuple):
-    """The nodes that `spawn` has started a server for, and that, such as "Valkey 9.1.2"; none if all had one.
+    """The result of `spawn`. `names` are the nodes that it started, and `server` is their version.
 
-    `loaded`: all local servers have the keys that were saved. `kept`: only a plain 'down' deletes their keys.
-    `warnings` are about running ones that differ from the topology.
+    `server` looks like "Valkey 9.1.2". Both are empty if all servers were already running. `loaded` means
+    that all local servers have their saved keys. `kept` means that only a plain 'down' deletes their keys.
+    `warnings` are about running servers that differ from the topology.
     """
 
     names: tuple[str, ...] = ()
@@ -47,17 +48,17 @@ def spawn(
     passwords: Mapping[str, str],
     check: Callable[[Sequence[Server], Sequence[str]], None] = lambda empty, restarted: None,
 ) -> Spawned:
-    """Start a local server for each loopback node that does not answer, and record them.
+    """Start and record a local server for each loopback node that does not answer.
 
-    `topology` was read from `file`; `passwords` are by node name. While other servers of the cluster run, one
-    that died restarts as the same node, from its folder. So do all of a cluster that is kept; otherwise all
-    start empty. `check` may refuse the servers that start empty, of which some are `restarted`. On any error,
-    whatever this call started is stopped, and removed if it was new; after a signal, what still runs is on
-    record.
+    `topology` was read from `file`, and `passwords` are by node name. If other servers in the cluster are
+    still running, or the cluster is kept, a stopped server restarts from its directory as the same node.
+    Otherwise all servers start empty. `check` receives the servers that will start empty and the names of
+    those among them that are `restarted`, and can refuse them. On any error, the servers that this call
+    started are stopped, and removed if they were new. After a signal, any that still run remain on record.
 
-    Raises UsageError for what cannot be spawned or when there is no server; NodeFailed when a port is taken,
-    a server dies, or an earlier spawned one does not answer; OutOfTime after `timeout` seconds; Refused for
-    servers of another machine, and as in `clusterboot.disk.records.locked`.
+    Raises UsageError if a node cannot be spawned or there is no server binary. Raises NodeFailed if a port is
+    taken, a server dies, or a previously spawned server does not answer. Raises OutOfTime after `timeout`
+    seconds. Raises Refused for another machine's servers, and as `clusterboot.disk.records.locked` does.
     """
     end = time.monotonic() + timeout
     spawned.sweep()
@@ -96,13 +97,13 @@ def spawn(
 
 
 def _new_cluster(topology: Topology, file: Path) -> SpawnedCluster:
-    """Return a cluster of this machine that has no servers yet."""
+    """Return a cluster on this machine that has no servers yet."""
     name, path = ("stdin", file) if str(file) == STDIN else (file.stem, file.resolve())
     return SpawnedCluster(topology.name or name, path, spawned.machine(), process.boot(), ())
 
 
 def _in_use(key: str) -> SpawnedCluster | None:
-    """Return the cluster on record if it is in use; otherwise remove the folders that are left of it."""
+    """Return the recorded cluster if it is in use. Otherwise, remove its leftover directories."""
     cluster = spawned.read_cluster(key)
     spawned.check_machine(key, cluster)
     if cluster is not None and cluster.in_use:
@@ -112,9 +113,9 @@ def _in_use(key: str) -> SpawnedCluster | None:
 
 
 def _plan(servers: Sequence[Server], recorded: SpawnedCluster) -> dict[Server, Start]:
-    """Return the servers that have to start, and how.
+    """Return the servers to start, and how to start each of them.
 
-    Raises NodeFailed for servers that run but do not answer, and for keys that would not be loaded.
+    Raises NodeFailed if a server is running but does not answer, or if it would not load its keys.
     """
     running = {node.endpoint: node for node in recorded.nodes if node.running}
     plan = spawn_plan.plan_starts(servers, recorded, running)
@@ -122,8 +123,8 @@ def _plan(servers: Sequence[Server], recorded: SpawnedCluster) -> dict[Server, S
     for server in servers:
         if plan[server] == "running" and not answers(server):
             node = running[server.endpoint]
-            hint = f"resume it with 'kill -CONT {node.pid}' if it is stopped; or run '{DOWN}', "
-            hint += "which ends all servers of its cluster and deletes their keys"
+            hint = f"if it is suspended, resume it with 'kill -CONT {node.pid}'; or run '{DOWN}', "
+            hint += "which stops all servers in the cluster and deletes their keys"
             problems.append(shutdown.stuck(node, hint))
     if problems:
         raise NodeFailed(*problems)
@@ -134,7 +135,7 @@ def _plan(servers: Sequence[Server], recorded: SpawnedCluster) -> dict[Server, S
 def _start(
     plan: Mapping[Server, Start], binary: Binary, end: float, record: Record, cluster: SpawnedCluster
 ) -> None:
-    """Start the servers of a plan, each on record as part of `cluster` before it runs."""
+    """Start the servers in a plan, recording each server as part of `cluster` before it runs."""
     others = {node.endpoint: node for node in cluster.nodes}
     former = [others.pop(server.endpoint, None) for server in plan]
 
@@ -146,18 +147,18 @@ def _start(
         record.write(spawned.encode(cluster._replace(nodes=(*others.values(), *nodes))))
 
     for server, keys in plan.items():
-        # `decode` may read it after a crash, and must find the pid of the new server only.
+        # `decode` may read this file after a crash, and must only ever find the new server's PID in it.
         (server.folder / PIDFILE).unlink(missing_ok=True)
         spawn_plan.load_saved(binary, server, killed=keys != "saved")
-    # Until there are new processes, the record says which servers were killed.
+    # Until the new processes exist, the record must still show which servers were killed.
     write(node and node.process for node in former)
     start(binary, list(plan), timeout=end - time.monotonic(), record=write)
 
 
 def _undo(plan: Iterable[Server], record: Record, former: SpawnedCluster) -> None:
-    """Put back the `former` cluster on record, unless the servers of a plan run.
+    """Restore the record of the `former` cluster, unless the plan's servers are running.
 
-    They do if a signal came when all of them answered: then they stay, on record.
+    They are running if a signal arrived after all of them had answered. In that case they stay on record.
     """
     endpoints = {server.endpoint for server in plan}
     cluster = spawned.read_cluster(record.key)
@@ -173,14 +174,15 @@ def _undo(plan: Iterable[Server], record: Record, former: SpawnedCluster) -> Non
 def stop(
     key: str | None, *, wait: float, save: float | None = None
 ) -> tuple[tuple[str, ...], tuple[str, ...]] | None:
-    """Stop the spawned cluster with this key, and remove the folders of its servers and its record.
+    """Stop the spawned cluster with this key, and remove its data directories and its record.
 
-    With `save`, the servers write their keys to disk first, within that number of seconds. Then nothing is
-    removed, and `spawn` starts the servers again with these keys.
+    With `save`, the servers first get that many seconds to write their keys to disk. In that case nothing is
+    removed, and `spawn` restarts the servers with those keys.
 
-    Returns the names of the nodes whose servers it stopped, and of those that had ended before; None if there
-    is no such cluster. Waits up to `wait` seconds for another clusterboot that works on it. Raises NodeFailed
-    when a server does not end (it stays on record), Refused as in `records.locked` and `shutdown.in_order`.
+    Returns the names of the nodes that it stopped and of those that had already exited, or None if there is
+    no such cluster. Waits up to `wait` seconds if another clusterboot process is using the cluster. Raises
+    NodeFailed if a server does not stop (it stays on record), and Refused as `records.locked` and
+    `shutdown.in_order` do.
     """
     # Without a record, the lock would create the state folder.
     if key is None or records.read(key) is None:
@@ -206,15 +208,15 @@ def _end(running: Sequence[SpawnedNode]) -> None:
     problems = []
     for survivor in process.end(names):
         name = names[survivor]
-        message = f"{name}: its server (process {survivor.pid}) does not end."
-        hint = f"kill it yourself, then run '{DOWN}' again"
+        message = f"{name}: the server (process {survivor.pid}) did not stop."
+        hint = f"kill it manually, then run '{DOWN}' again"
         problems.append(node_problem("server-not-stopped", message, name, hint=hint))
     if problems:
         raise NodeFailed(*problems)
 
 
 def _save(record: Record, cluster: SpawnedCluster, running: Sequence[SpawnedNode], end: float) -> None:
-    """Stop servers with their keys on disk. Even if this fails, no later `spawn` removes these keys."""
+    """Stop the servers and save their keys. Even if this fails, a later `spawn` never deletes those keys."""
     groups = shutdown.in_order(running, ended=len(running) < len(cluster.nodes))
     record.write(spawned.encode(cluster._replace(kept=True)))
     try:

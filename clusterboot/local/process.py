@@ -1,6 +1,6 @@
-"""Processes that outlive the command that started them: identify and stop them.
+"""Identify and stop processes that outlive the command that started them.
 
-A pid is reused once its process is gone. Together with the start time and the boot it is unique.
+A PID can be reused once its process exits. It is unique only together with the start time and the boot ID.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _GRACE = 3.0
 
 
 class Process(NamedTuple):
-    """One process: its pid, its start time as the system writes it, the boot id, and its working folder."""
+    """A process: its PID, its start time in the system's format, the boot ID, and its working directory."""
 
     pid: int
     started: str
@@ -35,9 +35,9 @@ class Process(NamedTuple):
 
 @contextlib.contextmanager
 def uninterrupted() -> Iterator[None]:
-    """Defer signals that end a command to the end of the block, so that no child is lost; main thread only.
+    """Defer terminating signals until the block exits, so that no child is lost. Main thread only.
 
-    It uses handlers and not a signal mask, because children would inherit a mask.
+    This uses handlers instead of a signal mask, because child processes would inherit a mask.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -56,15 +56,15 @@ def uninterrupted() -> Iterator[None]:
 
 
 def identify(pid: int, folder: Path) -> Process | None:
-    """Return the process with this pid, or None if it is gone or a zombie; `runs` expects it in `folder`."""
+    """Return the process with this PID, or None if it is gone or a zombie. `runs` expects it in `folder`."""
     started = _started_linux(pid) if sys.platform == "linux" else _started_ps(pid)
     return None if started is None else Process(pid, started, boot(), folder)
 
 
 def runs(process: Process) -> bool:
-    """Return whether this very process still runs; on Linux, its working folder is checked too.
+    """Return whether this exact process is still running. On Linux, this also checks its working directory.
 
-    Containers that share a state folder can have the same boot id, but not the same pids.
+    Containers that share a state directory can have the same boot ID, but they do not share PIDs.
     """
     if not _exists(process):
         return False
@@ -74,7 +74,7 @@ def runs(process: Process) -> bool:
     try:
         return cwd.samefile(process.folder)
     except (FileNotFoundError, PermissionError):
-        # Its folder may have been removed. Of a process of another user nothing can be read.
+        # Its directory may have been removed. Nothing can be read about another user's process.
         with contextlib.suppress(OSError):
             return str(cwd.readlink()) == f"{process.folder} (deleted)"
         return False
@@ -85,9 +85,9 @@ def _exists(process: Process) -> bool:
 
 
 def end(processes: Collection[Process]) -> list[Process]:
-    """Stop processes that are still the same (see `runs`): SIGTERM, then SIGKILL; return what still runs.
+    """Stop the processes that still match (see `runs`) with SIGTERM, then SIGKILL. Return the survivors.
 
-    Each leads a group, which gets the signals too, because the server may be the child of a script.
+    The signals go to each process's whole group, because the server may be the child of a script.
     """
     for sent in (signal.SIGTERM, signal.SIGKILL):
         running = list(filter(runs, processes))
@@ -95,7 +95,7 @@ def end(processes: Collection[Process]) -> list[Process]:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 try:
                     os.killpg(process.pid, sent)
-                except ProcessLookupError:  # it was restarted by hand, in the group of a shell
+                except ProcessLookupError:  # it was restarted manually, in a shell's process group
                     os.kill(process.pid, sent)
         until = time.monotonic() + _GRACE
         while (running := list(filter(_exists, running))) and time.monotonic() < until:
@@ -105,7 +105,7 @@ def end(processes: Collection[Process]) -> list[Process]:
 
 @functools.cache
 def boot() -> str:
-    """Return the id of this boot of the machine."""
+    """Return the ID of this machine's current boot."""
     if sys.platform != "linux":
         return _output("sysctl", "-n", "kern.bootsessionuuid")
     with contextlib.suppress(OSError):
@@ -114,21 +114,21 @@ def boot() -> str:
 
 
 def _started_linux(pid: int) -> str | None:
-    """Return the start of a process in clock ticks since boot: field 22 of proc(5) /proc/PID/stat."""
+    """Return a process's start time in clock ticks since boot: field 22 of /proc/PID/stat, see proc(5)."""
     with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-        # The command, field 2, is in parentheses and may hold any character.
+        # The command, field 2, is in parentheses and may contain any character.
         fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
         return None if fields[0] in ("Z", "X") else fields[19]
     return None
 
 
 def _started_ps(pid: int) -> str | None:
-    """Return the start of a process as ps prints it, to the second."""
+    """Return a process's start time as ps prints it, to the second."""
     state, _, started = _output("ps", "-o", "state=,lstart=", "-p", str(pid)).partition(" ")
     return None if not started or state.startswith("Z") else started.strip()
 
 
 def _output(*command: str) -> str:
-    # A fixed language and time zone, because the output is compared with that of other runs.
+    # Use a fixed locale and time zone, because the output is compared across runs.
     env = {**os.environ, "LC_ALL": "C", "TZ": "UTC"}
     return subprocess.run(command, capture_output=True, text=True, env=env, check=False).stdout.strip()

@@ -1,6 +1,6 @@
-"""One local server: its files, its ports, and what it answers there.
+"""A single local server: its files, its ports, and simple queries to it.
 
-To ask it takes no client library, which would take longer to import than the server to start.
+The queries use plain sockets, because importing a client library takes longer than starting the server.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ _PASSWORDS = {"requirepass", "masterauth", "tls-key-file-pass", "tls-client-key-
 
 @dataclass(frozen=True, slots=True)
 class Server:
-    """One server to start. `host` is a loopback IP address; `bus_port` None means port + 10000.
+    """A server to start. `host` is a loopback IP address. A `bus_port` of None means port + 10000.
 
     `folder` is created if it does not exist. A server that finds a nodes.conf in it restarts as the same
-    node. `settings` override the defaults of its `configuration`.
+    node. `settings` override the defaults in `configuration`.
     """
 
     name: str
@@ -44,7 +44,7 @@ class Server:
 
     @property
     def endpoint(self) -> Endpoint:
-        """Where it listens for clients."""
+        """The address on which it listens for clients."""
         return Endpoint(self.host, self.port)
 
     @property
@@ -54,23 +54,23 @@ class Server:
 
     @property
     def keeps_data(self) -> bool:
-        """Whether it has its keys when it starts again: by default it writes none to disk."""
+        """Whether its keys survive a restart. By default, it writes nothing to disk."""
         settings = dict(self.settings)
         return settings.get("appendonly") == "yes" or settings.get("save", "").strip("\"' ") != ""
 
     def problem(self, code: str, message: str, *, hint: str, exit: Exit = Exit.NODE) -> Problem:  # noqa: A002
-        """Return a problem of this server; its message starts with the name."""
+        """Return a problem for this server, with the message prefixed by its name."""
         return Problem(code, f"{self.name}: {message}", node=self.name, hint=hint, exit=exit)
 
     @property
     def secrets(self) -> tuple[str, ...]:
-        """What must not be shown of the configuration file: passwords, as they are and quoted."""
+        """The parts of the config file that must never be shown: passwords, both plain and quoted."""
         given = [value for name, value in self.settings if name.lower() in _PASSWORDS and value]
         return (*given, *((self.password, _quote(self.password)) if self.password else ()))
 
     @property
     def configuration(self) -> dict[str, str]:
-        """What its configuration file says: no persistence, bound to its own loopback address."""
+        """The settings in its config file. By default it has no persistence and binds to its own address."""
         lines = {
             "bind": self.host,
             "save": "",
@@ -91,15 +91,15 @@ class Server:
 
 
 def _quote(value: str) -> str:
-    """Return `value` as one argument, with all but ASCII letters and digits as \\xHH."""
+    """Quote `value` as one argument, escaping everything except ASCII letters and digits as \\xHH."""
     letters = (chr(b) if chr(b).isalnum() and b < 128 else f"\\x{b:02x}" for b in value.encode())
     return f'"{"".join(letters)}"'
 
 
 def prepare(server: Server) -> None:
-    """Create the folder of a server and the configuration file in it."""
+    """Create a server's data directory and its config file."""
     server.folder.mkdir(mode=0o700, exist_ok=True)
-    # It is created again, so that its mode is 0600 before the password is in it.
+    # Recreate the file, so that its mode is 0600 before the password is written to it.
     (server.folder / CONFIG).unlink(missing_ok=True)
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
     with os.fdopen(os.open(server.folder / CONFIG, flags, 0o600), "w") as file:
@@ -108,25 +108,25 @@ def prepare(server: Server) -> None:
 
 
 def folder_name(host: str, port: int) -> str:
-    """Return the name of a server's folder; never a path that leads anywhere else."""
+    """Return the name of a server's data directory, which can never be a path to anywhere else."""
     return f"{re.sub('[^0-9A-Za-z.]', '_', host)}-{port}"
 
 
 def check_able(binary: Binary, servers: Sequence[Server]) -> None:
-    """Raise UsageError for settings that no file can hold, and for bus ports that `binary` cannot use."""
+    """Raise UsageError for settings that a config file cannot hold, and bus ports `binary` cannot use."""
     problems: list[Problem] = []
     for server in servers:
         for name, value in server.settings:
             if not (name + value).isprintable():
                 message = f"the setting {name!r} contains a line break or a control character."
-                hint = "correct servers.config or --set"
+                hint = "fix servers.config or --set"
                 problems.append(server.problem("setting-unusable", message, hint=hint, exit=Exit.USAGE))
     for server in servers if binary.is_redis_before(7) else ():
         if (bus_port := server.ports[1]) != server.port + BUS_OFFSET:
-            message = f"{binary.title} cannot use the bus port {bus_port}: before Redis 7.0 it is always the "
-            message += f"port + {BUS_OFFSET}."
+            message = f"{binary.title} cannot use bus port {bus_port}. Before Redis 7.0, the bus port is "
+            message += f"always the client port + {BUS_OFFSET}."
             usable = server.port + BUS_OFFSET <= _MAX_PORT
-            instead = "leave bus_port out" if usable else f"use a port up to {_MAX_PORT - BUS_OFFSET}"
+            instead = "remove bus_port" if usable else f"use a port up to {_MAX_PORT - BUS_OFFSET}"
             hint = f"{instead}, or use a newer server"
             problems.append(server.problem("bus-port-unsupported", message, hint=hint, exit=Exit.USAGE))
     if problems:
@@ -134,14 +134,14 @@ def check_able(binary: Binary, servers: Sequence[Server]) -> None:
 
 
 def check_ports(servers: Sequence[Server]) -> None:
-    """Raise NodeFailed with every port that `servers` cannot have; a server reports only the first."""
+    """Raise NodeFailed with every port that `servers` cannot bind. A server would report only the first."""
     problems: list[Problem] = []
     owners: dict[tuple[str, int], str] = {}
     for server in servers:
         for port, what in zip(server.ports, ("port", "bus port"), strict=True):
             own = f"the {what} of {server.name}"
             if (owner := owners.setdefault((server.host, port), own)) != own:
-                message, hint = f"its {what} {port} is also {owner}.", "give one of them other ports"
+                message, hint = f"its {what} {port} is also {owner}.", "give one of the nodes different ports"
                 problem = server.problem("port-twice", message, hint=hint, exit=Exit.USAGE)
             elif (error := bind_error(server.host, port)) is None:
                 continue
@@ -156,9 +156,9 @@ def check_ports(servers: Sequence[Server]) -> None:
 
 
 def bind_error(host: str, port: int) -> OSError | None:
-    """Return why a server cannot bind a port now, or None if it can."""
+    """Return the error that a server would get if it bound this port now, or None if it would succeed."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
-        # As the servers do: a port with connections in TIME-WAIT can be used.
+        # Servers set this too, so that they can use a port that has connections in TIME-WAIT.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((host, port))
@@ -168,20 +168,20 @@ def bind_error(host: str, port: int) -> OSError | None:
 
 
 def in_use(server: Server, port: int) -> Problem:
-    """Return the problem of a port of `server`, client or bus, that it cannot bind."""
+    """Return the problem for a client port or bus port that `server` cannot bind."""
     what = "bus port" if port == server.ports[1] else "port"
     message = f"its {what} {port} is in use on {server.host}."
-    hint = "stop what listens there, or choose another port"
+    hint = "stop the process that is listening on it, or choose another port"
     if not _listens(server.host, port):
-        # TIME-WAIT of a socket without SO_REUSEADDR, or the local end of an outgoing connection.
-        message = f"nothing listens on its {what} {port} of {server.host}, but the system still holds it for "
-        message += "a recent or an outgoing connection."
-        hint = "try again in a minute, or choose another port"
+        # A socket without SO_REUSEADDR is in TIME-WAIT, or this is the local end of an outgoing connection.
+        message = f"nothing is listening on its {what} {port} on {server.host}, but the system is still "
+        message += "holding the port for a recent or outgoing connection."
+        hint = "retry in a minute, or choose another port"
     return server.problem("port-in-use", message, hint=hint)._replace(kind=Kind.PORT_TAKEN)
 
 
 def unsaved(name: str, why: str, hint: str) -> Problem:
-    """Return the problem that the server of a node has keys which are not on disk."""
+    """Return the problem for a server that has keys that are not on disk."""
     message = f"{name} has not saved its keys: {why.rstrip('.')}."
     return node_problem("keys-not-saved", message, name, hint=hint)
 
@@ -190,12 +190,12 @@ def _listens(host: str, port: int) -> bool:
     try:
         socket.create_connection((host, port), 1.0).close()
     except OSError as error:
-        return not isinstance(error, ConnectionRefusedError)  # one whose queue is full does not answer
+        return not isinstance(error, ConnectionRefusedError)  # a listener with a full queue does not answer
     return True
 
 
 def answers(server: Server) -> bool:
-    """Return whether this server answers, if only with an error; raises NodeFailed if another one does."""
+    """Return whether this server answers, even with an error. Raises NodeFailed if another server does."""
     reply = ""
     with suppress(OSError):
         reply = read_reply(send(server.endpoint, server.folder, "INFO server", 1.0))
@@ -205,16 +205,16 @@ def answers(server: Server) -> bool:
 
 
 def is_of(folder: Path, info: str) -> bool:
-    """Return whether a reply to INFO comes from the server of a folder: it names its configuration file."""
+    """Return whether an INFO reply comes from the server in `folder`, judging by its config file path."""
     return f"config_file:{os.path.realpath(folder / CONFIG)}" in info.splitlines()
 
 
 def send(endpoint: Endpoint, folder: Path, command: str, timeout: float) -> socket.socket:
-    """Send a command to the server of a folder, after the password with which it was started."""
+    """Send a command to the server in `folder`, after logging in with the password it was started with."""
     with suppress(OSError):
         config = (folder / CONFIG).read_text(errors="surrogateescape")
         if password := re.search("^requirepass (.*)$", config, re.MULTILINE):
-            # Inline commands are quoted as configuration files are (sdssplitargs in sds.c).
+            # Inline commands use the same quoting as config files (sdssplitargs in sds.c).
             command = f"AUTH {password[1]}\r\n{command}"
     connection = socket.create_connection(endpoint, timeout)
     connection.sendall(f"{command}\r\n".encode(errors="surrogateescape"))
@@ -222,10 +222,10 @@ def send(endpoint: Endpoint, folder: Path, command: str, timeout: float) -> sock
 
 
 def read_reply(connection: socket.socket) -> str:
-    """Return the text that a server answers, an error that begins with "-", or nothing if none comes."""
+    """Return the server's text reply, an error that starts with "-", or "" if there is no reply."""
     with suppress(OSError, ValueError), connection, connection.makefile("rb") as replies:
         for line in replies:
-            # Another server on the port may have no password; it answers the command all the same.
+            # A different server on this port may have no password, but it still answers the command.
             if line.startswith(b"-") and not line.startswith(b"-ERR AUTH"):
                 return line.decode(errors="replace").strip()
             if line.startswith(b"$"):
@@ -234,7 +234,7 @@ def read_reply(connection: socket.socket) -> str:
 
 
 def any_server_answers(host: str, port: int) -> bool:
-    """Return whether a Redis or Valkey server answers at an address, if only with an error such as NOAUTH."""
+    """Return whether a Redis or Valkey server answers at an address, even with an error such as NOAUTH."""
     with suppress(OSError), socket.create_connection((host, port), 1.0) as connection:
         connection.sendall(b"PING\r\n")
         return connection.recv(1) in (b"+", b"-")

@@ -1,4 +1,4 @@
-"""The local servers of a topology: their settings, the keys they load, and which running ones differ."""
+"""Plan a topology's local servers: their settings, the keys they load, and how running servers differ."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from clusterboot.local.spawned import SpawnedCluster, SpawnedNode
 from clusterboot.topology import Node, Topology
 from clusterboot.wording import agree, count, shortened
 
-# How a server starts that did not answer: as a "new" node, or as the same node from its folder. That one is
-# "empty", or has the keys that it had "written" to disk when it was killed, or those that 'down --keep-data'
-# has "saved". A "running" one does not start: another clusterboot has just done that.
+# How to start a server that did not answer. It is either a "new" node, or the same node restarted from its
+# directory. A restarted node is "empty", has the keys it had "written" to disk before it was killed, or has
+# the keys that 'down --keep-data' "saved". "running" means that another clusterboot has just started it.
 Start = Literal["running", "new", "empty", "written", "saved"]
 
-# Where servers keep their keys, unless their settings say something else.
+# Where servers store their keys by default.
 _FILES = {
     "appendonly": "no",
     "dbfilename": "dump.rdb",
@@ -33,17 +33,17 @@ _FILES = {
 
 
 def check_spawnable(topology: Topology, nodes: Sequence[Node], passwords: Mapping[str, str]) -> None:
-    """Raise UsageError with everything that keeps `nodes` from being spawned."""
+    """Raise UsageError with every reason why `nodes` cannot be spawned."""
     problems: list[Problem] = []
 
     def refuse(message: str, hint: str, node: str | None = None) -> None:
         problems.append(Problem("spawn-unsupported", message, node, hint=hint, exit=Exit.USAGE))
 
     if topology.tls is not None:
-        hint = "start them yourself, or remove tls from the topology"
+        hint = "start the servers yourself, or remove tls from the topology"
         refuse("servers with TLS cannot be spawned yet.", hint)
     if len({passwords.get(node.name) for node in nodes}) > 1:
-        hint = "use one auth for all of them, or start them yourself"
+        hint = "use the same auth for all nodes, or start the servers yourself"
         refuse("servers with different passwords cannot be spawned yet.", hint)
     for node in nodes:
         if node.auth is not None and node.auth.username not in (None, "default"):
@@ -56,21 +56,21 @@ def check_spawnable(topology: Topology, nodes: Sequence[Node], passwords: Mappin
 def server_for(
     topology: Topology, node: Node, root: Path, password: str | None, optional: Container[str]
 ) -> Server:
-    """Return the server for one of `spawned.local_nodes`, with those of the defaults that are `optional`."""
+    """Return the server for a node from `spawned.local_nodes`, with the defaults listed in `optional`."""
     defaults = {
-        # Otherwise the other nodes use the source address of its packets: 127.0.0.1 for all of 127.0.0.0/8,
-        # and one of the wrong family where some nodes use IPv6.
+        # Otherwise the other nodes use the source address of its packets. That is 127.0.0.1 for all of
+        # 127.0.0.0/8, and has the wrong address family if some nodes use IPv6.
         "cluster-announce-ip": node.host,
-        # CI runners find leftover processes of a job by their environment, which the title would overwrite
-        # (spt_init in setproctitle.c).
+        # CI runners find a job's leftover processes by their environment, which the process title would
+        # overwrite (spt_init in setproctitle.c).
         "set-proc-title": "no",
-        # No version gets it at first: `launch.with_open_bus` adds it for a server that asks for it.
+        # No version gets this initially. `launch.with_open_bus` adds it if a server asks for it.
         BUS_MODE: "no",
     }
     settings = {name: value for name, value in defaults.items() if name in optional}
     settings |= topology.servers.config
     if log := settings.get("appendonly"):
-        settings["appendonly"] = log.strip("\"'").lower()  # as servers read it
+        settings["appendonly"] = log.strip("\"'").lower()  # normalized the way servers read it
     if own := node.announce:
         announced = {"ip": own.host, "port": own.port, "bus-port": own.bus_port}
         settings |= {f"cluster-announce-{key}": str(value) for key, value in announced.items() if value}
@@ -81,9 +81,9 @@ def server_for(
 def plan_starts(
     servers: Iterable[Server], cluster: SpawnedCluster, running: Container[Endpoint]
 ) -> dict[Server, Start]:
-    """Return how servers that did not answer start, by the record of their cluster. Pure.
+    """Decide how to start each server that did not answer, based on the cluster's record. Pure.
 
-    `running` are the addresses of those that run now.
+    `running` has the addresses of the servers that are currently running.
     """
     nodes = {node.endpoint: node for node in cluster.nodes}
 
@@ -105,7 +105,7 @@ def differences(
 ) -> tuple[Problem, ...]:
     """Return a warning for each way in which the running servers of `nodes` differ from the topology.
 
-    The `recorded` ones keep what they were started with. `passwords` are by node name.
+    The `recorded` servers keep the settings that they were started with. `passwords` are by node name.
     """
     running = {server.endpoint: server for server in recorded if server.running}
     path = command = topology.servers.command
@@ -116,14 +116,14 @@ def differences(
         if (server := running.get(Endpoint(node.host, node.port))) is None:
             continue
         if path is not None and server.binary not in ("", path):
-            names_by_difference[f"{server.binary}, and servers.command is {command} now"].append(node.name)
+            names_by_difference[f"{server.binary}, but servers.command is now {command}"].append(node.name)
         with suppress(OSError):
             old = _read_settings(server.folder)
             new = _settings(server_for(topology, node, server.folder.parent, passwords.get(node.name), old))
             if settings := sorted({name for name, _ in old.items() ^ new.items()}):
-                what = f"with other settings than the topology has now ({shortened(settings)})"
+                what = f"with settings that differ from the topology ({shortened(settings)})"
                 names_by_difference[what].append(node.name)
-    hint = f"run '{DOWN} --keep-data', then '{UP} --spawn': they start with their keys"
+    hint = f"run '{DOWN} --keep-data', then '{UP} --spawn' to restart without losing keys"
     warnings = []
     for what, names in names_by_difference.items():
         message = f"{count(len(names), 'spawned server')} {agree('runs', names)} {what}: {shortened(names)}."
@@ -133,36 +133,36 @@ def differences(
 
 
 def _read_settings(folder: Path) -> dict[str, str]:
-    """Return the settings with which the server of a folder was started, without quotes."""
+    """Return the settings that the server in `folder` was started with, without quotes."""
     lines = (line.partition(" ") for line in (folder / CONFIG).read_text().splitlines())
     return {name: value.strip("\"'") for name, _, value in lines}
 
 
 def _settings(server: Server) -> dict[str, str]:
-    """Return the settings that a server is to have, without quotes."""
+    """Return the settings that a server should have, without quotes."""
     return {name: value.strip("\"'") for name, value in server.configuration.items()}
 
 
 def check_logs(servers: Iterable[Server]) -> None:
-    """Raise NodeFailed for killed servers that are to start without the file that has their keys."""
-    hint = "set appendonly to yes in servers.config again, and run this again; without it they start with "
-    hint += f"their keys after '{DOWN} --keep-data'"
+    """Raise NodeFailed for killed servers that would start without loading the file that has their keys."""
+    hint = "set appendonly back to yes in servers.config, then rerun this command; to turn it off without "
+    hint += f"losing keys, run '{DOWN} --keep-data' after that"
     problems = []
     for server in servers:
         with suppress(FileNotFoundError):
             old = _read_settings(server.folder)
             if old.get("appendonly") == "yes" != _settings(server)["appendonly"]:
-                why = "it was killed, and has them only in its append-only file"
+                why = "it was killed, and they exist only in its append-only file"
                 problems.append(unsaved(server.name, why, hint))
     if problems:
         raise NodeFailed(*problems)
 
 
 def load_saved(binary: Binary, server: Server, *, killed: bool) -> None:
-    """Let a server load the keys that it has saved, whatever its version and its files are now.
+    """Make a server load its saved keys, even if its version or its file settings have changed.
 
-    With appendonly it loads only its append-only file, which may be missing or old. If the server was killed,
-    its last keys may be in there. The file with the saved keys stays, in case the server does not start.
+    With appendonly, a server loads only its append-only file, which may be missing or stale. If the server
+    was killed, that file may have its latest keys. The saved file is kept, in case the server fails to start.
     """
     with suppress(FileNotFoundError):
         old = _FILES | _read_settings(server.folder)

@@ -1,6 +1,6 @@
-"""The spawned clusters on record: which servers, for which topology file, in which folders.
+"""The records of spawned clusters: their servers, their topology file, and their directories.
 
-A record has the process of each server; whether it still runs is looked up each time.
+A record identifies each server's process. Whether that process is still running is checked on every use.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from clusterboot.local import process
 from clusterboot.local.server import LOG, PIDFILE, folder_name
 from clusterboot.topology.model import Node
 
-_READ_SECONDS = 1.0  # for another topology file
-# What a record has of the cluster, and of each node beside its process.
+_READ_SECONDS = 1.0  # timeout for reading another topology file
+# The fields that a record stores for the cluster, and for each node in addition to its process.
 _CLUSTER_FIELDS = ("name", "file", "machine", "boot")
 _NODE_FIELDS = {"name": str, "host": str, "port": int, "binary": str, "version": str}
 
 
 class SpawnedNode(NamedTuple):
-    """One server on record. `process` may have ended: see `running`.
+    """A recorded server. Its `process` may have exited (see `running`).
 
-    It is None if the server has not been started since its folder was made, or since its keys were saved.
-    `binary` and `version` are empty if they are not known.
+    `process` is None if the server has not been started since its directory was created or its keys were
+    saved. `binary` and `version` are empty if they are unknown.
     """
 
     name: str
@@ -44,12 +44,12 @@ class SpawnedNode(NamedTuple):
 
     @property
     def endpoint(self) -> Endpoint:
-        """Where it listens."""
+        """The address on which it listens."""
         return Endpoint(self.host, self.port)
 
     @property
     def pid(self) -> int | None:
-        """The process id on record."""
+        """The recorded process ID."""
         return self.process and self.process.pid
 
     @property
@@ -59,15 +59,15 @@ class SpawnedNode(NamedTuple):
 
     @property
     def running(self) -> bool:
-        """Whether this very server still runs; another process with its pid does not count."""
+        """Whether this exact server is still running. Another process with the same PID does not count."""
         return self.process is not None and process.runs(self.process)
 
 
 class SpawnedCluster(NamedTuple):
     """All servers that were spawned for one topology file.
 
-    With `kept`, only a plain 'down' deletes their folders: 'down --keep-data' has stopped them once, or their
-    settings let them write to disk.
+    If `kept` is set, only a plain 'down' deletes their directories. It is set once 'down --keep-data' has
+    stopped them, or if their settings make them write to disk.
     """
 
     name: str
@@ -79,12 +79,12 @@ class SpawnedCluster(NamedTuple):
 
     @property
     def in_use(self) -> bool:
-        """Whether it runs or is kept; of others only folders are left, from a crash or a reboot."""
+        """Whether it is running or kept. Otherwise, only directories remain after a crash or a reboot."""
         return self.kept or any(node.running for node in self.nodes)
 
     @property
     def logs(self) -> str:
-        """A shell pattern for the logs of all its servers; their full paths are too long for a line."""
+        """A shell pattern that matches its servers' logs, whose full paths are too long for one line."""
         if not self.nodes:
             return ""
         folder, home = self.nodes[0].folder.parent, Path(os.path.expanduser("~"))  # noqa: PTH111 - never raises
@@ -97,7 +97,7 @@ class SpawnedCluster(NamedTuple):
 
 
 def spawned_clusters() -> tuple[tuple[SpawnedCluster, ...], tuple[Problem, ...]]:
-    """Return all spawned clusters in order of their names, and a problem for each unreadable record."""
+    """Return all spawned clusters sorted by name, and a problem for each unreadable record."""
     clusters, problems = _readable()
     return tuple(sorted(clusters.values(), key=lambda cluster: (cluster.name, cluster.file))), problems
 
@@ -120,10 +120,10 @@ def local_nodes(nodes: Iterable[Node]) -> list[Node]:
 
 
 def key_of(file: Path, nodes: Iterable[Node]) -> str:
-    """Return the key of the cluster that was spawned for a topology file, or of one that will be.
+    """Return the key of the cluster that was or will be spawned for a topology file.
 
-    It is the real path of the file. It stays when the file is moved; another file at that path, which lists
-    none of its servers, gets a key with its own addresses, as a topology from stdin does.
+    The key is the file's real path, and it does not change if the file is moved. If a new file at that path
+    lists none of the cluster's servers, its key also includes its addresses, as for a topology from stdin.
     """
     nodes = tuple(nodes)
     path = STDIN if str(file) == STDIN else str(file.resolve())
@@ -140,13 +140,13 @@ def key_of(file: Path, nodes: Iterable[Node]) -> str:
 
 
 def _lists(nodes: Iterable[Node], cluster: SpawnedCluster) -> set[Endpoint]:
-    """Return the servers of a cluster that are among the nodes of a topology."""
+    """Return the cluster's servers that are listed in `nodes`."""
     listed = {(node.host, node.port) for node in local_nodes(nodes)}
     return {node.endpoint for node in cluster.nodes} & listed
 
 
 def _has_moved(cluster: SpawnedCluster, nodes: Iterable[Node]) -> bool:
-    """Return whether a topology lists a whole cluster, and the file at the old path none of its servers."""
+    """Return whether `nodes` lists the whole cluster, and the file at its old path lists none of it."""
     with suppress(ClusterbootError):
         if len(_lists(nodes, cluster)) == len(cluster.nodes):
             return not (cluster.file.exists() and _lists(read(cluster.file, _READ_SECONDS).reached, cluster))
@@ -154,35 +154,37 @@ def _has_moved(cluster: SpawnedCluster, nodes: Iterable[Node]) -> bool:
 
 
 def key_named(name: str) -> str | None:
-    """Return the key of the cluster with this name or file, or None; UsageError if several have the name."""
+    """Return the key of the cluster with this name or file, or None. Raises UsageError if it is ambiguous."""
     path = Path(name).absolute()
     clusters = _readable()[0]
     keys = [key for key, cluster in clusters.items() if cluster.name == name or cluster.file == path]
     if len(keys) > 1:
         files = ", ".join(str(clusters[key].file) for key in keys)
         message = f"{len(keys)} spawned clusters are named {name}: {files}."
-        hint = "give the topology file of the cluster that you mean"
+        hint = "pass the topology file of the cluster that you mean"
         raise UsageError.of("name-ambiguous", message, hint=hint)
     return keys[0] if keys else None
 
 
 def check_machine(key: str, cluster: SpawnedCluster | None) -> None:
-    """Raise Refused for servers of another machine, which shares the state folder but not its pids."""
+    """Raise Refused if the servers are on another machine, which shares the state directory but not PIDs."""
     if cluster is None or cluster.boot == process.boot() or cluster.machine == machine():
         return
     message = f"the servers of {cluster.file} were spawned on another machine, {cluster.machine}."
-    hint = f"run this there; if {cluster.machine} is gone, remove {records.path(key)}"
+    hint = (
+        f"run this command on that machine; if {cluster.machine} no longer exists, remove {records.path(key)}"
+    )
     raise Refused.of("spawned-elsewhere", message, hint=hint)
 
 
 def read_cluster(key: str) -> SpawnedCluster | None:
-    """Return the spawned cluster with this key, or None; raises Refused when its record is corrupt."""
+    """Return the spawned cluster with this key, or None. Raises Refused if its record is corrupt."""
     data = records.read(key)
     return None if data is None else decode(key, data)
 
 
 def sweep() -> None:
-    """Remove what was spawned on this machine before its last boot, unless it is kept: none of it can run."""
+    """Remove clusters spawned before this machine's last boot, unless they are kept. None can be running."""
     for key, cluster in _readable()[0].items():
         if cluster.kept or cluster.machine != machine() or cluster.boot == process.boot():
             continue
@@ -194,7 +196,7 @@ def sweep() -> None:
 
 
 def remove(key: str) -> None:
-    """Remove the folders of all servers of a cluster."""
+    """Remove the data directories of all servers in a cluster."""
     shutil.rmtree(records.make_servers_folder(key), ignore_errors=True)
 
 
@@ -215,9 +217,9 @@ def encode(cluster: SpawnedCluster) -> dict[str, Any]:
 
 
 def decode(key: str, data: dict[str, Any]) -> SpawnedCluster:
-    """Return the cluster of a record. Raises Refused when it is corrupt.
+    """Return the cluster that a record describes. Raises Refused if the record is corrupt.
 
-    Folders are computed, not read, so that no record can name a folder outside of the state folder.
+    Directories are computed rather than read, so that no record can point outside the state directory.
     """
     root = records.servers_folder(key)
     try:
@@ -230,14 +232,14 @@ def decode(key: str, data: dict[str, Any]) -> SpawnedCluster:
             if node["pid"] is not None:
                 server = process.Process(_typed(node, "pid", int), _typed(node, "started", str), boot, folder)
             if not (server and process.runs(server)) and (restarted := _from_pidfile(folder, node["pid"])):
-                # It may have been restarted as another version.
+                # It may have been restarted with a different version.
                 fields |= {"binary": "", "version": ""} if server else {}
                 server = restarted
             nodes.append(SpawnedNode(**fields, folder=folder, process=server))
     except (KeyError, TypeError) as error:
-        why = f"{error.args[0]!r} is missing or has a wrong value"
+        why = f"{error.args[0]!r} is missing or has an invalid value"
         raise records.corrupt(records.path(key), why) from None
-    # Earlier versions kept nothing.
+    # Records from earlier versions have no "kept" field.
     return SpawnedCluster(name, Path(file), machine, boot, tuple(nodes), data.get("kept") is True)
 
 
@@ -249,9 +251,9 @@ def _typed(data: Any, name: str, kind: type) -> Any:
 
 
 def _from_pidfile(folder: Path, ended: int | None) -> process.Process | None:
-    """Return a server whose pid is not on record: it was restarted by hand, or an early version was killed.
+    """Find a server whose PID is not on record, after a manual restart or a killed run of an early version.
 
-    The pid that has `ended` may be that of any process now.
+    The PID `ended` is ignored, because it may have been reused by any other process.
     """
     try:
         pid = int((folder / PIDFILE).read_text())
