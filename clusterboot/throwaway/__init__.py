@@ -1,1 +1,1 @@
-"""Throwaway clusters: servers on free ports, one cluster, and nothing left of them when the command ends."""
+"""Throwaway clusters, which run on free ports and leave nothing behind when the command exits."""

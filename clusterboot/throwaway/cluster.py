@@ -1,16 +1,16 @@
-"""A throwaway cluster: servers on free ports under a guardian, which ends them with this process.
+"""A throwaway cluster: servers on free ports, under a guardian that stops them when this process exits.
 
     with Throwaway(topology, binary, settings) as cluster:    # the servers are starting
         cluster.wait(timeout=60)                              # they answer
-        await cluster.form(timeout=60)                        # they are a cluster, and it is Ready
+        await cluster.form(timeout=60)                        # they form a cluster that is Ready
         print(cluster.url)
 
-Servers start before the slow imports: a node reports cluster_state:fail for its first two seconds
-(CLUSTER_WRITABLE_DELAY), which pass during the imports.
+The servers start before the slow imports. A node reports cluster_state:fail for its first two seconds
+(CLUSTER_WRITABLE_DELAY), and the imports overlap with that delay.
 
-Its shape is a number of primaries and replicas, or the nodes of a topology file. A file gives names, roles,
-slots, replicas, zones and `servers`, placed as 'clusterboot plan' shows. Free loopback ports replace its
-addresses; `bus_port`, `announce`, `auth` and `tls` are dropped with them.
+The cluster's shape comes from a number of primaries and replicas, or from a topology file. A file provides
+names, roles, slots, replicas, zones and `servers`, placed as 'clusterboot plan' shows. Its addresses are
+replaced with free loopback ports, and `bus_port`, `announce`, `auth` and `tls` are dropped.
 """
 
 from __future__ import annotations
@@ -39,29 +39,29 @@ if TYPE_CHECKING:
     from clusterboot.wire.traffic import OnExchange
 
 HOST = "127.0.0.1"
-# Client ports; each bus port is its port + 10000. Services use ports below 10000, outgoing connections those
-# from 32768 on.
+# Client ports. Each bus port is the client port + 10000. Services use ports below 10000, and outgoing
+# connections use ports from 32768 up.
 PORTS = range(10000, 22001)
-# Passwords would be needed by all clients; the servers listen only on loopback.
+# Not allowed, because every client would need the password. The servers listen only on loopback.
 _PASSWORDS = ("requirepass", "masterauth", "masteruser", "user", "aclfile")
-# Retries per server: a port can be taken between our check and the server's bind.
+# Retries per server, because a port can be taken between our check and the server's bind.
 _MAX_RETRIES = 5
 _POLL = 0.01
 
 
 def new_topology(primaries: int, replicas: int) -> Topology:
-    """Return a topology on placeholder ports, `replicas` per primary; UsageError if it makes no cluster."""
+    """Return a topology on placeholder ports with `replicas` per primary. Raises UsageError if invalid."""
     total = primaries * (1 + replicas)
     if primaries < 1 or replicas < 0 or total > MAX_NODES:
         shape = f"{count(primaries, 'primary', 'primaries')} with {count(replicas, 'replica')} each"
-        hint = "give at least one primary and no fewer than zero replicas"
-        raise usage_error(f"{shape} do not make 1 to {MAX_NODES} nodes.", hint)
+        hint = "use at least one primary, and zero or more replicas"
+        raise usage_error(f"cannot form a cluster of 1 to {MAX_NODES} nodes from {shape}.", hint)
     nodes = (Node(f"{HOST}:{port}", HOST, port) for port in PORTS[:total])
     return Topology(tuple(nodes), replicas=replicas)
 
 
 def on_ports(topology: Topology, ports: Sequence[int]) -> Topology:
-    """Return the placed topology on these ports, in order; a node named by its address is renamed with it."""
+    """Place the topology and move its nodes to `ports`, in order. Nodes named by address are renamed."""
     from clusterboot.plan.placement import place
 
     pairs = list(zip(topology.nodes, ports, strict=True))
@@ -79,9 +79,9 @@ def on_ports(topology: Topology, ports: Sequence[int]) -> Topology:
 
 
 def free_ports(count: int, taken: Collection[int] = ()) -> list[int]:
-    """Return `count` client ports that are free with their bus ports, not in `taken`; NodeFailed if too few.
+    """Return `count` free client ports that also have a free bus port and are not in `taken`.
 
-    They are random, so that runs at the same time rarely choose the same.
+    The ports are random, so that concurrent runs rarely collide. Raises NodeFailed if there are too few.
     """
     used = {*taken, *(port + BUS_OFFSET for port in taken)}
     free: list[int] = []
@@ -93,15 +93,15 @@ def free_ports(count: int, taken: Collection[int] = ()) -> list[int]:
         if len(free) == count:
             return free
     message = f"{HOST} has only {len(free)} of the {count} free ports needed in {PORTS[0]}-{PORTS[-1]}."
-    raise NodeFailed.of("no-free-ports", message, hint="stop what listens there, or run fewer nodes")
+    raise NodeFailed.of("no-free-ports", message, hint="free up ports in that range, or run fewer nodes")
 
 
 def server_settings(topology: Topology, given: Sequence[str]) -> tuple[tuple[str, str], ...]:
-    """Return the settings of a topology, overridden by "name=value" in `given`; UsageError if not allowed."""
+    """Return the topology's settings, overridden by "name=value" in `given`. Raises UsageError if invalid."""
     chosen = dict(topology.servers.config)
     problems: list[Problem] = []
 
-    def refuse(message: str, hint: str = "leave it out") -> None:
+    def refuse(message: str, hint: str = "remove this setting") -> None:
         problems.extend(usage_error(message, hint).problems)
 
     for text in given:
@@ -110,29 +110,29 @@ def server_settings(topology: Topology, given: Sequence[str]) -> tuple[tuple[str
         if equals and name:
             chosen[name] = value.strip()
         else:
-            refuse(f"--set takes NAME=VALUE, not {text!r}.", "use it as in --set maxmemory=64mb")
+            refuse(f"--set expects NAME=VALUE, not {text!r}.", "use a form such as --set maxmemory=64mb")
     for name in chosen:
         if name in OWN_SETTINGS:
-            refuse(f"{name} is set by clusterboot: {OWN_SETTINGS[name]}.")
+            refuse(f"{name} is set by clusterboot, because {OWN_SETTINGS[name]}.")
         elif name in _PASSWORDS:
-            refuse(f"the servers of a throwaway cluster have no password, so {name} cannot be set.")
+            refuse(f"{name} cannot be set, because the servers in a throwaway cluster have no password.")
     if problems:
         raise UsageError(*problems)
     return tuple(chosen.items())
 
 
-@dataclass(eq=False, repr=False)  # settings may have a pass phrase
+@dataclass(eq=False, repr=False)  # the settings may contain a passphrase
 class Throwaway:
-    """A throwaway cluster: a context manager that starts its servers and removes everything at the end.
+    """A context manager that starts a throwaway cluster's servers, and removes everything on exit.
 
-    Entering it raises UsageError for settings that cannot be used, NodeFailed if there are no free ports.
+    Entering it raises UsageError for unusable settings, and NodeFailed if there are no free ports.
     """
 
     topology: Topology  # its shape
     binary: Binary
-    settings: tuple[tuple[str, str], ...] = ()  # of all servers
+    settings: tuple[tuple[str, str], ...] = ()  # for all servers
     _: KW_ONLY
-    command: bool = False  # whether one is to run in it
+    command: bool = False  # whether a user's command will run against it
     result: UpResult | None = None
     _servers: list[Server] = field(default_factory=list)
 
@@ -154,19 +154,19 @@ class Throwaway:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        """`host:port` of every node, in the order of the topology."""
+        """`host:port` for every node, in topology order."""
         return tuple(f"{HOST}:{server.port}" for server in self._servers)
 
     @property
     def url(self) -> str:
-        """The URL of one node: the first primary once there is one."""
+        """The URL of the first primary, or of the first node until the cluster is formed."""
         rows = self.result.nodes if self.result is not None else ()
         first = next((row.address for row in rows if row.role == "primary"), self.addresses[0])
         return f"redis://{first}"
 
     @property
     def environment(self) -> Mapping[str, str]:
-        """The environment variables with the addresses of the cluster."""
+        """The environment variables that hold the cluster's addresses."""
         nodes = ",".join(self.addresses)
         return {
             "CLUSTERBOOT_NODES": nodes,
@@ -176,9 +176,9 @@ class Throwaway:
         }
 
     def wait(self, timeout: float) -> None:
-        """Wait until every server answers; a server whose port was taken starts again on another one.
+        """Wait until every server answers. A server whose port was taken is restarted on another port.
 
-        Raises NodeFailed when one dies, OutOfTime `timeout` seconds after the start.
+        Raises NodeFailed if a server dies, and OutOfTime `timeout` seconds after the servers were started.
         """
         retries = _MAX_RETRIES * len(self._servers)
         silent = list(range(len(self._servers)))
@@ -199,7 +199,7 @@ class Throwaway:
                 time.sleep(_POLL)
 
     def _answers(self, index: int) -> bool:
-        """Return whether a server answers; one that asks for a setting starts again with it."""
+        """Return whether a server answers. If it exited to ask for a setting, restart it with that one."""
         server = self._servers[index]
         if server.port not in self.keeper.ended:
             return answers(server)
@@ -209,9 +209,9 @@ class Throwaway:
         raise NodeFailed(exited(server, self.keeper.ended[server.port]))
 
     async def form(self, timeout: float, tap: OnExchange | None = None) -> UpResult:
-        """Form the cluster, after `wait`; return when it is Ready.
+        """Form the cluster and return once it is Ready. Call `wait` first.
 
-        `timeout` counts from the start of the servers; `tap` is told of each command. Raises as `up` does.
+        `timeout` counts from when the servers started. `tap` is called for each command. Raises as `up` does.
         """
         from clusterboot.bootstrap import Request, up
         from clusterboot.wire.client import Fleet
@@ -219,7 +219,7 @@ class Throwaway:
         topology = on_ports(self.topology, [server.port for server in self._servers])
         fleet = Fleet(topology, lambda node: (None, None), tap=tap)
         try:
-            # No helper: the guardian ends the servers, so nothing stays lowered.
+            # No helper process is needed. The guardian stops the servers, so no setting can stay lowered.
             self._deadline.seconds = timeout
             asked = Request(topology, fleet, lambda _: None, self._deadline, boost=topology.boost)
             self.result = await up(asked)
@@ -232,7 +232,7 @@ class Throwaway:
         folder.mkdir(parents=True, exist_ok=True)
         for node, server in zip(self.topology.nodes, self._servers, strict=True):
             named = node.name != node.address
-            # No name has a "+", and no CI artifact a ":".
+            # CI artifact names cannot contain ":", and node names never contain "+".
             name = node.name.replace(":", "+") if named else folder_name(server.host, server.port)
             with contextlib.suppress(FileNotFoundError):
                 shutil.copyfile(server.folder / LOG, folder / f"{name}.log")

@@ -1,6 +1,6 @@
-"""The cluster of the pytest fixture: a throwaway one, or the running one of a topology file.
+"""The cluster behind the pytest fixture: a throwaway cluster, or the running cluster of a topology file.
 
-At a running one, tests in several processes take turns: they would delete each other's keys.
+On a running cluster, tests in different processes take turns, so that they do not delete each other's keys.
 """
 
 from __future__ import annotations
@@ -28,12 +28,12 @@ if TYPE_CHECKING:
     from clusterboot.topology import Credential, Tls, Topology
 
 T = TypeVar("T")
-# Addresses of all nodes, the URL of one primary, more options for a client of redis-py, and the turns at a
-# running cluster.
+# The addresses of all nodes, the URL of one primary, extra options for a redis-py client, and the `Turns` for
+# a running cluster.
 ClusterAddress = tuple[tuple[str, ...], str, Mapping[str, Any], "Turns | None"]
 
 _LOOK_SECONDS = 20.0
-# After these seconds the user is told what a test waits for: another test may be paused in a debugger.
+# Seconds before the user is told what a test is waiting for. Another test may be paused in a debugger.
 _PATIENCE = 3.0
 
 
@@ -41,11 +41,11 @@ _PATIENCE = 3.0
 def cluster(
     primaries: str | None, replicas: str | None, server: str | None, topology: str | None
 ) -> Iterator[ClusterAddress]:
-    """Yield a Ready cluster: of a `topology` file or throwaway; or ClusterbootError."""
+    """Yield a Ready cluster, either from the `topology` file or a throwaway. Raises ClusterbootError."""
     if topology is not None:
         if primaries or replicas or server:
-            hint = "leave out primaries, replicas and server"
-            raise usage_error("the nodes of a topology are not started here.", hint)
+            hint = "remove the primaries, replicas and server options"
+            raise usage_error("with a topology, the fixture does not start any servers.", hint)
         running = _running(Path(topology))
         with running[-1]:
             yield running
@@ -62,7 +62,7 @@ def cluster(
 
 
 def _running(file: Path) -> tuple[tuple[str, ...], str, Mapping[str, Any], Turns]:
-    """Return the cluster of a topology. Raises ClusterbootError with every reason why it is not Ready."""
+    """Return a topology's running cluster. If it is not Ready, raise ClusterbootError with every reason."""
     from clusterboot.disk.topology_file import read, read_passwords
 
     topology = read(file)
@@ -70,12 +70,12 @@ def _running(file: Path) -> tuple[tuple[str, ...], str, Mapping[str, Any], Turns
     try:
         result, context = _in_a_thread(_look(topology, credentials))
     except TimeoutError:
-        message = f"the cluster has not answered within {_LOOK_SECONDS:g} s."
+        message = f"the cluster did not answer within {_LOOK_SECONDS:g} s."
         raise usage_error(message, f"run 'clusterboot status {file}'") from None
     if not result.ready:
         hint = f"run 'clusterboot status {shlex.quote(str(file))}' for the next step"
-        head = not_ready("not-ready", "the cluster of the topology is not Ready.", hint=hint)
-        # Their advice has commands to paste, which only the command line shows.
+        head = not_ready("not-ready", "the topology's cluster is not Ready.", hint=hint)
+        # Drop the reasons' hints. They include commands to paste, which only the command line shows.
         raise from_problems((head, *(reason.with_hint() for reason in result.verdict.reasons)))
     first = next(row.address for row in result.nodes if row.role == "primary")
     username, password = credentials[topology.nodes[0].name]
@@ -83,7 +83,7 @@ def _running(file: Path) -> tuple[tuple[str, ...], str, Mapping[str, Any], Turns
     if topology.tls is not None:
         options |= _tls(topology.tls, context)
     scheme = "redis" if topology.tls is None else "rediss"
-    # By id: other files and other runs may have other names for the same nodes.
+    # Identify the cluster by node ID, because other files and runs may use other names for the same nodes.
     turns = Turns(min(row.id for row in result.nodes if row.id))
     return tuple(node.address for node in topology.nodes), f"{scheme}://{first}", options, turns
 
@@ -103,11 +103,12 @@ async def _look(
 
 
 def _tls(tls: Tls, context: SSLContext | None) -> dict[str, Any]:
-    # redis-py verifies certificates only for the address, and its cluster client ignores the version. Since
-    # Python 3.13 its context also refuses what `up` accepts, such as a CA without keyUsage.
+    # redis-py verifies certificates only against the address, and its cluster client ignores the TLS version.
+    # Since Python 3.13, its context also rejects certificates that `up` accepts, such as a CA without
+    # keyUsage.
     options: dict[str, Any] = {"tls": (context, tls.server_name)}
     if tls.server_name is None and tls.min_version is None:
-        # For clients with other options for TLS, such as the certificate of another user.
+        # For clients that need different TLS options, such as another user's certificate.
         options["ssl_options"] = {
             "ssl": True,
             "ssl_ca_certs": str(tls.ca) if tls.ca else None,
@@ -120,7 +121,7 @@ def _tls(tls: Tls, context: SSLContext | None) -> dict[str, Any]:
 
 
 def _in_a_thread(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine in a new thread, because this one may already run an event loop."""
+    """Run a coroutine in a new thread, because the current thread may already be running an event loop."""
     return within(inf, partial(asyncio.run, work))
 
 
@@ -129,31 +130,31 @@ def _number(name: str, text: str) -> int:
         return int(text)
     except ValueError:
         message = f"redis-cluster-{name} must be a number, not {text!r}."
-        raise usage_error(message, "give a number such as 3") from None
+        raise usage_error(message, "use a number such as 3") from None
 
 
 class Turns:
-    """The turns of this process at one cluster. If the process is killed, the system ends its turn."""
+    """Lets this process take turns with others on one cluster. If it is killed, the system ends its turn."""
 
     def __init__(self, cluster_id: str) -> None:
-        """Open the files that all processes of this user lock: the cluster, and the queue for it."""
+        """Open the lock files that this user's processes share: one for the cluster, one for its queue."""
         flags = os.O_CREAT | os.O_RDWR | os.O_NOFOLLOW
         try:
             path = f"{tempfile.gettempdir()}/clusterboot-pytest-{os.getuid()}-{cluster_id}"
             self._cluster, self._queue = (os.open(path + end, flags, 0o600) for end in ("", "-next"))
         except OSError as error:
-            hint = "set TMPDIR to a folder of your own, for all tests of this cluster"
-            raise usage_error(f"tests cannot take turns at a running cluster: {error}.", hint) from None
+            hint = "set TMPDIR to a directory that you own, the same for all tests that use this cluster"
+            raise usage_error(f"tests cannot take turns on the running cluster: {error}.", hint) from None
         self._lock: int | None = None
 
     def begin(self, *, alone: bool, tell: Callable[[str], None] | None = None) -> None:
-        """Wait until this process may use the cluster, `alone` or with others; `tell` if that is long."""
+        """Wait until this process may use the cluster, `alone` or shared. Call `tell` if the wait is long."""
         lock = fcntl.LOCK_EX if alone else fcntl.LOCK_SH
         if self._lock in (lock, fcntl.LOCK_EX):
             return
-        self.end()  # the first one in the queue may wait for it
+        self.end()  # the first process in the queue may be waiting for our lock
         with _after_a_while(tell) if tell else nullcontext():
-            # Without a queue, one that wants to be alone would wait as long as others come and go.
+            # Without a queue, a steady stream of shared users could starve a process that needs to be alone.
             fcntl.flock(self._queue, fcntl.LOCK_EX)
             try:
                 fcntl.flock(self._cluster, lock)
@@ -162,7 +163,7 @@ class Turns:
                 fcntl.flock(self._queue, fcntl.LOCK_UN)
 
     def end(self) -> None:
-        """Let the others use the cluster."""
+        """Let other processes use the cluster."""
         fcntl.flock(self._cluster, fcntl.LOCK_UN)
         self._lock = None
 
@@ -170,14 +171,14 @@ class Turns:
         return self
 
     def __exit__(self, *exc: object) -> None:
-        """Close the files, which ends a turn too."""
+        """Close the files, which also ends the current turn."""
         os.close(self._cluster)
         os.close(self._queue)
 
 
 @contextmanager
 def _after_a_while(tell: Callable[[str], None]) -> Iterator[None]:
-    line = "waiting for a test of another pytest run, which uses the same cluster"
+    line = "waiting for a test in another pytest run that uses the same cluster"
     notice = threading.Timer(_PATIENCE, tell, [line])
     notice.daemon = True
     notice.start()

@@ -1,16 +1,16 @@
-"""The guardian of a throwaway cluster: a small process that ends it, however clusterboot itself ends.
+"""The guardian: a small process that shuts down a throwaway cluster, no matter how clusterboot exits.
 
-It is the parent of the servers and of the user's command, and adopts what the command leaves behind. When its
-socket (`keeper`) closes, because clusterboot has finished or was killed, it ends the command with its
-descendants, then the servers, and removes their folder. Its parent, a second process, does the same if the
-guardian is killed; if both are killed, the system ends the servers (Linux).
-It imports almost nothing (`-I -S`), because nothing of the cluster can start before it does.
+It is the parent of the servers and of the user's command, and adopts any processes that the command leaves
+behind. Its socket (see `guardian_client`) closes when clusterboot finishes or is killed. The guardian then
+stops the command and its descendants, stops the servers, and removes their directory. If the guardian is
+killed, its parent, a second process, does the same. If both are killed, Linux kills the servers.
+It imports almost nothing (`-I -S`), because no part of the cluster can start before it does.
 
-Lines on its socket, each with one number:      Lines that it writes back, each with two:
+Lines that it reads, each with one number:      Lines that it writes back, each with two:
     start PORT      start SERVER in FOLDER/PORT     started PORT PID
-    stop PORT       kill that server                ended PORT STATUS   (minus the signal that killed it)
-    command LENGTH  that number of bytes follows:   began PID GROUP
-                    see `Keeper.run`                failed ERRNO 0      it cannot be executed
+    stop PORT       kill that server                ended PORT STATUS   (negative: the signal that killed it)
+    command LENGTH  LENGTH bytes follow             began PID GROUP
+                    (see `Keeper.run`)              failed ERRNO 0      the command cannot be executed
     signal NUMBER   send it to the command          over PID STATUS     (as for servers)
 """
 
@@ -30,17 +30,17 @@ from clusterboot.throwaway import remains
 CONFIG, LOG = "server.conf", "log"
 # Seconds between SIGTERM and SIGKILL for the user's command when clusterboot is gone.
 GRACE = 1.0
-# Seconds for processes that the command leaves running to exit on their own, such as the end of a pipeline.
+# Seconds that the command's leftover processes, such as the end of a pipeline, get to exit on their own.
 LINGER = 0.5
-# These are for clusterboot; the guardian ends when its socket closes.
+# These signals are meant for clusterboot. The guardian exits when its socket closes.
 _IGNORED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGPIPE)
 _STREAMS = (0, 1, 2)
 
 
 def main(folder: str, server: str, control: int, inherited: Sequence[int]) -> None:
-    """Guard a throwaway cluster in a child process, and end the cluster if the child is killed.
+    """Run the guardian in a child process, and shut down the cluster if that child is killed.
 
-    `control` is the socket; `inherited` are further descriptors for the user's command, beside its streams.
+    `control` is the socket. `inherited` are descriptors for the user's command besides its standard streams.
     """
     for ignored in _IGNORED:
         signal.signal(ignored, signal.SIG_IGN)
@@ -60,7 +60,7 @@ def main(folder: str, server: str, control: int, inherited: Sequence[int]) -> No
     for number in (control, *streams, *inherited):
         os.close(number)
     os.chdir("/")
-    remains.sweep_folders(os.path.dirname(folder))  # noqa: PTH120 (pathlib would double the time to start)
+    remains.sweep_folders(os.path.dirname(folder))  # noqa: PTH120 (pathlib would double the startup time)
     _, status = os.waitpid(pid, 0)
     if status != 0:
         remains.Family(adopts).end(GRACE)
@@ -69,10 +69,10 @@ def main(folder: str, server: str, control: int, inherited: Sequence[int]) -> No
 
 
 class Guardian:
-    """The servers by port, and the user's command."""
+    """Manages the servers, by port, and the user's command."""
 
     def __init__(self, folder: str, server: str, control: int, handed: Sequence[int]) -> None:
-        """Take what `main` has; `handed` are the streams of the command, then its other descriptors."""
+        """`handed` has the command's standard streams, then its other descriptors. See also `main`."""
         self._folder = folder
         self._server = server
         self._control = control
@@ -87,11 +87,11 @@ class Guardian:
         self._ended_at = 0.0
 
     def guard(self) -> None:
-        """Follow the lines on the socket until it closes; then end everything and exit."""
+        """Execute the lines from the socket until it closes, then stop everything and exit."""
         signal.signal(signal.SIGCHLD, self._reap)
         try:
             for word, number in self._lines():
-                # A child must not be reaped before its pid is recorded.
+                # A child must not be reaped before its PID is recorded.
                 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD])
                 if word == "start":
                     self._start_server(number)
@@ -100,11 +100,11 @@ class Guardian:
                 elif word == "command":
                     self._start_command(number)
                 elif word == "signal" and self._command:
-                    # Not to the other members of a group that it does not lead.
+                    # Signal the whole process group only if the command leads it.
                     remains.send(os.killpg if self._leads else os.kill, self._command, number)
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
         finally:
-            # Also if a fork fails: clusterboot notices the closed socket.
+            # This also runs if a fork fails. clusterboot then notices the closed socket.
             self._end()
         os._exit(0)
 
@@ -137,7 +137,7 @@ class Guardian:
                     self._tell(f"ended {port} {code}")
 
     def _lines(self) -> Iterator[tuple[str, int]]:
-        # Reading fails if clusterboot was killed with lines unread.
+        # Reading fails if clusterboot was killed before it had read all of our lines.
         with suppress(OSError):
             for line in self._input:
                 word, number = line.decode().split()
@@ -150,7 +150,7 @@ class Guardian:
 
     def _start_server(self, port: int) -> None:
         if not self._servers:
-            # This lock ends with the process.
+            # This lock is released when the process exits.
             remains.lock_folder(self._folder)
         parent = os.getpid()
         pid = os.fork()
@@ -176,7 +176,7 @@ class Guardian:
     def _start_command(self, length: int) -> None:
         packed = self._input.read(length)
         if len(packed) < length:
-            return  # clusterboot was killed while it wrote the command.
+            return  # clusterboot was killed while it was sending the command.
         group, ignore, path, words, env = marshal.loads(packed)  # noqa: S302 (from our own parent)
         parent = os.getpid()
         failed, fail = os.pipe()
@@ -197,7 +197,8 @@ class Guardian:
                 os._exit(127)
         if group == 0:
             _lead(pid)
-        # In the command's session but not its group, this would count as a shell that can resume it (Ctrl-Z).
+        # Leave the command's session. A parent in the same session but another group would count as a shell
+        # that can resume the command after Ctrl-Z.
         os.setsid()
         os.close(fail)
         for number in self._handed:
@@ -215,23 +216,23 @@ class Guardian:
 
 
 class SocketReader(io.RawIOBase):
-    """The socket, for reading, while signals are handled.
+    """Reads from the socket, while making sure that signals are handled promptly.
 
-    A signal that comes just before a read() does not interrupt it: the end of a child would go unnoticed.
+    A signal that arrives just before a read() does not interrupt it, so a child's exit would go unnoticed.
     """
 
     def __init__(self, control: int) -> None:
-        """Have signals wake the one reader of this process."""
+        """Arrange for signals to wake this reader, which must be the only one in the process."""
         self._control = control
         self._woken, self._events = remains.wakened_by_signals()
         self._events.register(control, select.POLLIN)
 
     def readable(self) -> bool:
-        """Return True: `io.BufferedReader` asks."""
+        """Return True, as `io.BufferedReader` requires."""
         return True
 
     def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
-        """Wait for bytes, put them into `buffer` and return how many; 0 is the end."""
+        """Wait for data, read it into `buffer`, and return the number of bytes (0 at the end of input)."""
         while self._control not in dict(self._events.poll()):
             with suppress(BlockingIOError):
                 os.read(self._woken, 256)
@@ -239,7 +240,7 @@ class SocketReader(io.RawIOBase):
 
 
 def _reset_signals(ignore: Sequence[int], mask: Collection[int] = ()) -> None:
-    """Reset signal handling in a new process, before exec; it ignores only `ignore`."""
+    """Reset signal handling in a new process before exec, so that it ignores only the `ignore` signals."""
     # SIGPIPE and SIGXFSZ are ignored by Python.
     for number in (*_IGNORED, signal.SIGXFSZ, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCHLD):
         signal.signal(number, signal.SIG_IGN if number in ignore else signal.SIG_DFL)
@@ -247,5 +248,5 @@ def _reset_signals(ignore: Sequence[int], mask: Collection[int] = ()) -> None:
 
 
 def _lead(pid: int) -> None:
-    """Make a child the leader of a group. It does so too: whichever is first, the group exists in time."""
+    """Make a child a process group leader. The child does the same, so that the group exists in time."""
     remains.send(os.setpgid, pid, pid)

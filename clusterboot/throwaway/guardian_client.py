@@ -1,8 +1,9 @@
-"""Our end of the guardian's socket (`clusterboot.throwaway.guardian`), and the command that it runs.
+"""The client for the guardian (`clusterboot.throwaway.guardian`), which also runs the user's command.
 
-The command has our streams, and the signals that we get go on to it.
-With a terminal it is in our process group: Ctrl-C and Ctrl-Z reach it, and it can be part of a pipeline.
-Without one (CI, cron, a container) it gets its own group, so a signal sent to us reaches all of it, once.
+The command inherits our standard streams, and the signals that we receive are forwarded to it. With a
+terminal, it joins our process group, so that Ctrl-C and Ctrl-Z reach it and it can be part of a pipeline.
+Without a terminal (CI, cron, a container), it gets its own group, so that a signal sent to us reaches each of
+its processes exactly once.
 """
 
 from __future__ import annotations
@@ -29,12 +30,12 @@ from clusterboot.throwaway import remains
 FAILED, NOT_EXECUTABLE, NOT_FOUND = 125, 126, 127
 _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 _FROM_TERMINAL = {signal.SIGINT, signal.SIGQUIT}
-# Enough for the grace period of the command, even on a busy machine.
+# Long enough for the command's grace period, even on a busy machine.
 _END_SECONDS = 10.0
 
 
 class NotStarted(ClusterbootError):
-    """The command cannot be started; `status` is the exit status of `run`."""
+    """The command cannot be started. `status` is the exit status for `run`."""
 
     exit_status = Exit.USAGE
     status = NOT_EXECUTABLE
@@ -47,16 +48,16 @@ class NotFound(NotStarted):
 
 
 class Keeper:
-    """The folder of a throwaway cluster and its guardian, which ends everything when this process ends.
+    """Owns a throwaway cluster's directory and its guardian, which stops everything when this process exits.
 
-    By port, `pids` are the running servers and `ended` the exit statuses of the others (minus the signal that
-    killed them). `command` is the pid of the user's command once it has begun, `exit_status` its exit status,
-    `exec_errno` the error number if it could not be executed.
+    `pids` has the running servers by port, and `ended` has the exit statuses of the other servers (negative
+    for a signal). `command` is the PID of the user's command once it has started, `exit_status` is its exit
+    status, and `exec_errno` is the error number if it could not be executed.
     """
 
     def __init__(self, server: str, *, command: bool = False) -> None:
-        """Start the guardian for servers of the binary `server`; with `command` it can run one too."""
-        # A random name, so that no other user can create it first. Created after the guardian has started.
+        """Start a guardian for the binary `server`. With `command`, it can also run the user's command."""
+        # The name is random, so that no other user can create it first. The guardian starts before it exists.
         name = f"{remains.PREFIX}{os.urandom(8).hex()}"
         self.folder = Path(os.path.realpath(tempfile.gettempdir()), name)
         self.pids: dict[int, int] = {}
@@ -80,7 +81,7 @@ class Keeper:
                 pass_fds=[control.fileno(), *inherited],
                 env=env,
                 cwd=None if command else "/",
-                # A command needs the terminal, hence our session.
+                # A command needs the terminal, so it must stay in our session.
                 process_group=0 if command else None,
                 start_new_session=not command,
             )
@@ -91,7 +92,7 @@ class Keeper:
             raise
 
     def fileno(self) -> int:
-        """Return the descriptor to poll for lines of the guardian."""
+        """Return the descriptor to poll for lines from the guardian."""
         return self._socket.fileno()
 
     def tell(self, word: str, number: int) -> None:
@@ -130,7 +131,7 @@ class Keeper:
         self._send(b"command %d\n%b" % (len(data), data))
 
     def close(self) -> None:
-        """End all and remove the folder, even if the guardian was killed; ClusterbootError if that fails."""
+        """Stop everything and clean up, even if the guardian was killed. May raise ClusterbootError."""
         if self._socket.fileno() < 0:
             return
         until = time.monotonic() + _END_SECONDS
@@ -143,8 +144,8 @@ class Keeper:
                 pass
             status = self._process.wait(max(0.0, until - time.monotonic()))
         except (TimeoutError, subprocess.TimeoutExpired):
-            message = f"the servers in {self.folder} did not end within {_END_SECONDS:g} s."
-            hint = f"kill them yourself; process {self._process.pid} waits for them"
+            message = f"the servers in {self.folder} did not stop within {_END_SECONDS:g} s."
+            hint = f"kill them manually; process {self._process.pid} is waiting for them"
             raise ClusterbootError.of("guardian-stuck", message, hint=hint) from None
         finally:
             self._socket.close()
@@ -168,7 +169,7 @@ class Keeper:
             raise _gone() from error
 
     def _receive(self, flags: int = 0) -> bool:
-        """Handle the next lines; return False at the end. Raises TimeoutError, BlockingIOError."""
+        """Handle the next lines, or return False if none are left. Raises TimeoutError or BlockingIOError."""
         try:
             data = self._socket.recv(65536, flags)
         except (TimeoutError, BlockingIOError):
@@ -183,10 +184,10 @@ class Keeper:
 
 
 def _inherited() -> list[int]:
-    """Return the inheritable descriptors of this process, without the streams."""
+    """Return this process's inheritable descriptors, except for the standard streams."""
     inheritable = []
     for number in map(int, os.listdir("/dev/fd")):  # noqa: PTH208
-        # The one that listed /dev/fd is closed by now.
+        # The descriptor that was used to list /dev/fd is already closed.
         with suppress(OSError):
             if number > 2 and os.get_inheritable(number):
                 inheritable.append(number)
@@ -195,7 +196,7 @@ def _inherited() -> list[int]:
 
 def _gone() -> ClusterbootError:
     message = "the guardian of the throwaway cluster was killed, so the cluster was stopped."
-    hint = "find out what killed it (out of memory?), then run it again"
+    hint = "find out what killed it (possibly the out-of-memory killer), then retry"
     return ClusterbootError.of("guardian-gone", message, hint=hint)
 
 
@@ -207,37 +208,37 @@ def find(name: str) -> str:
         try:
             folder = stat.S_ISDIR(os.stat(path).st_mode)  # noqa: PTH116
         except (OSError, ValueError) as error:
-            # Like a shell, skip folders on PATH that cannot be read.
+            # Like a shell, skip unreadable directories on PATH.
             if isinstance(error, PermissionError) and os.sep in name:
                 reason = "permission denied"
             continue
         if not folder and os.access(path, os.X_OK):
             return path
-        reason = reason or ("it is a folder" if folder else "permission denied")
+        reason = reason or ("it is a directory" if folder else "permission denied")
     if name and reason:
         raise _not_executable(name, reason)
     hint = "check its name; the command after -- is run without a shell"
     if os.path.isfile(name):  # noqa: PTH113
-        hint = f"write ./{name} for the file in this folder"
+        hint = f"use ./{name} to run the file in the current directory"
     raise NotFound.of("command-not-found", f"{name}: command not found.", hint=hint)
 
 
 def _not_executable(name: str, reason: str) -> NotStarted:
     message = f"the command {name} cannot be executed: {reason}."
-    hint = "run 'chmod +x' on it, or run it with its interpreter: -- sh FILE"
+    hint = "run 'chmod +x' on it, or run it through its interpreter, as in -- sh FILE"
     return NotStarted.of("command-not-executable", message, hint=hint)
 
 
 def ignored_signals() -> frozenset[signal.Signals]:
-    """Return the signals that are ignored from the start, as with nohup: the command must ignore them too."""
+    """Return the signals that were ignored at startup, as with nohup. The command must ignore them too."""
     return frozenset(number for number in _FORWARDED if signal.getsignal(number) is signal.SIG_IGN)
 
 
 def execute(command: Sequence[str], env: Mapping[str, str], keeper: Keeper, ignore: Collection[int]) -> int:
-    """Run `command` to its end and return its exit status, or 128 + n if signal n killed it.
+    """Run `command` to completion and return its exit status, or 128 + n if signal n killed it.
 
-    From here on, signals are forwarded to the command and no longer end this process. Raises NotStarted if it
-    cannot be executed, ClusterbootError if the guardian was killed.
+    From this point on, signals are forwarded to the command instead of terminating this process. Raises
+    NotStarted if the command cannot be executed, and ClusterbootError if the guardian was killed.
     """
     path = find(command[0])
     group = 0 if _foreground_group() is None else os.getpgrp()
@@ -256,7 +257,7 @@ def execute(command: Sequence[str], env: Mapping[str, str], keeper: Keeper, igno
             raise _not_executable(command[0], os.strerror(keeper.exec_errno).lower())
         with suppress(BlockingIOError):
             for number in os.read(woken, 256):
-                # A signal from the terminal has reached the command too, if it has begun.
+                # If the command has started, a signal from the terminal has already reached it.
                 from_terminal = number in _FROM_TERMINAL and _foreground_group() == os.getpgrp()
                 if not (from_terminal and keeper.command):
                     keeper.tell("signal", number)

@@ -1,7 +1,7 @@
 """A standalone server that loads RDB files, one at a time, so that their keys can be read with DUMP.
 
-It listens only on a Unix socket in a private folder, and never saves. The guardian stops it and removes that
-folder however clusterboot exits.
+It listens only on a Unix socket in a private directory, and never saves. The guardian stops it and removes
+that directory, no matter how clusterboot exits.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from clusterboot.wire.traffic import OnExchange
 from clusterboot.wording import megabytes
 
 _SOCKET, _RDB = "socket", "dump.rdb"
-# It has 1,024 databases, because a server refuses a file with a database that it does not have.
+# Use 1,024 databases, because a server rejects a file that uses a database it does not have.
 _CONFIGURATION = f"""port 0
 unixsocket {_SOCKET}
 unixsocketperm 600
@@ -47,22 +47,22 @@ save ""
 dbfilename {_RDB}
 databases 1024
 """
-# The path of a socket has at most 103 bytes on macOS, and 107 on Linux.
+# A socket path is limited to 103 bytes on macOS, and to 107 on Linux.
 _MAX_PATH = 103
 _PAUSE, _MAX_PAUSE = 0.01, 0.5
-# Seconds until the guardian has reported that a server has exited.
+# Seconds to wait for the guardian to report that a server has exited.
 _EXIT_SECONDS = 1.0
 # "… keys loaded: 7, keys expired: 2, all fields expired hashes: 1." INFO lacks some of these numbers.
 _COUNTS = re.compile(r"(?:keys loaded|keys expired|keys skipped|expired hashes): (\d+)")
 _LOADED = "DB loaded from disk"
 _DAMAGE = re.compile(r"(?i)short read|checksum|CRC error|corrupt|RDB (reading|error)|unknown RDB|signature")
 _NO_MODULE = re.compile(r"(?i)The RDB file contains .*module.*")
-# Loaded keys take at least this many times the size of their file.
+# Loaded keys need at least this many times their file's size in memory.
 _GROWTH = 1.5
 
 
 class Loaded(NamedTuple):
-    """A `file` in the server of `view`, which `fleet` reaches. `keys` includes those that have expired."""
+    """A loaded `file`, with its server's `view` and `fleet`. `keys` counts expired keys too."""
 
     file: RdbFile
     fleet: Asker
@@ -71,7 +71,7 @@ class Loaded(NamedTuple):
 
 
 class RdbServer:
-    """Runs `binary` with one file after the other."""
+    """Runs `binary` on one RDB file after another."""
 
     def __init__(self, binary: Binary, keeper: Keeper, tap: OnExchange | None, stack: ExitStack) -> None:
         self._binary = binary
@@ -89,7 +89,7 @@ class RdbServer:
         return self._keeper.folder / str(self._starts)
 
     async def load(self, file: RdbFile, progress: Callable[[int], object]) -> Loaded:
-        """Load a file in place of the last one; `progress` is called with the bytes that were read so far."""
+        """Load a file in place of the previous one. `progress` is called with the bytes read so far."""
         if self._loaded is not None and self._loaded.file == file:
             return self._loaded
         await self.stop()
@@ -101,7 +101,7 @@ class RdbServer:
             await asyncio.sleep(pause := min(1.2 * pause, _MAX_PAUSE))
             if not await self._runs():
                 raise self.failure()
-            with suppress(NodeFailed):  # it does not listen yet, or is busy with a big key
+            with suppress(NodeFailed):  # it is not listening yet, or is busy with a big key
                 fields = parse_fields(text((await fleet.ask(self.name, PERSISTENCE))[0]))
                 progress(number(fields.get("loading_loaded_bytes", "")))
         info, databases = parse_info(text((await fleet.ask(self.name, ("INFO",)))[0]))
@@ -110,8 +110,10 @@ class RdbServer:
         if not file.unchanged:
             raise Refused(damaged(file.path, "it was changed or removed during this run"))
         if _LOADED not in log:
-            hint = "a script for --server must not change the server's files, its log or 'appendonly'"
-            raise self._not_loaded("it has started without loading the file", hint)
+            hint = (
+                "make sure that your --server script does not change the server's files, log or 'appendonly'"
+            )
+            raise self._not_loaded("it started without loading the file", hint)
         in_file = sum(map(int, _COUNTS.findall(log)))
         self._loaded = Loaded(file, fleet, view, max(view.keys, in_file))
         return self._loaded
@@ -145,24 +147,24 @@ class RdbServer:
         self._fleet = self._loaded = None
 
     async def exited(self) -> bool:
-        """Return whether the server has exited, after it has failed to answer."""
+        """Return whether the server has exited. Call this after it has failed to answer."""
         return not await until(self._runs, _EXIT_SECONDS)
 
     def failure(self) -> ClusterbootError:
-        """Return why the server has exited."""
+        """Return an error that explains why the server exited."""
         status, log, path = self._keeper.ended[self._starts], self._log(), self._path
         why = last_lines(log) or f"it exited with status {status}"
-        hint = "name another server with --server"
+        hint = "choose another server with --server"
         if module := _NO_MODULE.search(log):
             why, hint = (
                 last_lines(module[0]),
-                "give --server a script that starts the server with that module",
+                "set --server to a script that starts the server with that module",
             )
         elif self._loaded is None and (damage := next(filter(_DAMAGE.search, log.splitlines()), None)):
-            return from_problems([damaged(path, f'{self._binary.title} says "{last_lines(damage)}"')])
+            return from_problems([damaged(path, f'{self._binary.title} reports "{last_lines(damage)}"')])
         elif status < 0:
             why = f"it was killed by signal {-status}"
-            hint = "this machine may be out of memory: free some, or run the command on another machine"
+            hint = "this machine may be out of memory; free some, or run the command on another machine"
         return self._not_loaded(why, hint)
 
     def _not_loaded(self, why: str, hint: str) -> UsageError:
@@ -176,7 +178,7 @@ class RdbServer:
 
 
 def _first_to_be_killed(pid: int) -> None:
-    """If this machine runs out of memory, let Linux kill this process, and not a node beside it."""
+    """If this machine runs out of memory, make Linux kill this process rather than a node running on it."""
     with suppress(OSError):
         Path(f"/proc/{pid}/oom_score_adj").write_text("1000")
 
@@ -187,7 +189,7 @@ def _no_login(_: Node) -> tuple[None, None]:
 
 @asynccontextmanager
 async def rdb_server(binary: Binary, tap: OnExchange | None) -> AsyncIterator[RdbServer]:
-    """Yield a server that has no file yet; an error of the block says why it exited, if that is the cause."""
+    """Yield a server with no file loaded. If the block fails because the server exited, report why it did."""
     with ExitStack() as stack:
         with _temporary_files():
             keeper = Keeper(binary.path)
@@ -203,16 +205,14 @@ async def rdb_server(binary: Binary, tap: OnExchange | None) -> AsyncIterator[Rd
 
 
 def too_big_to_load(file: RdbFile) -> Problem | None:
-    """Return a refusal if this machine certainly has too little free memory for a file (Linux only)."""
+    """Return a refusal if this machine clearly has too little free memory to load a file (Linux only)."""
     with suppress(OSError):
         available = 1024 * number(
             parse_fields(Path("/proc/meminfo").read_text()).get("MemAvailable", "").strip(" kB")
         )
         if 0 < available < (needed := _GROWTH * file.size):
-            message = (
-                f"reading {file.path} takes at least {megabytes(needed)} of memory on this machine, and "
-            )
-            message += f"{megabytes(available)} are free."
+            message = f"reading {file.path} needs at least {megabytes(needed)} of memory on this machine, "
+            message += f"but only {megabytes(available)} is free."
             return refusal("too-little-memory", message, hint="run the command on a machine with more memory")
     return None
 
@@ -223,4 +223,6 @@ def _temporary_files() -> Iterator[None]:
         yield
     except OSError as error:
         message = f"cannot write {error.filename or 'a temporary file'}: {system_reason(error)}."
-        raise UsageError.of("file-unwritable", message, hint="set TMPDIR to a folder with room") from None
+        raise UsageError.of(
+            "file-unwritable", message, hint="set TMPDIR to a directory with free space"
+        ) from None

@@ -1,11 +1,12 @@
-"""Find and remove what a throwaway cluster leaves: the descendants of its guardian, and its folder.
+"""Find and remove what a throwaway cluster leaves behind: the guardian's descendants, and its directory.
 
-On Linux the guardian is a subreaper (prctl(2), PR_SET_CHILD_SUBREAPER): it becomes the parent of orphans,
-even after a double fork and setsid. Elsewhere only processes with living parents and the members of one
-process group are found.
+On Linux, the guardian is a subreaper (prctl(2), PR_SET_CHILD_SUBREAPER), so it becomes the parent of orphans,
+even after a double fork and setsid. Other systems can only find processes whose parents are still running,
+and the members of one process group.
 
-The processes that use a folder lock it, and a guardian removes its own. If it is killed with everything
-around it (a CI job, a container, out of memory), the next guardian of the same user removes that folder.
+Processes lock the directory while they use it, and each guardian removes its own. If a guardian is killed
+along with everything around it (a CI job, a container, out of memory), the same user's next guardian removes
+the directory.
 """
 
 from __future__ import annotations
@@ -24,23 +25,23 @@ _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
 PREFIX = "clusterboot-run-"
 _POLL = 0.02
 _TRIES = 50
-# Time for processes to end after SIGKILL, in seconds.
+# Seconds to wait for processes to exit after SIGKILL.
 _KILL_SECONDS = 2.0
 
 
 def adopt_orphans() -> bool:
-    """Become the parent of every descendant whose own parent ends; return whether this works (Linux)."""
+    """Become the parent of every descendant whose own parent exits. Return whether this worked (Linux)."""
     return _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
 def die_with(parent: int, number: int) -> None:
-    """Have this process, just forked, get a signal when `parent` ends (Linux only)."""
+    """Arrange for this newly forked process to receive a signal when `parent` exits (Linux only)."""
     if _prctl(_PR_SET_PDEATHSIG, number) and os.getppid() != parent:
-        os._exit(128 + number)  # It has ended already.
+        os._exit(128 + number)  # The parent has already exited.
 
 
 def _prctl(option: int, value: int) -> bool:
-    # Python may have no ctypes, and the system no prctl.
+    # Python may lack ctypes, and the system may lack prctl.
     with suppress(ImportError, OSError, AttributeError):
         if sys.platform == "linux":
             import ctypes
@@ -53,24 +54,24 @@ class Family:
     """The descendants of this process, and the members of the process group `group`."""
 
     def __init__(self, adopts: bool, excluded: Callable[[], Collection[int]] = tuple, group: int = 0) -> None:
-        """Take the result of `adopt_orphans`, and the pids to leave out with their descendants."""
+        """`adopts` is the result of `adopt_orphans`. `excluded` PIDs and their descendants are ignored."""
         self._adopts = adopts
         self._excluded = excluded
-        # With adopted orphans, `descendants` finds all members of the group.
+        # If orphans are adopted, `descendants` already finds all members of the group.
         self._group = 0 if adopts else group
         self._known: set[int] = set()
 
     def left(self) -> set[int]:
-        """Return the processes that still run."""
+        """Return the processes that are still running."""
         below = descendants(os.getpid(), self._excluded())
         if self._adopts:
             return below
-        # Orphans are no longer descendants, but were known before.
+        # Orphans are no longer descendants, so remember the processes that were seen earlier.
         self._known = {pid for pid in self._known | below if send(os.kill, pid, 0)}
         return self._known | ({self._group} if self._group and send(os.killpg, self._group, 0) else set())
 
     def wait(self, until: float) -> bool:
-        """Wait until none is left, at most to `until` on the monotonic clock; return whether none is left."""
+        """Wait for all of them to exit, up to `until` on the monotonic clock. Return whether they did."""
         while self.left():
             if time.monotonic() > until:
                 return False
@@ -78,14 +79,14 @@ class Family:
         return True
 
     def end(self, grace: float) -> None:
-        """End all: SIGTERM, and SIGKILL after `grace` seconds."""
+        """Stop all of them with SIGTERM, followed by SIGKILL after `grace` seconds."""
         self._all(signal.SIGTERM)
         # A stopped process handles SIGTERM only after SIGCONT.
         self._all(signal.SIGCONT)
         if self.wait(time.monotonic() + grace):
             return
         until = time.monotonic() + _KILL_SECONDS
-        # Repeated, because a process may have forked since the last look.
+        # Repeat, because a process may have forked since the last check.
         while self.left() and time.monotonic() < until:
             self._all(signal.SIGKILL)
             time.sleep(_POLL)
@@ -100,7 +101,7 @@ class Family:
 
 
 def descendants(pid: int, excluded: Collection[int] = ()) -> set[int]:
-    """Return the pids of all descendants of `pid`, without those in `excluded` and their descendants."""
+    """Return the PIDs of all descendants of `pid`, except those in `excluded` and their descendants."""
     children: dict[int, list[int]] = {}
     for child, parent in _parents():
         if child not in excluded:
@@ -112,8 +113,8 @@ def descendants(pid: int, excluded: Collection[int] = ()) -> set[int]:
 
 
 def _parents() -> Iterator[tuple[int, int]]:
-    """Yield the pid and the parent's pid of every process that is not a zombie."""
-    if not os.path.exists("/proc/self/stat"):  # noqa: PTH110 (pathlib would double the time to start)
+    """Yield the PID and the parent PID of every process that is not a zombie."""
+    if not os.path.exists("/proc/self/stat"):  # noqa: PTH110 (pathlib would double the startup time)
         with os.popen("ps -A -o pid= -o ppid= -o state=") as lines:  # noqa: S605, S607 (a fixed command)
             for line in lines:
                 child, parent, state = line.split()
@@ -123,7 +124,7 @@ def _parents() -> Iterator[tuple[int, int]]:
     for name in os.listdir("/proc"):  # noqa: PTH208
         if name.isdigit():
             with suppress(OSError), open(f"/proc/{name}/stat", "rb") as file:  # noqa: PTH123
-                # The name of the command is in parentheses and may hold any character.
+                # The command name is in parentheses and may contain any character.
                 now, above, *_ = file.read().rpartition(b")")[2].split()
                 if now not in (b"Z", b"X"):
                     yield int(name), int(above)
@@ -136,7 +137,7 @@ def _group(pid: int) -> int:
 
 
 def send(how: Callable[[int, int], None], pid: int, number: int) -> bool:
-    """Call `how`, such as os.kill, on a process that may be gone; return whether it existed."""
+    """Call `how`, such as os.kill, on a process that may be gone. Return whether the call succeeded."""
     with suppress(OSError):
         how(pid, number)
         return True
@@ -144,7 +145,7 @@ def send(how: Callable[[int, int], None], pid: int, number: int) -> bool:
 
 
 def wakened_by_signals() -> tuple[int, select.poll]:
-    """Return the descriptor from which the numbers of signals are read, and a `poll` that a signal ends."""
+    """Return a descriptor that yields the numbers of received signals, and a `poll` that signals wake up."""
     woken, wake = os.pipe()
     for end in (woken, wake):
         os.set_blocking(end, False)
@@ -155,9 +156,9 @@ def wakened_by_signals() -> tuple[int, select.poll]:
 
 
 def make_folder(folder: str) -> int:
-    """Create a private folder and lock it; return the descriptor that holds the lock. Raises OSError."""
+    """Create and lock a private directory. Return the descriptor that holds the lock. Raises OSError."""
     while True:
-        os.mkdir(folder, 0o700)  # noqa: PTH102 (pathlib would double the time to start)
+        os.mkdir(folder, 0o700)  # noqa: PTH102 (pathlib would double the startup time)
         with suppress(FileNotFoundError):  # another run swept it before it was locked
             lock = lock_folder(folder)
             if os.path.samestat(os.fstat(lock), os.lstat(folder)):
@@ -165,16 +166,16 @@ def make_folder(folder: str) -> int:
 
 
 def lock_folder(folder: str) -> int:
-    """Add a shared lock to a folder; return the descriptor that holds it."""
+    """Take a shared lock on a directory, and return the descriptor that holds it."""
     lock = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-    # Some network file systems have no locks; there `sweep_folders` fails too.
+    # Some network file systems have no locks. On those, `sweep_folders` cannot lock or remove it either.
     with suppress(OSError):
         fcntl.flock(lock, fcntl.LOCK_SH)
     return lock
 
 
 def sweep_folders(place: str) -> None:
-    """Remove the unlocked folders of this user in `place`, following no link: all users may write there."""
+    """Remove this user's unlocked directories in `place`. Symlinks are skipped, as anyone can write there."""
     try:
         names = [name for name in os.listdir(place) if name.startswith(PREFIX)]  # noqa: PTH208
     except OSError:
@@ -191,15 +192,15 @@ def sweep_folders(place: str) -> None:
 
 
 def remove_folder(folder: str) -> None:
-    """Remove a folder and its contents; retry, because a dying child of a server may still write to it."""
-    # Not by shutil, which takes longer to import than the guardian to start.
+    """Remove a directory and its contents. Retry, because a server's dying child may still write to it."""
+    # Avoid shutil, because importing it takes longer than starting the guardian.
     for _ in range(_TRIES):
         with suppress(OSError):
             for _, folders, files, here in os.fwalk(folder, topdown=False):
                 for name in files:
                     os.unlink(name, dir_fd=here)
                 for name in folders:
-                    # Includes links to folders.
+                    # `folders` includes symlinks to directories.
                     link = stat.S_ISLNK(os.stat(name, dir_fd=here, follow_symlinks=False).st_mode)
                     (os.unlink if link else os.rmdir)(name, dir_fd=here)
             os.rmdir(folder)  # noqa: PTH106
