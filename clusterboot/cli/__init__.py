@@ -1,1 +1,1 @@
-"""The command line: flags and wiring, from the arguments to an exit status."""
+"""The command line: parses the arguments, runs a command, and exits with its status."""

@@ -1,4 +1,4 @@
-"""The app: its global options, and how it takes options."""
+"""The typer app: its global options, and helpers that declare options and commands."""
 # ruff: noqa: B008 - typer reads options from the defaults of parameters
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from clusterboot.commands.shell import Shell, leave
 def option(
     name: str, text: str, metavar: str | None = None, *, least: float | None = None, default: Any = None
 ) -> Any:
-    """Return an option as the default of a parameter; `metavar` names its value, a number from `least` on."""
+    """Return an option for use as a parameter default; `metavar` names its value, `least` is its minimum."""
     return typer.Option(default, name, metavar=metavar, min=least, help=text, show_default=False)
 
 
@@ -37,7 +37,7 @@ def flag(name: str, text: str, *short: str) -> Any:
 def variable(
     name: str, text: str, *short: str, default: Any, metavar: str | None = None, least: float | None = None
 ) -> Any:
-    """Return an option that CLUSTERBOOT_<NAME> also sets; never one that gives consent."""
+    """Return an option that CLUSTERBOOT_<NAME> can also set. Never use this for a confirmation option."""
     env = f"CLUSTERBOOT_{name.upper()}"
     return typer.Option(
         default, f"--{name}", *short, metavar=metavar, min=least, help=text, envvar=env, show_default=False
@@ -45,20 +45,20 @@ def variable(
 
 
 def _quickly(params: list[Any]) -> list[Any]:
-    """Return the parameters of a command; only values that may be wrong are checked as typer does it.
+    """Return a command's parameters, patched so that typer validates only values that may be wrong.
 
-    typer lets pydantic check all of them, and to import it takes longer than to plan a cluster.
+    typer validates every value with pydantic, and importing pydantic takes longer than planning a cluster.
     """
     for param in params:
         if "process_value" not in vars(param):
-            with suppress(AttributeError):  # in a typer with other names it only takes longer
+            with suppress(AttributeError):  # if typer renames these attributes, only the speedup is lost
                 kind = param.type_descriptor.annotation
                 param.process_value = partial(_value, kind, param.min, param.required, param.process_value)
     return params
 
 
 def _value(kind: Any, least: float | None, required: bool, check: Any, context: Any, given: Any) -> Any:
-    """Return the value of a parameter of this `kind`; `check` is typer's own function for it."""
+    """Convert a parameter's value to the type `kind`; `check` is typer's own validator, the fallback."""
     if given in (None, ()):
         return check(context, given) if required else given
     many = isinstance(given, list | tuple)
@@ -70,10 +70,10 @@ def _value(kind: Any, least: float | None, required: bool, check: Any, context: 
 
 
 def _plain(kind: Any, least: float | None, text: Any) -> Any:
-    """Return the value that a text obviously has, else None."""
+    """Return the value of `text` if it is obviously valid, otherwise None."""
     if kind is Path:
         return Path(text) if os.access(text, os.R_OK) or not os.path.exists(text) else None  # noqa: PTH110
-    if kind is str or isinstance(text, float) or text in get_args(kind):  # a default, one of a Literal
+    if kind is str or isinstance(text, float) or text in get_args(kind):  # a default, or a Literal's choice
         return text
     if kind in (int, float) and re.fullmatch("[0-9]{1,9}", text) and int(text) >= (least or 0):
         return kind(text)
@@ -81,7 +81,7 @@ def _plain(kind: Any, least: float | None, text: Any) -> Any:
 
 
 class Group(TyperGroup):
-    """All commands together."""
+    """The top-level group that holds all commands."""
 
     def get_params(self, ctx: Any) -> list[Any]:
         """Return the global options."""
@@ -92,7 +92,7 @@ app = typer.Typer(
     cls=Group,
     name="clusterboot",
     help="Create, resize and check Redis and Valkey clusters from one YAML file.",
-    # A terminal of 24 rows shows the end of the help.
+    # The examples come last because a 24-row terminal shows only the end of the help.
     epilog="Global options can be given before or after the command.\n\n\b\nExamples:\n"
     "  clusterboot init local.yaml\n  clusterboot up local.yaml --spawn\n  clusterboot down local.yaml",
     context_settings={"help_option_names": ["-h", "--help"]},
@@ -101,9 +101,9 @@ app = typer.Typer(
     rich_markup_mode=None,
 )
 shell = Shell()
-# These take a command of the user after two dashes.
+# These commands accept the user's own command after "--".
 WITH_COMMAND = ("run", "roll", "call")
-# By which the script of a shell asks for completions; typer makes the name.
+# A shell's completion script sets this variable to ask for completions. typer chooses the name.
 COMPLETE_VARIABLE = "_CLUSTERBOOT_COMPLETE"
 _GLOBAL = (
     "Global options, before or after the command: {}-q/--quiet, -v/--verbose, --log FILE, --no-color, "
@@ -112,14 +112,14 @@ _GLOBAL = (
 
 
 class Command(TyperCommand):
-    """A command whose help reads as in other tools."""
+    """A command whose help looks like that of other command-line tools."""
 
     def get_params(self, ctx: Any) -> list[Any]:
         """Return arguments and options."""
         return _quickly(super().get_params(ctx))
 
     def get_help(self, ctx: Any) -> str:
-        """Return the help without types of Python."""
+        """Return the help without Python type names."""
         return super().get_help(ctx).replace("<list[Path]>", "<path>").replace("<list[str]>", " " * 11)
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
@@ -129,11 +129,11 @@ class Command(TyperCommand):
 
 
 def command(*examples: str) -> Callable[[Callable[..., int]], Callable[..., None]]:
-    """Register a function that does a command and returns its status; `examples` can be typed as they are."""
+    """Register a function that runs a command and returns its exit status; `examples` must work as shown."""
     shown = "\n".join(f"  {example}" for example in examples)
 
     def register(work: Callable[..., int]) -> Callable[..., None]:
-        # stdout and the exit status of 'run' are those of the user's command.
+        # For 'run', stdout and the exit status belong to the user's command.
         is_run = work.__name__ == "run"
 
         @wraps(work)
@@ -158,19 +158,19 @@ def _globals(
     output: Literal["text", "json"] = variable("output", "Output format.", "-o", default="text"),
     quiet: bool = variable("quiet", "Print only errors.", "-q", default=False),
     verbose: bool = variable(
-        "verbose", "Show every command that is sent to a node, and its reply.", "-v", default=False
+        "verbose", "Show every command sent to a node, and its reply.", "-v", default=False
     ),
     log: Path | None = variable(
         "log", "Append every command and its reply to this file, as JSON lines.", default=None, metavar="FILE"
     ),
     debug: bool = variable("debug", "Show tracebacks.", default=False),
-    no_color: bool = flag("--no-color", "No colour; NO_COLOR does the same."),
+    no_color: bool = flag("--no-color", "Disable color, as NO_COLOR does."),
     version: bool = typer.Option(
         False, "--version", "-V", callback=_version, is_eager=True, help="Show the version."
     ),
 ) -> None:
     given = {name: context.get_parameter_source(name) for name in ("output", "quiet")}
-    # A variable applies to all commands: those without such output ignore it.
+    # An environment variable applies to every command, so commands that do not support it ignore it.
     shell.defaults = frozenset(name for name, how in given.items() if how and how.name == "ENVIRONMENT")
     shell.json = output == "json"
     shell.quiet, shell.verbose, shell.log = quiet, verbose, log
@@ -178,16 +178,16 @@ def _globals(
 
 
 def complete() -> None:
-    """Let the app answer the completion script of a shell, if that has started this process."""
+    """Prepare the app to answer a shell's completion script, if such a script started this process."""
     if os.environ.get(COMPLETE_VARIABLE):
-        # Registers typer's shells; an app with 'add_completion' calls it too.
+        # This registers typer's shells. An app with `add_completion` makes the same call.
         get_completion_inspect_parameters()
 
 
 def shell_script(name: str) -> int:
-    """Print the script that completes commands in the shell with this name."""
+    """Print the completion script for the named shell."""
     get_completion_inspect_parameters()
-    # On stderr typer refuses bash before 4.4, but its script works in bash 3.2, which macOS has.
+    # typer complains on stderr about bash before 4.4, but its script works in bash 3.2, which macOS ships.
     with redirect_stdout(StringIO()) as script, redirect_stderr(StringIO()):
         status = shell_complete(get_command(app), {}, "clusterboot", COMPLETE_VARIABLE, f"source_{name}")
     write(script.getvalue())

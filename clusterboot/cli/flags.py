@@ -1,4 +1,4 @@
-"""The flags of each command. Commands import what they need when they are called."""
+"""The options of each command. A command imports its modules only when it is called."""
 # ruff: noqa: B008 - typer reads options from the defaults of parameters
 
 from __future__ import annotations
@@ -35,31 +35,33 @@ def init(
     words: list[str] | None = typer.Argument(
         None,
         metavar="FILE|HOST:PORT",
-        help="The file to write, by default topology.yaml (- is stdout), and addresses of its nodes.",
+        help="The file to write (default: topology.yaml; - is stdout), and the node addresses.",
         show_default=False,
     ),
     nodes: list[str] | None = option(
         "--nodes", "Addresses or ranges, such as 10.0.0.1:7001-7003; can be repeated.", "ADDRESS,..."
     ),
     local: int | None = option(
-        "--local", "N nodes on this machine, which 'up --spawn' starts. Default: 6.", "N", least=1
+        "--local", "Use N nodes on this machine, for 'up --spawn'. Default: 6.", "N", least=1
     ),
     replicas: int | None = option(
-        "--replicas", "Replicas per primary. Default: 1, with fewer than 6 nodes 0.", "N", least=0
+        "--replicas", "Replicas per primary. Default: 1, or 0 with fewer than 6 nodes.", "N", least=0
     ),
-    source: str | None = option("--from", "Describe the running cluster of this member.", "HOST:PORT"),
-    username: str | None = option("--username", "The ACL user of the nodes.", "NAME"),
-    password_env: str | None = option("--password-env", "The variable that holds the password.", "NAME"),
-    password_file: Path | None = option("--password-file", "The file that holds the password.", "FILE"),
+    source: str | None = option("--from", "Describe the live cluster this node belongs to.", "HOST:PORT"),
+    username: str | None = option("--username", "The ACL user to log in as.", "NAME"),
+    password_env: str | None = option(
+        "--password-env", "Environment variable that holds the password.", "NAME"
+    ),
+    password_file: Path | None = option("--password-file", "File that holds the password.", "FILE"),
     ask_pass: bool = flag("--ask-pass", "With --from: prompt for the password."),
-    tls: bool = flag("--tls", "Connect with TLS; implied by the next three."),
-    tls_ca: Path | None = option("--tls-ca", "The CA of the nodes' certificates.", "FILE"),
+    tls: bool = flag("--tls", "Connect with TLS; implied by any --tls-* option."),
+    tls_ca: Path | None = option("--tls-ca", "The CA that issued the nodes' certificates.", "FILE"),
     tls_cert: Path | None = option("--tls-cert", "The client certificate.", "FILE"),
-    tls_key: Path | None = option("--tls-key", "The key of --tls-cert.", "FILE"),
+    tls_key: Path | None = option("--tls-key", "The private key for --tls-cert.", "FILE"),
     force: bool = flag("--force", "Overwrite an existing file."),
     timeout: float | None = TIMEOUT,
 ) -> int:
-    """Write a topology file: a first one, or that of a live cluster."""
+    """Write a topology file, from scratch or from a live cluster."""
     from clusterboot.commands import init
 
     return init.init(
@@ -77,7 +79,7 @@ def init(
 
 @command("clusterboot validate topology.yaml")
 def validate(topologies: Files = None) -> int:
-    """Check topology files. Reports problems with line and column."""
+    """Check topology files. Problems are reported with line and column."""
     from clusterboot.commands import plan
 
     return plan.validate(shell, topologies or [default_file()])
@@ -88,7 +90,7 @@ def plan(
     topology: File = None,
     form: Literal["table", "json", "commands", "mermaid"] | None = option(
         "--format",
-        "'commands' is a shell script of equivalent redis-cli commands, 'mermaid' a diagram for Markdown. "
+        "'commands' prints an equivalent redis-cli shell script, 'mermaid' a diagram for Markdown. "
         "Default: table.",
     ),
     strategy: Strategy | None = STRATEGY,
@@ -102,30 +104,30 @@ def plan(
 @command("clusterboot up topology.yaml --spawn", "clusterboot up topology.yaml --rebalance --dry-run")
 def up(
     topology: File = None,
-    dry_run: bool = flag("--dry-run", "Print the steps that are missing on the live nodes; change nothing."),
+    dry_run: bool = flag("--dry-run", "Print the steps that the live nodes still need; change nothing."),
     exit_code: bool = flag(
         "--exit-code",
-        "With --dry-run: exit with 6 if something is missing; with --rebalance also if slots would move.",
+        "With --dry-run: exit with 6 if anything is missing or, with --rebalance, if slots would move.",
     ),
     strategy: Strategy | None = STRATEGY,
     meet_only: bool = flag("--meet-only", "Only join the nodes; assign no slots or replicas."),
-    no_boost: bool = flag("--no-boost", "Do not lower the timers of fresh nodes; much slower."),
+    no_boost: bool = flag("--no-boost", "Do not lower the timers on fresh nodes; much slower."),
     spawn: bool = flag("--spawn", "First start a local server for each loopback node that does not answer."),
     rebalance: bool = flag(
-        "--rebalance", "Then move slots as the file says, and let the members under 'retire' leave."
+        "--rebalance", "Also move slots to match the topology, and remove the nodes under 'retire'."
     ),
     take_over: list[str] | None = option(
         "--take-over",
-        "With --rebalance: this node is off for good, and a replica takes its place; can be repeated.",
+        "With --rebalance: treat this node as permanently lost, and promote its replica; can be repeated.",
         "NODE",
     ),
     wait: float = WAIT,
     timeout: float | None = time_limit(
-        "Time limit for the run.", more=", and --wait; with --rebalance only while nothing moves"
+        "Timeout for the run.", more=", plus --wait; with --rebalance, counted from the last progress"
     ),
     ask_pass: bool = ASK_PASS,
 ) -> int:
-    """Join the nodes into one cluster, and exit once it is usable. Safe to run again at any time."""
+    """Join the nodes into a cluster, and exit once it is usable. Safe to rerun at any time."""
     from clusterboot.commands import up
 
     return up.up(
@@ -146,21 +148,21 @@ def up(
 @command("clusterboot status topology.yaml", "clusterboot status 127.0.0.1:7001")
 def status(
     topology: FileOrMember = None,
-    watch: bool = flag("--watch", "Look again and again until Ctrl-C.", "-w"),
+    watch: bool = flag("--watch", "Keep checking until you press Ctrl-C.", "-w"),
     interval: float | None = option(
-        "--interval", "With --watch: the time between two looks. Default: 1.", "SECONDS", least=0.1
+        "--interval", "With --watch: the time between checks. Default: 1.", "SECONDS", least=0.1
     ),
     wait: float = WAIT,
     timeout: float | None = time_limit(
-        "Time limit for the run; with --watch, for each look.", more=", and --wait"
+        "Timeout for the run or, with --watch, for each check.", more=", plus --wait"
     ),
-    username: str | None = option("--username", "With HOST:PORT: the ACL user of the nodes.", "NAME"),
+    username: str | None = option("--username", "With HOST:PORT: the ACL user to log in as.", "NAME"),
     password_env: str | None = option(
-        "--password-env", "With HOST:PORT: the variable that holds the password.", "NAME"
+        "--password-env", "With HOST:PORT: the environment variable that holds the password.", "NAME"
     ),
     ask_pass: bool = ASK_PASS,
 ) -> int:
-    """Report whether the cluster is Ready, and every reason why not. Changes nothing."""
+    """Report whether the cluster is Ready and, if not, why. Lists every reason and changes nothing."""
     from clusterboot.commands import status
 
     login, connect = status.Login(username, password_env), ConnectOptions(timeout, ask_pass, wait)
@@ -174,20 +176,20 @@ def roll(
     topology: File = None,
     nodes: list[str] | None = option("--node", "Restart only this node; can be repeated.", "NAME"),
     since: str | None = option(
-        "--since", "Leave out nodes that have started after this time, as the first run prints it.", "TIME"
+        "--since", "Skip nodes that started after this time. The first run prints the value to use.", "TIME"
     ),
     dry_run: bool = flag("--dry-run", "Print the steps; change nothing."),
-    timeout: float | None = time_limit("Time limit for each wait while nothing moves; not for the command."),
+    timeout: float | None = time_limit("Timeout for each wait without progress, not for your command."),
     ask_pass: bool = ASK_PASS,
 ) -> int:
-    """Restart or upgrade all nodes, one after the other. Clients go on meanwhile.
+    """Restart or upgrade all nodes, one at a time. The cluster keeps serving clients.
 
-    The command follows two dashes and restarts one node. It runs here, without a shell, with {host}, {port},
-    {name} and {zone} filled in, such as 'ssh {host} systemctl restart redis'.
+    After '--', give the command that restarts one node, such as 'ssh {host} systemctl restart redis'. It runs
+    on this machine, without a shell, with {host}, {port}, {name} and {zone} filled in.
 
-    Replicas come first, and take the place of their primary before that is restarted. Without --node, nodes
-    that have a newer version than others are skipped: after an interrupted upgrade, run the same command
-    again.
+    Replicas restart first, then take over from their primary before it is restarted. Without --node, nodes
+    that run a newer version than the rest are skipped, so you can resume an interrupted upgrade by running
+    the same command again.
     """
     file, connect = topology or default_file(), ConnectOptions(timeout, ask_pass)
     from clusterboot.commands import roll
@@ -202,13 +204,13 @@ def roll(
 def call(
     context: typer.Context,
     topology: File = None,
-    primaries: bool = flag("--primaries", "Only to nodes that are primaries now."),
-    replicas: bool = flag("--replicas", "Only to nodes that are replicas now."),
-    nodes: list[str] | None = option("--node", "Only to this node; can be repeated.", "NAME"),
+    primaries: bool = flag("--primaries", "Send only to the current primaries."),
+    replicas: bool = flag("--replicas", "Send only to the current replicas."),
+    nodes: list[str] | None = option("--node", "Send only to this node; can be repeated.", "NAME"),
     timeout: float | None = TIMEOUT,
     ask_pass: bool = ASK_PASS,
 ) -> int:
-    """Send one command to every node. Equal answers are shown once."""
+    """Send one command to every node. Identical replies are shown once."""
     file, connect = topology or default_file(), ConnectOptions(timeout, ask_pass)
     from clusterboot.commands import call
 
@@ -220,11 +222,11 @@ def call(
 @command("clusterboot backup topology.yaml backups/monday")
 def backup(
     topology: NamedFile,
-    folder: Annotated[Path, argument("A new or empty folder.", any_path, "DIR")],
+    folder: Annotated[Path, argument("A new or empty directory.", any_path, "DIR")],
     timeout: float | None = PROGRESS_TIMEOUT,
     ask_pass: bool = ASK_PASS,
 ) -> int:
-    """Save all keys into a folder, as one RDB file per shard."""
+    """Save all keys to a directory, as one RDB file per shard."""
     from clusterboot.commands import backup
 
     return backup.backup(shell, topology, folder, ConnectOptions(timeout, ask_pass))
@@ -238,7 +240,7 @@ def restore(
     sources: Annotated[
         list[Path],
         argument(
-            "A backup folder, RDB files, or a live server or cluster: HOST:PORT, or its topology file.",
+            "A backup directory, RDB files, or a live server or cluster (HOST:PORT or its topology file).",
             any_path,
             "SOURCE",
         ),
@@ -246,9 +248,9 @@ def restore(
     topology: NamedFile,
     existing: Literal["keep", "replace"] | None = option(
         "--existing",
-        "Allow a cluster that has keys: keep its keys, or replace those that the source has too.",
+        "Allow a target that has keys. If the source has the same key, keep or replace the existing one.",
     ),
-    server: str | None = option("--server", "The server program that reads the files.", "PATH"),
+    server: str | None = option("--server", "The server binary that loads the RDB files.", "PATH"),
     dry_run: bool = flag("--dry-run", "Print what would be restored and whether it fits; change nothing."),
     timeout: float | None = PROGRESS_TIMEOUT,
     ask_pass: bool = ASK_PASS,
@@ -263,22 +265,22 @@ def restore(
 @command("clusterboot down topology.yaml")
 def down(
     topology: FileOrName = None,
-    keep_data: bool = flag("--keep-data", "Save and keep the keys: 'up --spawn' goes on with them."),
-    reset: bool = flag("--reset", "Reset live nodes to standalone nodes without slots. Asks before."),
-    yes: bool = flag("--yes", "Confirm --reset; needed where nobody can be asked."),
+    keep_data: bool = flag("--keep-data", "Save and keep the keys for the next 'up --spawn'."),
+    reset: bool = flag("--reset", "Reset live nodes to standalone nodes without slots. Asks first."),
+    yes: bool = flag("--yes", "Confirm --reset; required without a terminal."),
     flush: bool = flag("--flush", "With --reset: also delete all keys and functions."),
     timeout: float | None = TIMEOUT,
     ask_pass: bool = ASK_PASS,
 ) -> int:
-    """Stop what 'up --spawn' started, and delete its data.
+    """Stop servers started by 'up --spawn', and delete their data.
 
     With --reset, reset live nodes to standalone nodes without slots.
     """
     if reset and topology is None:
-        # The working directory alone must not decide which live cluster is taken apart.
-        message = "--reset takes a live cluster apart, so it does not default to topology.yaml."
+        # The working directory alone must not decide which live cluster is dismantled.
+        message = "--reset dismantles a live cluster, so it does not default to topology.yaml."
         raise usage_error(message, "name the file, as in: clusterboot down topology.yaml --reset")
-    file = topology or default_file("name the file or a spawned cluster; 'clusterboot ls' lists them")
+    file = topology or default_file("name a topology file, or a spawned cluster from 'clusterboot ls'")
     connect = ConnectOptions(timeout, ask_pass)
     from clusterboot.commands import down
 
@@ -287,7 +289,7 @@ def down(
 
 @command("clusterboot ls")
 def ls() -> int:
-    """List what 'up --spawn' started, and whether it runs."""
+    """List the clusters started by 'up --spawn', and their state."""
     from clusterboot.commands import down
 
     return down.ls(shell)
@@ -296,10 +298,11 @@ def ls() -> int:
 @command("clusterboot explain connection-refused")
 def explain(
     code: Annotated[
-        str | None, argument("The code behind a message, in brackets. Without one: all codes.", codes, "CODE")
+        str | None,
+        argument("The code in brackets after a message. Omit it to list all codes.", codes, "CODE"),
     ] = None,
 ) -> int:
-    """Explain a message by its code: what it means, and what to do."""
+    """Explain what a message code means, and what to do about it."""
     from clusterboot.commands import explain
 
     return explain.explain(shell, code)
@@ -307,14 +310,14 @@ def explain(
 
 @command("clusterboot schema > topology.schema.json")
 def schema() -> int:
-    """Print the JSON Schema of topology files, for editors.
+    """Print the JSON Schema for topology files, for use in editors.
 
-    Editors with the YAML language server check a topology file that begins with this line:
+    Editors that use the YAML language server validate a topology file that starts with this line:
 
     \b
       # yaml-language-server: $schema=topology.schema.json
 
-    They read the schema beside it, which the command below writes.
+    They look for the schema next to the topology file. The example below writes it.
     """
     from clusterboot.commands import plan
 
@@ -328,11 +331,11 @@ def schema() -> int:
 def completion(
     name: Annotated[Literal["bash", "zsh", "fish"], typer.Argument(metavar="SHELL", help="The shell.")],
 ) -> int:
-    """Print the script with which a shell completes commands.
+    """Print a shell completion script.
 
-    It completes commands, options, topology files, names of spawned clusters and problem codes. For bash, add
-    the first line below to ~/.bashrc; for zsh, the same with 'zsh' to ~/.zshrc, after compinit. For fish, run
-    the second one; the folder has to exist.
+    The script completes commands, options, topology files, spawned cluster names and problem codes. For bash,
+    add the first example below to ~/.bashrc. For zsh, add it to ~/.zshrc after compinit, with 'zsh' in place
+    of 'bash'. For fish, run the second example; the directory must already exist.
     """
     return shell_script(name)
 
@@ -343,24 +346,24 @@ def run(
     topology: Annotated[
         Path | None,
         argument(
-            "Take names, roles, slots, replicas, zones and servers from this file; free loopback ports "
-            "replace its addresses, and auth and TLS are left out."
+            "Use the names, roles, slots, replicas, zones and servers from this file. Free loopback ports "
+            "replace its addresses, and auth and TLS are ignored."
         ),
     ] = None,
     primaries: int | None = option("--primaries", "Number of primaries. Default: 3.", "N"),
     replicas: int | None = option("--replicas", "Replicas per primary. Default: 1.", "N"),
-    server: str | None = option("--server", "The server to start.", "PATH"),
-    settings: list[str] | None = option("--set", "A setting of all servers; can be repeated.", "K=V"),
-    info: Path | None = option("--info", "Write the nodes to this file as JSON.", "FILE"),
-    keep_logs: Path | None = option("--keep-logs", "Copy the servers' logs there if the run fails.", "DIR"),
-    timeout: float | None = time_limit("Time limit for forming the cluster."),
+    server: str | None = option("--server", "The server binary to start.", "PATH"),
+    settings: list[str] | None = option("--set", "A setting for all servers; can be repeated.", "K=V"),
+    info: Path | None = option("--info", "Write the node list to this file as JSON.", "FILE"),
+    keep_logs: Path | None = option("--keep-logs", "Copy the server logs to DIR if the run fails.", "DIR"),
+    timeout: float | None = time_limit("Timeout for forming the cluster."),
 ) -> int:
-    """Run a command with a cluster that is removed afterwards.
+    """Run a command against a throwaway cluster.
 
-    The command follows two dashes. It finds the cluster in CLUSTERBOOT_NODES and REDIS_CLUSTER_NODES
-    (host:port,...) and in CLUSTERBOOT_URL and REDIS_URL (redis://host:port). 'run' exits with the status of
-    the command; 125 means that clusterboot itself failed, 126 that the command cannot be executed, 127 that
-    it was not found.
+    Give the command after '--'. It finds the cluster in the environment variables CLUSTERBOOT_NODES and
+    REDIS_CLUSTER_NODES (host:port,...), and CLUSTERBOOT_URL and REDIS_URL (redis://host:port). The cluster is
+    removed afterward. 'run' exits with the command's exit status, or with 125 if clusterboot itself failed,
+    126 if the command cannot be executed, and 127 if it was not found.
     """
     from clusterboot.commands import run
 
