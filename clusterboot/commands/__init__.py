@@ -1,5 +1,5 @@
-"""The commands: read the topology, do the work, hand a result to the shell for printing.
+"""The commands. Each one reads the topology, does its work, and passes a result to `Shell` for printing.
 
-redis-py, asyncio, rich and yaml are imported where they are used, and the commands when they are called, so
-that each loads only what it needs.
+redis-py, asyncio, rich and yaml are imported where they are used, and a command's module is imported when it
+is called, so that each command loads only what it needs.
 """

@@ -1,4 +1,4 @@
-"""`backup`: write the keys of a cluster into a folder."""
+"""`backup`: save a cluster's keys to a directory."""
 
 from __future__ import annotations
 
@@ -16,9 +16,11 @@ from clusterboot.transfer.session import Session
 
 
 def backup(shell: Shell, file: Path, folder: Path, options: ConnectOptions) -> Exit:
-    """Back up the cluster of a topology, and print what was written."""
+    """Back up a topology's cluster, and print what was written."""
     if str(folder) == "-":
-        raise usage_error("a backup has several files, so it cannot go to stdout.", "name a folder")
+        raise usage_error(
+            "a backup has several files, so it cannot be written to stdout.", "name a directory"
+        )
     access = read_access(file, options)
     if options.timeout is None:
         limit_only_standstill(access.deadline)
@@ -35,7 +37,7 @@ def backup(shell: Shell, file: Path, folder: Path, options: ConnectOptions) -> E
             result = run_async(work(target))
     except Interrupted as stopped:
         raise Interrupted(
-            stopped.problems[0].with_hint("no backup was written: run the command again")
+            stopped.problems[0].with_hint("no backup was written; run the command again")
         ) from None
     shell.result(lambda: render.json.backup(result), lambda page: render.text.backup(page, result))
     return Exit.DONE

@@ -1,4 +1,4 @@
-"""`call`: send one command to all nodes, or to some."""
+"""`call`: send one command to all nodes, or to selected ones."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ def call(
     replicas: bool = False,
     nodes: Sequence[str] = (),
 ) -> Exit:
-    """Send a command to the nodes of a topology, and print what they answer."""
+    """Send a command to a topology's nodes, and print their replies."""
     _check(command)
     if sum((primaries, replicas, bool(nodes))) > 1:
-        raise usage_error("--primaries, --replicas and --node contradict each other.", "use one of them")
+        raise usage_error("--primaries, --replicas and --node cannot be combined.", "use only one of them")
     role = "primary" if primaries else "replica" if replicas else None
     access = read_access(file, options, check=partial(chosen_nodes, nodes))
 
@@ -47,7 +47,7 @@ def call(
         topology = access.topology
         names = chosen_nodes(nodes, topology)
         if {*names} - {node.name for node in topology.nodes}:
-            # Members that are to leave are still members, and hints name them.
+            # Retiring nodes are still members, and hints name them.
             look = await look_at(fleet, [node.name for node in topology.nodes])
             leaving = {node.name: node for node in nodes_to_ask(topology, look.views)}
             for node in leaving.values():
@@ -61,7 +61,7 @@ def call(
 
     result = run_async(access.ask(work, tap=shell.tap))
     if not (result.answers or result.errors):
-        shell.note(f"no node is a {role} now")
+        shell.note(f"no node is currently a {role}")
     secrets = {password for _, password in access.credentials.values() if password}
     answers = [answer._replace(reply=_without(secrets, answer.reply)) for answer in result.answers]
     result = result._replace(answers=tuple(answers))
@@ -73,22 +73,22 @@ def call(
         if not shell.json:
             shell.fail("call", result.errors)
     elif [word.upper() for word in command[:2]] == ["CONFIG", "SET"]:
-        shell.note("this lasts until a server restarts; CONFIG REWRITE keeps it")
+        shell.note("this change lasts until a server restarts; CONFIG REWRITE makes it permanent")
     return worst(error.exit for error in result.errors)
 
 
 def _check(command: Sequence[str]) -> None:
-    """Raise UsageError for what is not a command, or has no single answer."""
+    """Raise UsageError if the command is missing, is quoted as one word, or has no single reply."""
     if not command:
-        raise usage_error("there is no command.", "write it after two dashes: clusterboot call FILE -- PING")
+        raise usage_error("no command was given.", "put it after '--': clusterboot call FILE -- PING")
     if " " in command[0]:
-        raise usage_error("the command is in quotes.", "write: clusterboot call FILE -- CLUSTER INFO")
+        raise usage_error("the command is in quotes.", "omit them: clusterboot call FILE -- CLUSTER INFO")
     if name := begins(command, UNANSWERED):
-        raise usage_error(f"{name} has no single answer.", "use redis-cli for it")
+        raise usage_error(f"{name} does not return a single reply.", "use redis-cli for this command")
 
 
 def _without(secrets: Iterable[str], reply: object) -> object:
-    """Return a reply with stars in place of passwords: those of clusterboot, and values of such settings."""
+    """Return a reply with passwords masked: those that clusterboot uses, and values of password settings."""
     if isinstance(reply, list):
         pairs = zip(["", *reply], reply, strict=False)
         return ["*****" if item and name in _PASSWORDS else _without(secrets, item) for name, item in pairs]

@@ -1,4 +1,4 @@
-"""From a topology file to connections: nodes, passwords, and one time limit for all of it."""
+"""Turns a topology file into connections: nodes, passwords, and one time limit that covers everything."""
 
 from __future__ import annotations
 
@@ -23,61 +23,62 @@ if TYPE_CHECKING:
     from clusterboot.wire.traffic import OnExchange
 
 T = TypeVar("T")
-# What `init` writes, and commands read that get no file.
+# The file that `init` writes and other commands read when no file is given.
 DEFAULT_FILE = Path("topology.yaml")
-# A port at the end, an IP address that lacks one, a URL, of which a Path keeps one slash, or an address of
-# CLUSTER NODES with its host name. Anything else with a / is a file.
-# Each part ends where the next begins, which keeps the search linear.
+# An address is: anything that ends in a port, an IP address without a port, a URL (Path keeps only one of its
+# two slashes), or a CLUSTER NODES address with its hostname. Anything else that contains a / is a file.
+# Each part ends where the next begins, which keeps matching linear.
 _PORT = r"(?:[^/]*[A-Za-z])?[^A-Za-z/:：]*[:：][^A-Za-z/\d]*\d[^A-Za-z/]*"
 _ADDRESS = rf"{_PORT}|(\d+\.){{3}}[^A-Za-z/]+|\w{{2,}}:/.*|[^/]*:\d+@\d+,.*"
-# Seconds that a helper process runs longer than its command: it also acts if that is stopped (SIGSTOP).
+# Seconds that a helper process waits beyond its command's limit. It also acts if the command is suspended
+# (SIGSTOP).
 OVERTIME = 10.0
-# Seconds for connecting if starting clusterboot took all the time.
+# Seconds allowed for connecting if clusterboot's startup used up all the time.
 _MIN_SECONDS = 0.25
-# The connections end before the run: by this share of its time, but not by more seconds than these.
+# Connections time out before the run does: by this share of its time, up to this many seconds.
 _EARLIER_SHARE, _MAX_EARLIER_SECONDS = 0.1, 3.0
 
 
 def is_address(word: str) -> bool:
-    """Return whether an argument is meant as the address of a node, not as a file."""
+    """Return whether an argument is meant as a node address rather than a file."""
     return re.fullmatch(_ADDRESS, word, re.DOTALL) is not None
 
 
 def names_node(file: Path) -> bool:
-    """Return whether the argument for a file is the address of a node."""
-    return is_address(str(file)) and not os.path.exists(file)  # noqa: PTH110 - which raises for long names
+    """Return whether an argument that should be a file is a node address."""
+    return is_address(str(file)) and not os.path.exists(file)  # noqa: PTH110 - Path raises for long names
 
 
 def name_file(file: Path) -> None:
-    """Let hints name the topology file; raises UsageError for an address, which may have a password in it."""
+    """Set the topology file that hints name. Raises UsageError for an address, which may hold a password."""
     words.name_file(file)
     if names_node(file):
-        message = "this command needs a topology file, and was given the address of a node."
-        raise usage_error(message, "name the file; 'clusterboot init' writes one")
+        message = "this command needs a topology file, not a node address."
+        raise usage_error(message, "name a topology file; 'clusterboot init' writes one")
 
 
-def default_file(hint: str = "name the file; 'clusterboot init' writes one") -> Path:
-    """Return the file for a command that got none; raises UsageError with `hint` if it is not there."""
+def default_file(hint: str = "name a topology file; 'clusterboot init' writes one") -> Path:
+    """Return the default topology file. Raises UsageError with `hint` if it does not exist."""
     if not DEFAULT_FILE.exists():
-        message = f"no topology file is named, and there is no {DEFAULT_FILE} in this folder."
+        message = f"no topology file was given, and there is no {DEFAULT_FILE} in this directory."
         raise usage_error(message, hint)
     return DEFAULT_FILE
 
 
 class ConnectOptions(NamedTuple):
-    """The flags of all commands that connect to nodes; `timeout` and `wait` are in seconds."""
+    """The options shared by all commands that connect to nodes; `timeout` and `wait` are in seconds."""
 
     timeout: float | None = None
     ask_pass: bool = False
     wait: float = 0.0
 
     def seconds(self, topology: Topology) -> float:
-        """Return the time limit: the one given, else one second per node and at least 60, and `wait`."""
+        """Return the time limit: `timeout` if given, or one second per node (at least 60) plus `wait`."""
         return self.timeout if self.timeout is not None else max(60.0, len(topology.reached)) + self.wait
 
 
 class Access(NamedTuple):
-    """What a command connects with; `warnings` are about passwords that others can read, and certificates."""
+    """Everything a command needs to connect. `warnings` concern exposed passwords and certificates."""
 
     topology: Topology
     credentials: Mapping[str, Credential]
@@ -85,14 +86,14 @@ class Access(NamedTuple):
     warnings: tuple[Problem, ...] = ()
 
     def credential(self, node: Node) -> Credential:
-        """Return the credential of a node; a node that is known only by its id has that of most nodes."""
+        """Return a node's credential. A node known only by its ID gets the most common one."""
         if node.name in self.credentials:
             return self.credentials[node.name]
         names = (member.name for member in self.topology.nodes if member.name in self.credentials)
         return Counter(self.credentials[name] for name in names).most_common(1)[0][0]
 
     async def ask(self, work: Callable[[Fleet], Awaitable[T]], *, tap: OnExchange | None) -> T:
-        """Connect, do `work` in the time that is left, and return its result."""
+        """Connect, run `work` in the remaining time, and return its result."""
         async with connected(self, self.deadline.left(), tap=tap) as fleet:
             return await work(fleet)
 
@@ -103,9 +104,9 @@ def read_access(
     strategy: Strategy | None = None,
     check: Callable[[Topology], object] = lambda topology: None,
 ) -> Access:
-    """Read a topology file and the passwords of its nodes; a `strategy` overrides that of the file.
+    """Read a topology file and its nodes' passwords. A `strategy` overrides the one in the file.
 
-    `check` raises UsageError for flags that do not fit the topology, before the user is asked for a password.
+    `check` raises UsageError for options that conflict with the topology, before the password prompt.
     """
     from clusterboot.disk.topology_file import read_passwords, security_warnings
 
@@ -118,13 +119,13 @@ def read_access(
 
 
 def limit_only_standstill(deadline: Deadline) -> None:
-    """Let a deadline limit only the time without progress: moving or copying keys may take hours."""
+    """Make a deadline limit only the time without progress, because moving or copying keys may take hours."""
     deadline.bounded = False
     limit_output(lambda: deadline.seconds, results=False)
 
 
 def access_to(member: Topology, username: str | None, options: ConnectOptions) -> Access:
-    """Read the password of the only node of a topology, which options describe."""
+    """Read the password for a single-node topology that was built from command-line options."""
     from clusterboot.disk.topology_file import read_passwords
 
     deadline = Deadline(options.seconds(member))
@@ -135,9 +136,9 @@ def access_to(member: Topology, username: str | None, options: ConnectOptions) -
 
 
 def read_in_time(file: Path, options: ConnectOptions) -> tuple[Topology, Deadline]:
-    """Read a topology; return it with the deadline of the command, which also bounds its output.
+    """Read a topology, and return it with the command's deadline, which also limits writing the output.
 
-    Without --timeout it begins after reading: the program that writes the topology may take its time.
+    Without --timeout, the clock starts after reading, because the topology may come from a slow program.
     """
     from clusterboot.disk.topology_file import STDIN, read
 
@@ -154,7 +155,7 @@ def read_in_time(file: Path, options: ConnectOptions) -> tuple[Topology, Deadlin
 
 @contextlib.asynccontextmanager
 async def connected(access: Access, seconds: float | None, *, tap: OnExchange | None) -> AsyncIterator[Fleet]:
-    """Yield a fleet and close it; `seconds` limit its connects and requests to nodes that do not answer."""
+    """Yield a fleet, then close it. `seconds` limits connecting, and waiting for nodes that do not answer."""
     import asyncio
 
     # The clock runs while redis-py is imported, which takes seconds on a busy machine.
@@ -164,7 +165,7 @@ async def connected(access: Access, seconds: float | None, *, tap: OnExchange | 
 
     deadline = None
     if seconds is not None:
-        # Before the deadline of the run, which can then still name the nodes that did not answer.
+        # Expire before the run's deadline, so that the run can still name the nodes that did not answer.
         connecting = seconds - min(_EARLIER_SHARE * seconds, _MAX_EARLIER_SECONDS)
         deadline = max(start + connecting, clock() + min(connecting, _MIN_SECONDS))
     fleet = Fleet(access.topology, access.credential, deadline, tap)
@@ -175,11 +176,11 @@ async def connected(access: Access, seconds: float | None, *, tap: OnExchange | 
 
 
 def _prompt(options: ConnectOptions, deadline: Deadline, instead: str) -> str | None:
-    """Return the password that --ask-pass lets a user type, and restart the deadline afterwards."""
+    """Prompt for a password if --ask-pass was given, and restart the deadline afterward."""
     if not options.ask_pass:
         return None
     try:
-        # Stdin may be the topology, so it is the terminal that counts.
+        # Stdin may carry the topology, so check for a terminal instead.
         os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
     except OSError:
         raise usage_error("--ask-pass needs a terminal.", f"{instead} instead") from None
@@ -187,10 +188,10 @@ def _prompt(options: ConnectOptions, deadline: Deadline, instead: str) -> str | 
 
     try:
         password = getpass.getpass("Password: ", stream=sys.stderr)
-        sys.stderr.flush()  # the end of the line, before stdout has more
+        sys.stderr.flush()  # finish the line before anything is written to stdout
     except EOFError:
         password = ""
     if not password:
-        raise usage_error("no password was entered.", "enter it at the prompt, or leave out --ask-pass")
+        raise usage_error("no password was entered.", "enter it at the prompt, or omit --ask-pass")
     deadline.restart()
     return password

@@ -1,4 +1,4 @@
-"""`down` and `ls`: what `up --spawn` started, live nodes with --reset, and what shells complete."""
+"""`down` and `ls`: stop and list spawned clusters, reset live nodes, and supply shell completions."""
 
 from __future__ import annotations
 
@@ -16,21 +16,21 @@ from clusterboot.commands.shell import Shell
 from clusterboot.errors import ClusterbootError, Exit, Refused, usage_error
 from clusterboot.wording import agree, join_words
 
-# Seconds to wait for another clusterboot that works on the same spawned cluster.
+# Seconds to wait for another clusterboot process that is using the same spawned cluster.
 _LOCK_SECONDS = 10.0
-# The default of --timeout where no file says how many nodes there are.
+# The default for --timeout when there is no topology file to give the number of nodes.
 _SECONDS = 60.0
-_MAX_FILES = 200  # that are looked into
+_MAX_FILES = 200  # how many files completion inspects
 _HEAD_BYTES = 64 * 1024
 _NODES = re.compile(rb"^nodes:", re.MULTILINE)
-# Shells run code in what they insert, or in what typer hands them: other names are not offered.
+# Shells run code in the completions that they insert or get from typer, so only names like these are offered.
 _SAFE = re.compile(r"[\w./+=:@%-]+", re.ASCII)
 
 
 def down(
     shell: Shell, file: Path, options: ConnectOptions, *, reset: bool, yes: bool, flush: bool, keep_data: bool
 ) -> Exit:
-    """Stop the servers spawned for `file` (or its former path, or a cluster's name); or reset live nodes."""
+    """Stop the servers spawned for `file` (a path, former path or cluster name), or reset live nodes."""
     from clusterboot.disk.topology_file import STDIN
     from clusterboot.local.clusters import stop
     from clusterboot.local.spawned import key_named, key_of
@@ -39,12 +39,12 @@ def down(
     if flush and not reset:
         raise usage_error("--flush needs --reset.", "add --reset --yes to reset the nodes too")
     if yes and not reset:
-        raise usage_error("--yes needs --reset.", "leave it out, or add --reset to reset the nodes too")
+        raise usage_error("--yes needs --reset.", "omit --yes, or add --reset to reset the nodes too")
     if keep_data and reset:
-        message = "--keep-data keeps the cluster and --reset takes it apart: they contradict each other."
-        raise usage_error(message, "leave out one of them")
+        message = "--keep-data keeps the cluster, so it cannot be combined with --reset, which dismantles it."
+        raise usage_error(message, "use only one of them")
     if reset and not (yes or (sys.stdin.isatty() and sys.stderr.isatty())):
-        message = "--reset permanently removes every node of the topology from its cluster."
+        message = "--reset permanently removes every node in the topology from its cluster."
         raise usage_error(message, "add --yes if that is what you want")
     topology = None
     reset_nodes: tuple[str, ...] = ()
@@ -61,9 +61,9 @@ def down(
     stopped = stop(key, wait=min(_LOCK_SECONDS, seconds), save=seconds if keep_data else None)
     if stopped is None and topology is None:
         connect.name_file(file)
-        # A stopped cluster leaves no record, so its name cannot be told from a typo: that stays an error.
+        # A stopped cluster leaves no record, so its name looks just like a typo and has to be an error.
         message = f"nothing to stop: {file} is neither a topology file nor the name of a spawned cluster."
-        raise usage_error(message, "it may be stopped already; 'clusterboot ls' lists the spawned clusters")
+        raise usage_error(message, "it may already be stopped; 'clusterboot ls' lists the spawned clusters")
     untouched = () if topology is None or reset or stopped else tuple(node.name for node in topology.nodes)
     ended, gone = stopped or ((), ())
     result = DownResult(ended, gone, reset_nodes, untouched, kept=keep_data and stopped is not None)
@@ -72,7 +72,7 @@ def down(
 
 
 def _missing(file: Path) -> bool:
-    """Return whether there is no such file; other errors are reported when it is read."""
+    """Return whether the file does not exist. Other errors are reported when it is read."""
     try:
         file.stat()
     except (OSError, ValueError) as error:
@@ -81,7 +81,7 @@ def _missing(file: Path) -> bool:
 
 
 def _reset(shell: Shell, file: Path, access: connect.Access, *, yes: bool, flush: bool) -> tuple[str, ...]:
-    """Reset live nodes and return their names; without `yes` ask before, and raise Refused after a no."""
+    """Reset live nodes and return their names. Without `yes`, ask first, and raise Refused if declined."""
     from clusterboot.disk import records
     from clusterboot.disk.topology_file import label
     from clusterboot.loop.final_result import set_marks
@@ -105,20 +105,20 @@ def _reset(shell: Shell, file: Path, access: connect.Access, *, yes: bool, flush
                     shell.changed = report.phase is not None and report.phase.name == "down"
 
     if not yes:
-        # What is refused anyway is refused before the question.
+        # Report any refusal before asking for confirmation.
         run_async(work(sure=False))
         names = [node.name for node in topology.nodes]
         their = agree("its", names)
         change = f"This removes {join_words(names)} ({label(file)}) from {their} cluster"
         change += f" and deletes all {their} keys and functions" if flush else ""
-        if not render.page.confirm(shell.console(stderr=True), f"{change}. Go on?"):
+        if not render.page.confirm(shell.console(stderr=True), f"{change}. Continue?"):
             raise Refused.of("not-confirmed", "nothing was changed.")
         deadline.restart()
     return run_async(work(sure=True))
 
 
 def topology_files(incomplete: str) -> list[str]:
-    """Return the topology files that begin with `incomplete`; without one the shell completes all files."""
+    """Return the topology files that begin with `incomplete`. If none do, the shell offers all files."""
     folder = incomplete[: incomplete.rfind("/") + 1]
     with suppress(OSError):
         start = Path(folder or ".")
@@ -148,7 +148,7 @@ def files_and_clusters(incomplete: str) -> list[str]:
 
 
 def ls(shell: Shell) -> Exit:
-    """List the spawned clusters, which of their servers run, and where they log."""
+    """List the spawned clusters, which of their servers are running, and where the logs are."""
     from clusterboot.local.spawned import spawned_clusters
     from clusterboot.results import ClusterRow, LsResult, ServerRow
 

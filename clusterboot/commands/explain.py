@@ -11,7 +11,7 @@ from clusterboot.render import troubleshooting
 
 
 def explain(shell: Shell, code: str | None) -> Exit:
-    """Print the entry of a code, also with the brackets around it; without one, print all codes."""
+    """Print the entry for a code, which may be given in brackets. Without a code, list all codes."""
     shell.without("quiet")
     entries = troubleshooting.read()
     if code is None:
@@ -23,8 +23,8 @@ def explain(shell: Shell, code: str | None) -> Exit:
     entry = by_code.get(code) or next(families, None)
     if entry is None:
         similar = get_close_matches(code, by_code, 1)
-        meant = f", did you mean '{similar[0]}'?" if similar else "."
-        raise usage_error(f"there is no code '{code}'{meant}", "run 'clusterboot explain' to list all codes")
+        meant = f"; did you mean '{similar[0]}'?" if similar else "."
+        raise usage_error(f"unknown code '{code}'{meant}", "run 'clusterboot explain' to list all codes")
     shell.result(lambda: render.json.explained([entry]), lambda page: render.problems.entry(page, entry))
     return Exit.DONE
 

@@ -1,4 +1,4 @@
-"""`init`: write a topology file, to start with or for a running cluster."""
+"""`init`: write a topology file, from scratch or from a live cluster."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ if TYPE_CHECKING:
     from clusterboot.wire.client import Fleet
     from clusterboot.wire.traffic import OnExchange
 
-Security = tuple[Auth | None, Tls | None]  # how to connect, as the file has it
+Security = tuple[Auth | None, Tls | None]  # how to connect, as written in the topology file
 _LOCAL_PORT = 7001
-_VARIABLE = "REDIS_PASSWORD"  # in the file for a password that was typed
+_VARIABLE = "REDIS_PASSWORD"  # written to the file in place of a password entered at the prompt
 _HINTS = {
     "auth-required": "add --password-env, --password-file or --ask-pass",
-    "no-password": "set it, or use another one of --password-env, --password-file and --ask-pass",
+    "no-password": "set it, or switch to another option: --password-env, --password-file or --ask-pass",
     "connection-lost": "check the port: bus ports close connections, and so do TLS ports without --tls",
-    "not-redis": "check host and port; a server that wants TLS needs --tls",
+    "not-redis": "check the host and port; add --tls if the server requires TLS",
     "tls-file": "check the path",
-    "tls-not-spoken": "leave --tls out, or use the server's tls-port",
-    "tls-client-certificate": "add --tls-cert and --tls-key, signed by a CA that the server knows",
-    "tls-unknown-ca": "add the CA that issued the certificates of the nodes with --tls-ca",
-    "tls-wrong-name": "use a name or an address that is in the certificate",
+    "tls-not-spoken": "omit --tls, or use the server's tls-port",
+    "tls-client-certificate": "add --tls-cert and --tls-key; the server must trust the certificate's CA",
+    "tls-unknown-ca": "add --tls-ca with the CA that issued the nodes' certificates",
+    "tls-wrong-name": "use a hostname or address that is listed in the certificate",
 }
 
 
@@ -55,7 +55,7 @@ class SecurityOptions(NamedTuple):
     tls_key: Path | None = None
 
     def in_file(self, folder: Path) -> Security:
-        """Return them for a file in `folder`, where relative paths start."""
+        """Return the options as topology settings, with relative paths rewritten to start at `folder`."""
 
         def within(path: Path | None) -> Path | None:
             if path is None or path.is_absolute():
@@ -79,16 +79,16 @@ def init(
     source: str | None = None,
     force: bool = False,
 ) -> Exit:
-    """Write a topology file to start with, or the one that describes the running cluster of `source`.
+    """Write a starter topology file, or one that describes the live cluster that `source` belongs to.
 
-    `words` are the arguments in any order: the file, and nodes, as a shell makes them of 10.0.0.{1..6}:6379.
+    `words` are the file and the nodes in any order, such as a shell's expansion of 10.0.0.{1..6}:6379.
     """
     file, addresses = _file_and_nodes(words)
     if source is not None and addresses:
         raise _one_member()
     given = {
         "--from": source,
-        "--nodes" if nodes else "nodes as arguments": nodes or addresses or None,
+        "--nodes" if nodes else "node arguments": nodes or addresses or None,
         "--local": local,
         "--replicas": replicas,
         "--username": login.username,
@@ -110,7 +110,7 @@ def init(
         warnings = (*placement.warnings, *topology.warnings)
         if login.password_env is not None:
             warnings += _unset_password(topology)
-        # Nodes that the user names are mostly running.
+        # Nodes that the user names are usually running already.
         command = "up" if nodes or addresses or topology.tls is not None else "up --spawn"
     else:
         text, warnings = _describe(source, label, security, options, shell.tap)
@@ -130,12 +130,12 @@ def init(
 
 
 def _file_and_nodes(words: Sequence[str]) -> tuple[Path, list[str]]:
-    """Return the file that `words` name, or the default, and the addresses among them."""
+    """Split `words` into the file, which has a default, and the node addresses."""
     addresses = [word for word in words if is_address(word)]
     files = [word for word in words if not is_address(word)]
     if len(files) > 1:
-        message = f"{join_words(files)} are {len(files)} files; 'init' writes one."
-        raise usage_error(message, "a node is HOST:PORT")
+        message = f"'init' writes one file, but {len(files)} were given: {join_words(files)}."
+        raise usage_error(message, "give each node as HOST:PORT")
     file = Path(*files) if files else DEFAULT_FILE
     if addresses and str(file) != topology_file.STDIN and file.suffix not in (".yaml", ".yml"):
         message = f"{file} is neither HOST:PORT nor a file that ends in .yaml."
@@ -145,21 +145,21 @@ def _file_and_nodes(words: Sequence[str]) -> tuple[Path, list[str]]:
 
 def _check(given: Set[str]) -> None:
     """Raise UsageError for options that contradict each other."""
-    nodes = ("--from", "--nodes", "nodes as arguments", "--local")
+    nodes = ("--from", "--nodes", "node arguments", "--local")
     secrets = ("--ask-pass", "--password-env", "--password-file")
     for group in (nodes, secrets, ("--from", "--replicas")):
         if len(rivals := [option for option in group if option in given]) > 1:
-            raise usage_error(f"{join_words(rivals)} contradict each other.", "use one of them")
+            raise usage_error(f"{join_words(rivals)} cannot be combined.", "use only one of them")
     if "--username" in given and given.isdisjoint(secrets):
         raise usage_error("--username needs a password.", "add --password-env, --password-file or --ask-pass")
     if "--ask-pass" in given and "--from" not in given:
-        raise usage_error("--ask-pass needs --from.", "leave it out: without --from nothing is connected to")
+        raise usage_error("--ask-pass needs --from.", "omit --ask-pass; 'init' connects only with --from")
 
 
 def _unset_password(topology: Topology) -> tuple[Problem, ...]:
-    """Return a warning if the variable of the password is not set: nothing connects yet.
+    """Return a warning if the password variable is not set. It is not an error, as nothing connects yet.
 
-    It may be the password itself, typed in the place of its variable, and is in the file now.
+    The user may have given the password itself instead of a variable name, which puts it in the file.
     """
     try:
         topology_file.read_passwords(topology)
@@ -169,17 +169,17 @@ def _unset_password(topology: Topology) -> tuple[Problem, ...]:
 
 
 def _one_member() -> UsageError:
-    return usage_error("--from takes the address of one member.", "leave out the others: they are found")
+    return usage_error("--from accepts only one address.", "give one node; 'init' will find the rest")
 
 
 def _start(addresses: list[str], option: str, local: int, replicas: int | None, security: Security) -> str:
-    """Return the text of a file to start with; without `addresses` it has `local` nodes."""
+    """Return the text of a starter file. Without `addresses`, it has `local` nodes on this machine."""
     entries = [entry for text in addresses for entry in split_list(text)]
     if not addresses:
         last = _LOCAL_PORT + local - 1
         entries = [f"127.0.0.1:{_LOCAL_PORT}{f'-{last}' if last > _LOCAL_PORT else ''}"]
     nodes = given_nodes(entries, option)
-    # Three primaries survive the loss of one, and each needs a replica.
+    # It takes three primaries, each with a replica, to survive the loss of one.
     replicas = int(len(nodes) >= 6) if replicas is None else replicas
     taken, host = {(node.host, node.port) for node in nodes}, nodes[-1].host
     ports = (port for port in range(nodes[-1].port + 1, 55536) if (host, port) not in taken)
@@ -190,7 +190,7 @@ def _start(addresses: list[str], option: str, local: int, replicas: int | None, 
 def _describe(
     source: str, label: str, security: Security, options: ConnectOptions, tap: OnExchange | None
 ) -> tuple[str, tuple[Problem, ...]]:
-    """Return the text of the file for the running cluster of the member `source`, and warnings."""
+    """Return the topology text for the live cluster that `source` belongs to, and any warnings."""
     from clusterboot.goal.describe import describe
     from clusterboot.loop.clone_search import find_clones
     from clusterboot.loop.discovery import discover
@@ -199,7 +199,7 @@ def _describe(
     auth, tls = security
     if len(given_nodes([source], "--from: ")) > 1:
         raise _one_member()
-    # The rules of the file check the other options.
+    # Validate the other options by loading them as a topology file.
     seed_alone = load_new(starter([source], None if options.ask_pass else auth, tls), label)
     [seed] = seed_alone.nodes
     username = auth and auth.username
@@ -216,7 +216,7 @@ def _describe(
     warnings = (*topology.warnings, *(clone._replace(exit=Exit.DONE) for clone in clones))
     if options.ask_pass:
         auth = Auth(username, password_env=_VARIABLE)
-        message = f"the password is not written: the file takes it from the variable {_VARIABLE}."
-        hint = f"run 'export {_VARIABLE}=…' first, or change 'auth' in the file"
+        message = f"the password is not saved, so the topology reads it from the variable {_VARIABLE}."
+        hint = f"run 'export {_VARIABLE}=…' first, or change 'auth' in the topology"
         warnings += (warning("password-not-written", message, hint=hint),)
     return described(topology, seed.address, auth, tls), warnings

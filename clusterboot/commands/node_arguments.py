@@ -1,4 +1,4 @@
-"""Nodes that arguments name: the addresses of `init` and `status HOST:PORT`, and the values of --node."""
+"""Nodes given on the command line: addresses for `init` and `status HOST:PORT`, and --node values."""
 
 from __future__ import annotations
 
@@ -20,24 +20,24 @@ from clusterboot.topology.address import MAX_PORT, AddressError, client_address,
 from clusterboot.topology.writer import starter
 from clusterboot.wording import join_words
 
-# What messages say of the file, and what is true of options.
+# Phrases in messages that refer to the topology file, and their equivalents for command-line options.
 _IN_OPTIONS = {
     "the topology gives none": "none was given",
     "go under 'auth'": "are --username and --password-env",
     **{f"'{key}'": f"--{key.replace('_', '-')}" for key in ("username", "password_env", "password_file")},
     **{f"tls.{key}": f"--tls-{key}" for key in ("ca", "cert", "key")},
 }
-# What to do where options say how to connect.
+# Hints for when the connection settings come from options.
 _HINTS = {
-    "wrong-password": "check the password, and --username",
-    "password-not-set": "leave the password out",
-    "user-too-new": "leave --username out",
-    "connection-refused": "check host and port, or start the server",
+    "wrong-password": "check the password and --username",
+    "password-not-set": "omit the password",
+    "user-too-new": "omit --username",
+    "connection-refused": "check the host and port, or start the server",
 }
 
 
 def given_nodes(addresses: Sequence[str], option: str = "") -> tuple[Node, ...]:
-    """Return the nodes that addresses and ranges stand for; raises UsageError as `load_new` does."""
+    """Expand addresses and ranges into nodes. Raises UsageError as `load_new` does."""
     with suppress(AddressError):
         patterns = [parse(text) for text in addresses]
         if 0 < sum(pattern.count for pattern in patterns) <= MAX_NODES:
@@ -45,14 +45,14 @@ def given_nodes(addresses: Sequence[str], option: str = "") -> tuple[Node, ...]:
             nodes = tuple(Node(str(Endpoint(host, port)), host, port, bus) for host, port, bus in places)
             if all(node.bus_port or node.port + BUS_OFFSET <= MAX_PORT for node in nodes):
                 return nodes
-    # The rules of the file know what is wrong with an address, and what to write instead.
+    # The topology loader can say what is wrong with an address, and what to write instead.
     return load_new(starter(addresses), "", option).nodes
 
 
 def load_new(text: str, file: str, option: str = "") -> Topology:
-    """Return what a file made of arguments says; raises UsageError in words that fit these and `option`.
+    """Load a topology built from arguments. Raises UsageError with messages reworded for the command line.
 
-    That is the option with the addresses. Without the name of a `file` there is nothing else in the text.
+    `option` is the option that gave the addresses. If `file` is empty, the text contains only addresses.
     """
     try:
         return load(text, file)
@@ -60,7 +60,7 @@ def load_new(text: str, file: str, option: str = "") -> Topology:
         problems = []
         for problem in wrong.problems:
             about = option if problem.node or not file else ""
-            message = re.sub(r", first on line \d+$", "", problem.message)  # there is no such line
+            message = re.sub(r", first on line \d+$", "", problem.message)  # arguments have no line numbers
             problem = problem._replace(message=f"{about}{message}.", file=None, line=None, column=None)
             problems.append(_of_options(problem, {}))
         raise UsageError(*problems) from None
@@ -68,7 +68,7 @@ def load_new(text: str, file: str, option: str = "") -> Topology:
 
 @contextmanager
 def in_words_of_options(hints: Mapping[str, str]) -> Iterator[None]:
-    """Let errors of the block fit options, with the hints of the command by code."""
+    """Reword the block's errors to refer to options, using the command's `hints` by problem code."""
     try:
         yield
     except ClusterbootError as failed:
@@ -76,7 +76,7 @@ def in_words_of_options(hints: Mapping[str, str]) -> Iterator[None]:
 
 
 def _of_options(problem: Problem, hints: Mapping[str, str]) -> Problem:
-    """Return a problem in words that fit options, with the hint of the command for its code."""
+    """Return a problem reworded to refer to options, with the command's hint for its code."""
     message = problem.message
     for in_file, in_options in _IN_OPTIONS.items():
         message = message.replace(in_file, in_options)
@@ -85,12 +85,12 @@ def _of_options(problem: Problem, hints: Mapping[str, str]) -> Problem:
 
 
 def chosen_nodes(arguments: Sequence[str], topology: Topology) -> list[str]:
-    """Return the names of the nodes after --node, or of all nodes; raises UsageError for unknown ones."""
+    """Return the names of the nodes given with --node, or of all nodes. Unknown nodes raise UsageError."""
     nodes = [client_address(argument) for argument in arguments]
     names = {key: node.name for node in topology.nodes for key in (node.name, node.address)}
     for entry in topology.retire if nodes else ():
         names |= dict.fromkeys((entry.name, entry.node.address if entry.node else entry.name), entry.name)
     if unknown := [node for node in nodes if node not in names]:
         message = f"the topology has no node {join_words(unknown)}."
-        raise usage_error(message, "use names or addresses as they are in the file")
+        raise usage_error(message, "use the names or addresses as written in the topology")
     return list(dict.fromkeys(names[node] for node in nodes or names))

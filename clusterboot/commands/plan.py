@@ -1,4 +1,4 @@
-"""`plan`, `validate` and `schema`: topology files, without connecting."""
+"""`plan`, `validate` and `schema`: commands that work on topology files without connecting."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from clusterboot.topology import Strategy
 
 
 def plan(shell: Shell, file: Path, form: str | None, strategy: Strategy | None) -> Exit:
-    """Print the plan for fresh nodes. JSON that is asked for, by `form` or -o, wins over another format."""
+    """Print the plan for fresh nodes. A request for JSON, by `form` or -o, overrides any other format."""
     if form not in (None, "json"):
         shell.without("output")
     if shell.json or form == "json":
@@ -31,7 +31,7 @@ def plan(shell: Shell, file: Path, form: str | None, strategy: Strategy | None) 
     if form == "mermaid":
         diagram = render.github.plan_diagram(result)
         if limits := render.github.raised_limits(diagram):
-            message = "this diagram is larger than Mermaid draws by default, so GitHub does not show it."
+            message = "this diagram exceeds Mermaid's default size limits, so GitHub will not display it."
             draw = "mmdc --configFile limits.json --input plan.mmd"
             hint = f"save it as plan.mmd and {limits} as limits.json, then run '{draw}'"
             shell.warn([warning("diagram-too-large", message, hint=hint)])
@@ -51,7 +51,7 @@ def plan_fresh(file: Path, strategy: Strategy | None = None) -> Validated:
 
 
 def schema() -> Exit:
-    """Print the JSON Schema of topology files, as the package has it."""
+    """Print the JSON Schema for topology files that ships with the package."""
     from importlib.resources import files
 
     write(files("clusterboot.topology").joinpath("schema.json").read_text(encoding="utf-8"))
@@ -59,7 +59,7 @@ def schema() -> Exit:
 
 
 def validate(shell: Shell, files: Sequence[Path]) -> Exit:
-    """Check each topology file, and summarise the cluster that it describes."""
+    """Check each topology file, and summarize the cluster that it describes."""
     if len(files) == 1:
         _validate(shell, files[0])
         return Exit.DONE
@@ -77,7 +77,7 @@ def validate(shell: Shell, files: Sequence[Path]) -> Exit:
 
 
 def _validate(shell: Shell, file: Path, *, named: bool = False) -> None:
-    """Check one file and print that it is valid; with `named` each warning begins with the file."""
+    """Check one file and print that it is valid. With `named`, each warning begins with the file name."""
     result, name = plan_fresh(file), label(file)
     shell.warn([problem._replace(file=name) for problem in result.warnings] if named else result.warnings)
     shell.result(lambda: render.json.validated(result), lambda to: render.text.validated(to, result, name))

@@ -1,6 +1,6 @@
-"""The process of a command: its streams (closed ones, full disks, readers that have gone) and its signals.
+"""Handles the process's signals and standard streams, including closed streams, full disks and broken pipes.
 
-A signal that ends a command cancels work in an event loop; other work gets an exception.
+A terminating signal cancels work that runs in an event loop, and raises an exception in any other work.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from clusterboot.errors import SIGNALS, Exit, Interrupted, Kind, OutOfTime, Prob
 
 T = TypeVar("T")
 
-# Bytes that are written at a time, and the seconds that a reader has for each of these parts, also after the
-# deadline.
+# Output is written in chunks of this many bytes. The reader gets at least this many seconds per chunk, even
+# after the deadline.
 _PART, _LEAST_SECONDS = 64 * 1024, 1.0
 
 _seconds_left: Callable[[], float] | None = None
@@ -39,18 +39,18 @@ def without_option(arguments: Sequence[str], name: str) -> list[str]:
 
 
 def limit_output(left: Callable[[], float] | None, *, results: bool = True) -> None:
-    """Let output fail if nobody reads it in the seconds that are `left`; with None it waits.
+    """Make output fail if it is not read within the seconds that are `left`. With None, wait indefinitely.
 
-    Otherwise a reader that sleeps, or a terminal that Ctrl-S has stopped, holds up a command for ever.
-    Without `results` the limit applies only while the command works: a slow reader does not make a command
-    fail that has done its work.
+    Without a limit, a sleeping reader or a terminal paused with Ctrl-S would block a command forever.
+    If `results` is false, the limit applies only while the command is working, so that a slow reader cannot
+    fail a command that has finished its work.
     """
     global _seconds_left, _results_wait
     _seconds_left, _results_wait = left, not results
 
 
 class _Output(io.FileIO):
-    """stdout or stderr; once nobody has read it in time, it takes no more."""
+    """stdout or stderr. After one write times out, all later writes fail too."""
 
     _lost = False
 
@@ -63,13 +63,13 @@ class _Output(io.FileIO):
                 return within(max(_seconds_left(), _LEAST_SECONDS), lambda: os.write(self.fileno(), part))
         except TimeoutError:
             self._lost = True
-        raise TimeoutError(errno.ETIMEDOUT, "nobody has read it within the time limit")
+        raise TimeoutError(errno.ETIMEDOUT, "it was not read before the timeout")
 
 
 def open_streams() -> None:
-    """Replace closed standard streams (`>&-`), None in Python: the next file would get their number.
+    """Replace closed standard streams (`>&-`; None in Python), so the next file does not get their number.
 
-    Writing to stdout then fails, as in other programs.
+    Writing to a closed stdout still fails, as it does in other programs.
     """
     streams = {"stdin": os.O_RDONLY, "stdout": os.O_RDONLY, "stderr": os.O_WRONLY}
     for number, (name, flags) in enumerate(streams.items()):
@@ -83,19 +83,19 @@ def open_streams() -> None:
 
 
 def _output(stream: TextIO) -> TextIO:
-    """Return a stream like `stream` that `limit_output` applies to."""
+    """Return a copy of `stream` that honors `limit_output`."""
     raw = io.BufferedWriter(_Output(stream.fileno(), "w", closefd=False))
     return io.TextIOWrapper(raw, stream.encoding, stream.errors, line_buffering=bool(stream.line_buffering))
 
 
 def write(text: str) -> None:
-    """Write to stdout as UTF-8, in every locale; raises UsageError if it cannot be written."""
+    """Write to stdout as UTF-8, whatever the locale. Raises UsageError if the write fails."""
     with writing():
         send(text)
 
 
 def send(text: str) -> None:
-    """Write to stdout as UTF-8, in every locale; raises OSError, also when the reader has gone away."""
+    """Write to stdout as UTF-8, whatever the locale. Raises OSError, even for a broken pipe."""
     sys.stdout.flush()
     sys.stdout.buffer.write(text.encode())
     sys.stdout.buffer.flush()
@@ -103,7 +103,7 @@ def send(text: str) -> None:
 
 @contextmanager
 def writing() -> Iterator[None]:
-    """Turn an error of stdout, such as a full disk, into UsageError; ignore that its reader has gone."""
+    """Turn a stdout error, such as a full disk, into UsageError. A broken pipe is ignored."""
     if _results_wait:
         limit_output(None)
     try:
@@ -115,7 +115,7 @@ def writing() -> Iterator[None]:
 
 @contextmanager
 def ignoring_closed_pipe() -> Iterator[None]:
-    """Ignore a closed pipe (`| head`), for which rich exits with 1; the exit status stays the command's."""
+    """Ignore a closed pipe (`| head`), on which rich would exit with 1, so the command keeps its status."""
     try:
         yield
     except (BrokenPipeError, SystemExit):
@@ -129,43 +129,43 @@ def ignoring_closed_pipe() -> Iterator[None]:
 
 @contextmanager
 def to_stderr() -> Iterator[None]:
-    """Ignore that stderr cannot be written to: only the exit status is left then."""
+    """Ignore errors writing to stderr. In that case the exit status is the only way left to report."""
     with ignoring_closed_pipe(), suppress(OSError):
         yield
 
 
 def unwritable(error: OSError) -> OutOfTime | UsageError:
-    """Return the error for a stdout that cannot be written to; OutOfTime where nobody reads it."""
+    """Return the error for a failed write to stdout: OutOfTime if the output was not read in time."""
     kind = OutOfTime if isinstance(error, TimeoutError) else UsageError
-    hint = "what the command did is done; send its output elsewhere"
+    hint = "anything that the command did remains in effect; redirect its output elsewhere"
     return kind.of("output-unwritable", f"cannot write the output: {error.strerror or error}.", hint=hint)
 
 
 def reader_gone() -> bool:
-    """Return whether the reader of stdout has gone away, without writing to it."""
+    """Return whether stdout's reader has closed the pipe, without writing to it."""
     watched = select.poll()
-    # macOS reports a closed pipe only where POLLOUT is asked for. POLLNVAL is what it cannot watch, in older
-    # versions /dev/null (poll_nocancel in sys_generic.c).
+    # macOS reports a closed pipe only if POLLOUT is requested. It returns POLLNVAL for files that it cannot
+    # poll, which in older versions includes /dev/null (poll_nocancel in sys_generic.c).
     watched.register(sys.stdout, select.POLLOUT)
     return any(event & (select.POLLERR | select.POLLHUP) for _, event in watched.poll(0))
 
 
 def ending_signals() -> tuple[signal.Signals, ...]:
-    """Return the signals that end a command after its clean-up; without SIGHUP if it is ignored (nohup)."""
+    """Return the signals that stop a command after cleanup. SIGHUP is excluded if it is ignored (nohup)."""
     numbers = [signal.Signals(number - 128) for number in SIGNALS]
     ignored = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     return tuple(number for number in numbers if not (ignored and number is signal.SIGHUP))
 
 
 def catch_signals() -> None:
-    """Let signals raise Interrupted in work outside of an event loop, such as starting servers."""
+    """Make signals raise Interrupted during work outside an event loop, such as starting servers."""
     for number in ending_signals():
         signal.signal(number, _interrupt)
 
 
 def _interrupt(number: int, _: object) -> NoReturn:
     _caught.append(number)
-    # Only once: a key held down must not cut the clean-up short.
+    # Raise only once, so that holding down Ctrl-C does not cut the cleanup short.
     for other in ending_signals():
         signal.signal(other, signal.SIG_IGN)
     raise interrupted(number)
@@ -178,11 +178,11 @@ def check_interrupted() -> None:
 
 
 def run_async(main: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine to its end; a signal that ends a command cancels it, so that its clean-up runs.
+    """Run a coroutine to completion. A terminating signal cancels it, so that its cleanup runs.
 
-    Raises Interrupted after a signal, once the clean-up is done. A second signal changes nothing.
+    Raises Interrupted after a signal, once the cleanup is done. A second signal has no effect.
     """
-    # Imported late: --version needs none of it, and `run` starts its servers first.
+    # Imported late, because --version does not need it and `run` starts its servers first.
     import asyncio
 
     if _caught:
@@ -216,16 +216,16 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
         stopped.warnings, stopped.outcome = cut_short.warnings, cut_short.outcome
         raise stopped from None
     finally:
-        # The event loop leaves the defaults, which would end the process in the middle of what comes next.
+        # The event loop resets the handlers to their defaults, which would kill the process in mid-work.
         for number, handler in handlers.items():
             signal.signal(number, signal.SIG_IGN if caught else handler)
 
 
 def interrupted(number: int, problems: Sequence[Problem] = (), waiting: str = "") -> Interrupted:
-    """Return the error for a signal that came while `waiting`; `problems` are what the clean-up has left."""
+    """Return the error for a signal received while `waiting`; `problems` are what the cleanup left behind."""
     unrestored = any(problem.kind is Kind.NOT_RESTORED for problem in problems)
-    restored = "" if unrestored else "; no setting of any node is left changed"
+    restored = "" if unrestored else "; no node settings were left changed"
     how = f"{signal.Signals(number).name}{f' while {waiting}' if waiting else ''}{restored}"
-    hint = "run the same command again: it goes on from here"
+    hint = "run the same command again to resume"
     problem = Problem("interrupted", f"stopped by {how}.", hint=hint, exit=Exit(128 + number))
     return Interrupted(problem, *problems)

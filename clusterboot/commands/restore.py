@@ -1,4 +1,4 @@
-"""`restore`: write the keys of a backup, or of a live server or cluster, into a cluster."""
+"""`restore`: copy keys from a backup, or from a live server or cluster, into a cluster."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _HINTS = {Cause.OUT_OF_MEMORY: "raise maxmemory on it", Cause.REFUSED: "correct 
 
 
 class Arguments(NamedTuple):
-    """The arguments of the command: `file` is the topology."""
+    """The command's arguments; `file` is the target's topology file."""
 
     sources: Sequence[Path]
     file: Path
@@ -41,7 +41,7 @@ class Arguments(NamedTuple):
 
 
 def restore(shell: Shell, arguments: Arguments, options: ConnectOptions) -> Exit:
-    """Restore all sources into the cluster of a topology, and print what was restored."""
+    """Restore all sources into a topology's cluster, and print what was restored."""
     sources, file, existing, _, dry_run = arguments
     check_arguments(sources, file)
     names, resume = [str(source) for source in sources], _resuming_command(sys.argv[1:], existing)
@@ -55,7 +55,7 @@ def restore(shell: Shell, arguments: Arguments, options: ConnectOptions) -> Exit
             resume = _resuming_command(without_option(sys.argv[1:], "--timeout"), existing)
         problems = _resumable(failed.problems, resume) if shell.changed else failed.problems
         if outcome.keys and shell.changed and not shell.json:
-            shell.note(f"at least {words.large(outcome.keys, 'key')} restored before this")
+            shell.note(f"at least {words.large(outcome.keys, 'key')} restored so far")
         return shell.fail("restore", problems, render.json.restore(outcome, names, problems))
     shell.result(lambda: render.json.restore(result, names), lambda page: render.text.restore(page, result))
     return Exit.DONE
@@ -64,16 +64,16 @@ def restore(shell: Shell, arguments: Arguments, options: ConnectOptions) -> Exit
 def _run(shell: Shell, arguments: Arguments, options: ConnectOptions, resume: str) -> RestoreResult:
     sources, file, existing, server, dry_run = arguments
     live = [*live_sources(sources, options)]
-    access = read_access(file, options)  # last: hints name this file, and the run has its deadline
+    access = read_access(file, options)  # read last, so that hints name this file and its deadline applies
     if options.timeout is None:
         limit_only_standstill(access.deadline)
     topology, files = access.topology, rdb_files([source for source in sources if not is_live(source)])
-    # Both are lazy: a live source needs no server program.
+    # Both are lazy, because a live source needs no server binary.
     binaries = (
         map(find_server, [server]) if server else installed_servers(topology.servers.command, "--server PATH")
     )
     console = shell.console(stderr=True)
-    if live:  # each fleet only makes room for its own connections
+    if live:  # each fleet raises the open-file limit only enough for its own connections
         with suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
 
@@ -81,7 +81,7 @@ def _run(shell: Shell, arguments: Arguments, options: ConnectOptions, resume: st
         shell.changed = True
         line = f"If this run is killed, {RESUME}\n{words.spell(resume)}"
         if not shell.quiet:
-            with to_stderr():  # through the console of the live screen, which draws below it
+            with to_stderr():  # use the live screen's console, so that the screen is drawn below this line
                 console.print(line, markup=False, soft_wrap=True)
 
     async def work() -> RestoreResult:
@@ -103,7 +103,7 @@ def _run(shell: Shell, arguments: Arguments, options: ConnectOptions, resume: st
 
 
 def _resumable(problems: Sequence[Problem], resume: str) -> tuple[Problem, ...]:
-    """Return why a run failed after its first write, with the command that continues it."""
+    """Return why a run failed after its first write, with the command that resumes it."""
     first, *others = map(_after_writes, problems)
     return first.resumed_with(resume)._replace(commands=(*first.commands, resume)), *others
 
@@ -116,15 +116,15 @@ def _after_writes(problem: Problem) -> Problem:
 
 
 def _resuming_command(arguments: Sequence[str], existing: Existing | None) -> str:
-    """Return the command line that continues the run. After `replace`, it has to replace the rest too."""
+    """Return the command line that resumes the run. A run with `replace` must also replace the rest."""
     place = arguments.index("--") if "--" in arguments else len(arguments)
     option = [] if existing else ["--existing", "keep"]
     return shlex.join(["clusterboot", *arguments[:place], *option, *arguments[place:]])
 
 
 def _spawned(file: Path, topology: Topology) -> Iterator[Problem]:
-    """Yield a warning if `up --spawn` has started the cluster."""
-    with suppress(ClusterbootError):  # a restore does not depend on the state folder
+    """Yield a warning if the cluster was started by `up --spawn`."""
+    with suppress(ClusterbootError):  # a restore does not depend on the state directory
         if read_cluster(key_of(file, topology.reached)):
-            message = "'up --spawn' has started this cluster: 'down' deletes its keys, the restored ones too."
+            message = "'up --spawn' started this cluster, so 'down' deletes its keys, even restored ones."
             yield warning("target-spawned", message, hint=f"stop it with '{DOWN} --keep-data' to keep them")

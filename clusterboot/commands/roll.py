@@ -1,4 +1,4 @@
-"""`roll`: restart or upgrade nodes, one after the other, with a command of the user."""
+"""`roll`: restart or upgrade nodes one at a time, with a command that the user supplies."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from clusterboot.wire.ask import until
 from clusterboot.wording import count
 
 _FIELDS = ("host", "port", "name", "zone")
-# Runs a command and exits with its status; after a signal with the number that shells use.
+# Runs a command and exits with its status. If a signal killed it, the status is 128 + n, as in a shell.
 _RUN = """
 import subprocess, sys
 try:
@@ -50,22 +50,22 @@ def roll(
     since: str | None,
     dry_run: bool,
 ) -> Exit:
-    """Restart `nodes`, or every node, by a command, and print what was done."""
+    """Restart `nodes`, or every node, with the user's command, and print what was done."""
     if not command:
         example = "clusterboot roll FILE -- ssh {host} sudo systemctl restart redis"
-        raise usage_error("there is no command.", f"write it after two dashes: {example}")
+        raise usage_error("no command was given.", f"put it after '--': {example}")
     since_seconds = None if since is None else _time(since)
     commands: dict[str, str] = {}
     access = read_access(file, options, check=lambda read: commands.update(_commands(command, nodes, read)))
     topology, deadline = access.topology, access.deadline
-    # The limit applies to each wait without progress; the command may take any time.
+    # The limit applies to each wait without progress. The user's command has no limit.
     limit_output(lambda: deadline.seconds, results=False)
     restarts = _Restarts(shell, command, time.time() if since_seconds is None else since_seconds)
 
     async def work() -> RollResult:
         seconds = deadline.seconds + OVERTIME
         helper = HelperClient(topology, access.credentials, seconds, beats=True, tap=shell.log_file)
-        # Never a screen that is redrawn: what the command prints comes between the lines.
+        # Never use a live screen, because the command's output appears between the progress lines.
         lines = render.page.console(stderr=True, no_color=not shell.color, still=True)
         with render.live.reporter(lines, quiet=shell.quiet, groups=True) as report:
             async with connected(access, None, tap=shell.tap) as fleet:
@@ -95,30 +95,30 @@ def roll(
 
 
 def _commands(command: Sequence[str], nodes: Sequence[str], topology: Topology) -> dict[str, str]:
-    """Return the command line of each node to restart, by name; raises UsageError if it cannot work."""
+    """Return the restart command line for each node, by name. Raises UsageError if it cannot work."""
     names = chosen_nodes(nodes, topology._replace(retire=()))
     words = {node.name: _filled(command, node) for node in topology.nodes}
     lines = {name: shlex.join(words[name]) for name in names}
     if len({*lines.values()}) < len(lines):
-        hint = "name the node in it: {name}, or {host} and {port}"
+        hint = "identify the node in the command with {name}, or with {host} and {port}"
         raise usage_error("the command is the same for several nodes.", hint)
     guardian_client.find(words[names[0]][0])
     return lines
 
 
 def _fail(shell: Shell, failed: ClusterbootError, restarts: _Restarts) -> Exit:
-    """Print why a run failed, what it had done before, and how another one continues."""
+    """Print why a run failed, what it had done so far, and how to resume it."""
     if not restarts.begun or not isinstance(failed.outcome, RollResult):
         raise failed
     if number := sum(step.kind == "restart" for step in failed.outcome.steps):
-        shell.note(f"{count(number, 'node')} restarted before this")
+        shell.note(f"{count(number, 'node')} restarted so far")
     first, *others = failed.problems
     problems = (first.resumed_with(restarts.resume), *others)
     return shell.fail("roll", problems, render.json.roll(failed.outcome, problems))
 
 
 class _Restarts:
-    """Runs the user's command for one node at a time. `resume` is the command line that continues the run."""
+    """Runs the user's command for one node at a time. `resume` is the command line that resumes the run."""
 
     def __init__(self, shell: Shell, command: Sequence[str], since: float) -> None:
         self._shell = shell
@@ -140,16 +140,16 @@ class _Restarts:
             await until(running)
         except asyncio.CancelledError:
             stopped = Interrupted()
-            stopped.waiting = f"the command for {node.name} was running, which goes on by itself"
+            stopped.waiting = f"running the command for {node.name}, which continues in the background"
             raise stopped from None
         return process.returncode
 
 
 def _start(words: Sequence[str], descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
-    """Start a command that Ctrl-C does not stop: it may have stopped the server, or be installing one.
+    """Start a command that ignores Ctrl-C, because it may have stopped the server or be installing one.
 
-    stdout has the result of clusterboot, and stdin may be a list over which a script loops. A process between
-    has the `descriptors`: ssh and sudo close them, and a new server must not get them.
+    It gets neither stdout, which holds clusterboot's result, nor stdin, which a script may be looping over. A
+    wrapper process holds `descriptors`, because ssh and sudo close them and a new server must not get them.
     """
     numbers = (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
     handlers = {number: signal.signal(number, signal.SIG_IGN) for number in numbers}
@@ -162,7 +162,7 @@ def _start(words: Sequence[str], descriptors: Sequence[int]) -> subprocess.Popen
 
 
 def _filled(command: Sequence[str], node: Node) -> list[str]:
-    """Return the command for a node. Other braces stay, as in a format of docker."""
+    """Fill in the command's placeholders for a node. Other braces, as in docker's --format, are kept."""
     words = list(command)
     for field in _FIELDS:
         words = [word.replace(f"{{{field}}}", str(getattr(node, field) or "")) for word in words]
@@ -170,7 +170,7 @@ def _filled(command: Sequence[str], node: Node) -> list[str]:
 
 
 def _resuming_command(command: Sequence[str], since: float) -> str:
-    """Return the command line with which another run continues: this one, with another --since."""
+    """Return the command line that resumes this run: the same one, with a new --since."""
     words = without_option([*takewhile(lambda word: word != "--", sys.argv[1:])], "--since")
     return shlex.join(["clusterboot", *words, "--since", _written(since), "--", *command])
 
@@ -180,7 +180,9 @@ def _time(text: str) -> float:
         return datetime.fromisoformat(text).timestamp()
     except ValueError:
         example = _written(time.time())
-        raise usage_error(f"--since {text} is no time.", f"write it as in --since {example}") from None
+        raise usage_error(
+            f"--since {text} is not a valid time.", f"use this format: --since {example}"
+        ) from None
 
 
 def _written(seconds: float) -> str:

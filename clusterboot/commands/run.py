@@ -39,24 +39,24 @@ def run(
     keep_logs: Path | None = None,
     timeout: float | None = None,
 ) -> int:
-    """Run a command in a throwaway cluster and return the exit status of `run`.
+    """Run a command against a throwaway cluster, and return the exit status of `run`.
 
-    This is the command's own status, or 128 + n if signal n killed it; 126 or 127 if it cannot be executed or
-    found; 128 + n if signal n came before it began; 125 if clusterboot itself failed.
+    This is the command's own status, or 128 + n if signal n killed it or arrived before it started. It is 126
+    if the command cannot be executed, 127 if it was not found, and 125 if clusterboot itself failed.
     """
     shell.without("output")
     if shell.json:
         shell.json = False
-        refused = usage_error("'run' has no JSON output: stdout is the command's.", "use --info FILE")
+        refused = usage_error("'run' has no JSON output because your command uses stdout.", "use --info FILE")
         shell.fail("run", refused.problems)
         return guardian_client.FAILED
-    # Before clusterboot sets its handlers.
+    # Read this before clusterboot installs its own handlers.
     ignored = guardian_client.ignored_signals()
 
     def work() -> int:
         if not command:
-            message = "there is no command to run."
-            raise usage_error(message, "write it after two dashes: clusterboot run -- pytest -q")
+            message = "no command was given."
+            raise usage_error(message, "put it after '--': clusterboot run -- pytest -q")
         guardian_client.find(command[0])
         topology = _shape(file, primaries, replicas, timeout)
         server_config = server_settings(topology, settings)
@@ -82,7 +82,7 @@ def run(
 
 
 def _explained(shell: Shell, work: Callable[[], int]) -> int:
-    """Do the `work` of a run; a failure before the command begins has its own status or message."""
+    """Run `work`, giving failures that occur before the command starts their own status or message."""
     try:
         return work()
     except guardian_client.NotStarted as failed:
@@ -90,7 +90,7 @@ def _explained(shell: Shell, work: Callable[[], int]) -> int:
         return failed.status
     except Interrupted as stopped:
         first = stopped.problems[0]
-        message = f"stopped by {first.exit.name} before the command began; all servers are stopped."
+        message = f"stopped by {first.exit.name} before the command started; all servers have been stopped."
         raise Interrupted(first._replace(message=message).with_hint(None)) from stopped
 
 
@@ -99,32 +99,32 @@ def _shape(file: Path | None, primaries: int | None, replicas: int | None, timeo
         return new_topology(3 if primaries is None else primaries, 1 if replicas is None else replicas)
     if primaries is not None or replicas is not None:
         message = "the topology file determines the number of nodes."
-        raise usage_error(message, "leave out --primaries and --replicas")
+        raise usage_error(message, "omit --primaries and --replicas")
     return read_in_time(file, ConnectOptions(timeout))[0]
 
 
 def _form(cluster: Throwaway, timeout: float, tap: OnExchange | None) -> UpResult:
-    """Form the cluster. The hint to run `up` again is replaced: its servers are stopped by then."""
+    """Form the cluster. On timeout, replace the hint to rerun `up`, because the servers will be gone."""
     cluster.wait(timeout)
     try:
         return run_async(cluster.form(timeout, tap))
     except OutOfTime as failed:
         first, *reasons = failed.problems
-        raise OutOfTime(first.with_hint("give it more time with --timeout"), *reasons) from failed
+        raise OutOfTime(first.with_hint("allow more time with --timeout"), *reasons) from failed
 
 
 def _keep_logs(cluster: Throwaway, folder: Path) -> None:
-    """Keep the logs; if that fails, print why and let the run end as it would."""
+    """Copy the server logs. If that fails, print why, but do not change the outcome of the run."""
     try:
         cluster.keep_logs(folder)
-        outcome = f"the logs of the servers are in {folder}"
+        outcome = f"the server logs are in {folder}"
     except OSError as error:
         outcome = f"the logs cannot be written to {folder}: {system_reason(error)}"
     print(f"clusterboot: {outcome}", file=sys.stderr)
 
 
 def _write_info(file: Path, result: UpResult, url: str) -> None:
-    """Write the addresses of the cluster in one step, because another program may wait for the file."""
+    """Write the cluster's addresses atomically, because another program may be waiting for the file."""
     nodes = render.json.nodes(result.nodes, result.topology)
     document = {"schema": render.json.SCHEMA, "url": url, "nodes": nodes}
     temporary = file.with_name(f".{file.name}.{os.getpid()}")

@@ -1,7 +1,7 @@
-"""The frame around every command: its result goes to stdout, everything else to stderr.
+"""The wrapper around every command. The result goes to stdout, and everything else to stderr.
 
-With `-o json` stdout is exactly one document, on failure too; one line on stderr then says why. Tracebacks
-are shown only with --debug.
+With `-o json`, stdout is exactly one document, even on failure, when one line on stderr also gives the
+reason. Tracebacks are shown only with --debug.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ if TYPE_CHECKING:
     from clusterboot.render.page import Page
     from clusterboot.wire.traffic import Exchange, OnExchange
 
-# Commands that talk to nodes: what --verbose and --log are about.
+# The commands that talk to nodes. --verbose and --log apply only to these.
 _TALKING = frozenset({"up", "status", "down", "roll", "call", "run", "init", "backup", "restore"})
 
 
 @dataclass
 class Shell:
-    """The global options, and the two streams; `defaults` names those options that come from variables."""
+    """The global options and both output streams. `defaults` names options set by environment variables."""
 
     json: bool = False
     quiet: bool = False
@@ -44,24 +44,24 @@ class Shell:
     color: bool = True
     json_line: bool = False
     defaults: frozenset[str] = frozenset()
-    # What learns of each command that is sent to a node, and the part of it that is the file of --log.
+    # `tap` is called for every command sent to a node. `log_file` is the part of it that writes --log.
     tap: OnExchange | None = None
     log_file: LogFile | None = None
-    # A command sets this at its first change, so that its JSON says so however it fails.
+    # A command sets this at its first change, so that its JSON reports the change no matter how it fails.
     changed: bool = False
 
     def without(self, option: Literal["output", "quiet"]) -> None:
-        """Ignore an option that comes from a variable; an option on the command line stays."""
+        """Ignore an option if it came from an environment variable, but not if it is on the command line."""
         if option in self.defaults:
             setattr(self, "json" if option == "output" else option, False)
 
     def console(self, *, stderr: bool = False) -> Console:
         """Return a console for stdout, or for stderr."""
-        # Lines of --verbose and a screen that is redrawn would destroy each other.
+        # --verbose lines and a live screen would overwrite each other.
         return render.page.console(stderr=stderr, no_color=not self.color, still=self.verbose)
 
     def result(self, document: Callable[[], Document], text: Callable[[Page], None]) -> None:
-        """Print a result as JSON or text (not if quiet); raises UsageError if stdout cannot be written to."""
+        """Print a result as JSON or, unless quiet, as text. Raises UsageError if writing to stdout fails."""
         if self.json:
             self.print_document(document())
         elif not self.quiet:
@@ -71,12 +71,12 @@ class Shell:
                 page.print()
 
     def print_document(self, document: Document) -> None:
-        """Print the one JSON document; for a failure also one line on stderr, even if quiet."""
+        """Print the single JSON document. On failure, also print one line to stderr, even if quiet."""
         write(render.json.dumps(document, line=self.json_line) + "\n")
-        # Ansible, systemd and CI jobs show stderr of a failed command, and few people read its JSON.
+        # Ansible, systemd and CI jobs show a failed command's stderr, and few people read its JSON.
         if not document["ok"] and (problems := document["errors"] or document.get("reasons")):
             with to_stderr():
-                # Not on a console: that would wrap the line, and JSON output does not need rich.
+                # Avoid a console, which would wrap the line. JSON output also does not need rich.
                 print(_why(problems), file=words.Defused(sys.stderr) if words.obeyed() else sys.stderr)
 
     def note(self, text: str) -> None:
@@ -93,9 +93,9 @@ class Shell:
 
     @staticmethod
     def summarise(text: Callable[[int], str]) -> None:
-        """Append Markdown to the job summary of GitHub Actions, if this is such a job.
+        """Append Markdown to the job summary when running under GitHub Actions.
 
-        `text` takes the number of bytes that are left: the commands of a step share one file.
+        `text` is called with the number of bytes left, because all commands in a step share one file.
         """
         file = os.environ.get("GITHUB_STEP_SUMMARY")
         if file and words.on_github():
@@ -104,12 +104,12 @@ class Shell:
                 stream.write(text(render.github.MAX_SUMMARY - stream.tell()))
 
     def reasons(self, problems: Sequence[Problem]) -> None:
-        """Print why a cluster is not Ready, where nothing else shows it: if quiet, without JSON."""
+        """Print why a cluster is not Ready if no other output would show it (--quiet without JSON)."""
         if problems and self.quiet and not self.json:
             self._print_errors(problems)
 
     def fail(self, command: str, problems: Sequence[Problem], document: Document | None = None) -> Exit:
-        """Print why a command failed, to stderr or as the one JSON document; return the exit status."""
+        """Print why a command failed, to stderr or as the JSON document, and return the exit status."""
         if self.log_file is not None:
             self.log_file.failed(problems)
         if words.on_github():
@@ -122,7 +122,7 @@ class Shell:
                 failure["changed"] |= self.changed
                 self.print_document(failure)
             except ClusterbootError as unwritten:
-                # A command that failed for the same reason has reported it.
+                # Drop duplicates: the command may have failed with this same error.
                 self._print_errors(list(dict.fromkeys([*problems, *unwritten.problems])))
         else:
             self._print_errors(problems)
@@ -133,7 +133,7 @@ class Shell:
             render.problems.errors(self.console(stderr=True), problems, quiet=self.quiet)
 
     def guard(self, command: str, work: Callable[[], int], *, failed: int | None = None) -> int:
-        """Run a command and print its errors; return its exit status, or `failed` for all but a signal."""
+        """Run a command, print its errors, and return its status, or `failed` for any error but a signal."""
         catch_signals()
         try:
             if command in _TALKING and (self.verbose or self.log):
@@ -145,21 +145,21 @@ class Shell:
             if self.debug:
                 import traceback
 
-                # Not on a console, which an installation without rich does not have.
+                # Avoid a console, which is not available if rich is missing from the installation.
                 traceback.print_exc(file=words.Defused(sys.stderr) if words.obeyed() else sys.stderr)
             if isinstance(error, Interrupted):
-                limit_output(lambda: 0.0)  # a user who stops a command does not wait for a reader
+                limit_output(lambda: 0.0)  # a user who interrupts a command should not wait for a reader
             status = self.fail(command, _problems_of(error))
             status = status if failed is None or status in SIGNALS else failed
         if self.log_file is not None:
             self.log_file.end(status)
             if lost := self.log_file.lost():
                 with suppress(OSError):
-                    print(f"clusterboot: the log is not complete: {lost}", file=sys.stderr)
+                    print(f"clusterboot: the log is incomplete: {lost}", file=sys.stderr)
         return status
 
     def _listen(self, command: str) -> None:
-        """Begin with --verbose and --log. Raises UsageError if the log cannot be written."""
+        """Set up --verbose and --log. Raises UsageError if the log cannot be written."""
         taps: list[OnExchange] = [render.reporter.printer(self.console(stderr=True))] if self.verbose else []
         if self.log is not None:
             from clusterboot.disk.log import LogFile
@@ -177,17 +177,17 @@ class Shell:
 
 
 def _why(problems: Sequence[Document]) -> str:
-    """Return the first problem of a document as one line, with the number of the others."""
+    """Return a document's first problem as one line, with a count of the remaining problems."""
     first, *others = problems
     place = ":".join(str(first[key]) for key in ("file", "line", "column") if first[key] is not None)
-    # Further lines quote the log of a server.
+    # Any further lines quote a server log.
     message = first["message"].strip("\n").partition("\n")[0]
     text = words.clean(f"{place}: {message}" if place else message, words.MAX_MESSAGE)
     return f"error: {text} [{first['code']}]" + (f" (and {len(others)} more)" if others else "")
 
 
 def _without_values(arguments: Sequence[str]) -> Sequence[str]:
-    """Return the options without their values, and the files: the rest may be a secret that went astray."""
+    """Return only option names and file names, because anything else could be a misplaced secret."""
     words = takewhile(lambda word: word != "--", arguments)
     return [word.partition("=")[0] for word in words if word.startswith("-") or os.path.isfile(word)]  # noqa: PTH113
 
@@ -198,23 +198,23 @@ def _problems_of(error: Exception) -> Sequence[Problem]:
     if isinstance(error, ImportError):
         from clusterboot.disk.installation import reinstall
 
-        message = f"this installation of clusterboot is broken: {error}."
+        message = f"this clusterboot installation is broken: {error}."
         return [Problem("installation-broken", message, **reinstall())]
     from clusterboot.disk.log import report
 
     hint = report(error)
-    return [Problem("defect", f"this is a defect of clusterboot itself: {type(error).__name__}.", hint=hint)]
+    return [Problem("defect", f"internal error (a bug in clusterboot): {type(error).__name__}.", hint=hint)]
 
 
 def leave(status: int) -> NoReturn:
-    """End the process with `status`, unless its output is lost: then with 2, and the reason on stderr."""
+    """Exit with `status`. If a successful command's output is lost, exit with 2 and say why on stderr."""
     try:
-        with suppress(BrokenPipeError):  # the reader has gone, which is not an error
+        with suppress(BrokenPipeError):  # the reader closed the pipe, which is not an error
             sys.stdout.flush()
             sys.stderr.flush()
     except OSError as error:
-        # A command that failed has reported it.
+        # A failed command has already reported its error.
         if status == Exit.DONE:
             status = Shell().fail("", unwritable(error).problems)
-    # Not sys.exit: threads that wait for a name server must not delay the exit.
+    # Avoid sys.exit, because threads that are waiting for DNS must not delay the exit.
     os._exit(status)

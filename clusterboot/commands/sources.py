@@ -1,4 +1,4 @@
-"""The SOURCE arguments of `restore`: which are files with keys, and which are live servers."""
+"""Sorts the SOURCE arguments of `restore` into files with keys and live servers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _LOGIN = re.compile(r"[^/:]*:[^/]*@")
 
 
 class Live(NamedTuple):
-    """A live source: its `name` is an address, unless it `has_file`."""
+    """A live source. `name` is its topology file if `has_file` is set, and otherwise its address."""
 
     name: str
     access: Access
@@ -36,25 +36,25 @@ def is_live(source: Path) -> bool:
 
 
 def check_arguments(sources: Sequence[Path], file: Path) -> None:
-    """Raise UsageError for arguments that cannot be right, before any of them is printed."""
+    """Raise UsageError for invalid arguments, before any argument is printed."""
     if file.suffix == ".rdb":
         raise usage_error("the topology file is missing.", "name it last, after the RDB files")
     if names_node(file):
-        hint = "name its topology file last; 'clusterboot init --from HOST:PORT' writes one"
-        raise usage_error("the target is an address.", hint)
+        hint = "name the target's topology file last; 'clusterboot init --from HOST:PORT' writes one"
+        raise usage_error("the target must be a topology file, not an address.", hint)
     if [*map(str, (*sources, file))].count(STDIN) > 1:
         raise usage_error("only one topology can come from stdin.", "name a file for the other one")
     for source in sources:
         if names_node(source) or (_LOGIN.match(str(source)) and not os.path.lexists(source)):
             _addresses(source)
         if source.name == manifest.TOPOLOGY and os.path.lexists(source.parent / manifest.NAME):
-            message = f"{source} is part of a backup, but as a source it stands for the live cluster."
-            hint = f"name the folder {source.parent} for the backup, or another file for the live cluster"
+            message = f"{source} is part of a backup, but using it as a source would read the live cluster."
+            hint = f"name the directory {source.parent} for the backup, or another file for the live cluster"
             raise usage_error(message, hint)
 
 
 def live_sources(sources: Sequence[Path], options: ConnectOptions) -> Iterator[Live]:
-    """Yield how to reach each live source; raises UsageError."""
+    """Yield the connection details of each live source. Raises UsageError."""
     for source in filter(is_live, sources):
         if names_node(source):
             for address in _addresses(source):
@@ -62,7 +62,7 @@ def live_sources(sources: Sequence[Path], options: ConnectOptions) -> Iterator[L
                 topology = Topology((Node(name, *address),))
                 yield Live(name, Access(topology, {name: (None, None)}, Deadline()), has_file=False)
         else:
-            # A password that is typed is for the target, and must not be sent elsewhere.
+            # A password entered at the prompt is for the target, and must not be sent anywhere else.
             yield Live(str(source), read_access(source, options._replace(ask_pass=False)), has_file=True)
 
 
@@ -70,9 +70,9 @@ def _addresses(source: Path) -> list[Endpoint]:
     try:
         pattern = parse(str(source))
         if pattern.count > MAX_NODES:
-            raise AddressError(f"it stands for more than {MAX_NODES:,} servers")
+            raise AddressError(f"it expands to more than {MAX_NODES:,} servers")
         return [Endpoint(host, port) for host, port, _ in pattern.addresses()]
     except AddressError as error:
-        # The error does not repeat an address that may have a password in it.
-        hint = "write it as in 10.0.0.9:6379; for a password or TLS, name a topology file instead"
+        # Do not echo the address, which may contain a password.
+        hint = "use the form 10.0.0.9:6379; for a password or TLS, name a topology file instead"
         raise usage_error(f"a source is not a valid HOST:PORT: {error}.", hint) from None

@@ -1,4 +1,4 @@
-"""`up --spawn`: start local servers, unless an empty one would take the place of a primary with keys."""
+"""`up --spawn`: start local servers, unless an empty server would replace a primary that has keys."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from clusterboot.wording import count
 
 
 def start_servers(shell: Shell, file: Path, access: Access) -> clusters.Spawned:
-    """Start a server for each loopback node without one, and print how many."""
+    """Start a server for each loopback node that lacks one, and print how many were started."""
     topology, credentials, deadline, _ = access
     if not any(is_loopback(node.host) for node in topology.nodes):
-        message = "no node of this topology has a loopback address: there is nothing to spawn."
-        raise usage_error(message, "leave out --spawn and start the servers yourself")
+        message = "no node in this topology has a loopback address, so there is nothing to spawn."
+        raise usage_error(message, "omit --spawn and start the servers yourself")
 
     def check(empty: Sequence[Server], restarted: Sequence[str]) -> None:
-        """Raise Refused if an empty server would take the place of a primary that other nodes still know."""
+        """Raise Refused if an empty server would replace a primary that other nodes still know."""
         from clusterboot.loop.look import look_at
         from clusterboot.safety.unlisted_nodes import unsafe_to_replace
 
@@ -37,6 +37,6 @@ def start_servers(shell: Shell, file: Path, access: Access) -> clusters.Spawned:
     passwords = {name: password for name, (_, password) in credentials.items() if password is not None}
     done = clusters.spawn(topology, file=file, timeout=deadline.left(), passwords=passwords, check=check)
     if done.names:
-        keys = " with the keys that were saved" if done.loaded else ""
+        keys = " with the saved keys" if done.loaded else ""
         shell.note(f"started {count(len(done.names), 'local server')}{keys}: {done.server}")
     return done

@@ -1,4 +1,4 @@
-"""`status`: report whether a cluster is Ready, and why not; of a standalone server, how it becomes one."""
+"""`status`: report whether a cluster is Ready and, if not, why; or how to convert a standalone server."""
 
 from __future__ import annotations
 
@@ -29,27 +29,27 @@ from clusterboot.wording import agree, join_words
 if TYPE_CHECKING:
     from clusterboot.wire.client import Fleet
 
-# Seconds: the default of --interval, and how long it takes to notice that the reader of stdout has gone.
+# In seconds: the default for --interval, and how long it takes to notice that stdout's reader is gone.
 WATCH_INTERVAL = 1.0
 _HINTS = {
-    "auth-required": "add --password-env NAME, the variable that holds the password, or --ask-pass",
-    "no-password": "export it, and give its name without $, or use --ask-pass",
+    "auth-required": "add --password-env NAME (the variable that holds the password) or --ask-pass",
+    "no-password": "export the variable and give its name without '$', or use --ask-pass",
     **dict.fromkeys(
         ("connection-lost", "not-redis"),
-        "check the port; for a cluster with TLS, 'clusterboot init --from HOST:PORT --tls' writes a file for "
-        f"'{STATUS}'",
+        "check the port; if the cluster uses TLS, run 'clusterboot init --from HOST:PORT --tls' to write a "
+        f"topology file for '{STATUS}'",
     ),
 }
 
 
 class Login(NamedTuple):
-    """How to log in to a cluster that has no file: the flags of `status HOST:PORT`, None if not given."""
+    """The login options of `status HOST:PORT`, which has no topology file. Each is None if not given."""
 
     username: str | None = None
     password_env: str | None = None
 
     def flags(self) -> str:
-        """Return the flags as a user types them, with a space before each."""
+        """Return the options as they appear on a command line, each preceded by a space."""
         given = {"--username": self.username, "--password-env": self.password_env}
         return "".join(f" {name} {shlex.quote(value)}" for name, value in given.items() if value is not None)
 
@@ -63,18 +63,18 @@ def status(
     watch: bool = False,
     interval: float | None = None,
 ) -> Exit:
-    """Report whether a cluster is Ready, and why not; with `watch`, every `interval` seconds until Ctrl-C."""
+    """Report whether a cluster is Ready and, if not, why. With `watch`, repeat every `interval` seconds."""
     if interval is not None and not watch:
-        raise usage_error("--interval needs --watch.", "add --watch, or leave it out")
+        raise usage_error("--interval needs --watch.", "add --watch, or omit --interval")
     shell.json_line = watch
     if watch:
         shell.without("quiet")
         if shell.quiet and not shell.json:
-            raise usage_error("--watch with --quiet shows nothing.", "leave out --watch or --quiet")
-        options = options._replace(wait=0.0)  # it looks again anyway
+            raise usage_error("--watch with --quiet would show nothing.", "omit --watch or --quiet")
+        options = options._replace(wait=0.0)  # --watch keeps polling anyway
     by_member = names_node(file)
     _check(login, options, by_member=by_member)
-    address = str(file).replace(":/", "://")  # of a URL, a Path keeps one slash
+    address = str(file).replace(":/", "://")  # Path keeps only one of a URL's two slashes
     access = _by_member(shell, address, options, login) if by_member else read_access(file, options)
     if not isinstance(access, Access):
         shell.result(lambda: render.json.standalone(access), lambda to: render.text.standalone(to, access))
@@ -89,19 +89,19 @@ def status(
     shell.reasons(result.verdict.reasons)
     if by_member and words.file_was_missing():
         flags = login.flags() + (" --ask-pass" if options.ask_pass else "")
-        shell.note(f"  TOPOLOGY is the file that 'clusterboot init --from {file}{flags}' writes")
+        shell.note(f"  TOPOLOGY stands for the file written by 'clusterboot init --from {file}{flags}'")
     return result.exit
 
 
 class _Looks:
-    """Looks at all nodes of a cluster, once or again and again."""
+    """Looks at all nodes of a cluster, once or repeatedly."""
 
     def __init__(self, shell: Shell, access: Access, options: ConnectOptions) -> None:
         self._shell, self._access, self._options = shell, access, options
         self._recorded = records.lowered_settings(access.topology)
 
     async def once(self, seconds: float, wait: float = 0.0) -> StatusResult:
-        """Connect and look; an interrupted `wait` reports what it waited for."""
+        """Connect and look. If the `wait` is interrupted, the error says what it was waiting for."""
         quiet = self._shell.quiet or not wait
         with render.live.reporter(self._shell.console(stderr=True), quiet=quiet, groups=True) as report:
             try:
@@ -113,9 +113,9 @@ class _Looks:
                 raise stopped from None
 
     async def endless(self) -> AsyncGenerator[StatusResult, None]:
-        """Yield one look after the other."""
+        """Yield one look after another, indefinitely."""
         if self._options.timeout is not None:
-            # A fleet has one deadline for all it does, so each look gets a fleet.
+            # A fleet has one deadline for everything it does, so each look needs a new fleet.
             while True:
                 yield await self.once(self._options.timeout)
         async with connected(self._access, None, tap=self._shell.tap) as fleet:
@@ -134,7 +134,7 @@ def _print_line(result: StatusResult) -> None:
 
 
 def _watch(shell: Shell, results: AsyncGenerator[StatusResult, None], interval: float) -> Exit:
-    """Show each result until a signal comes, or the reader of stdout has gone."""
+    """Show each result until a signal arrives or stdout's reader is gone."""
 
     async def show_all() -> None:
         screen = nullcontext(_print_line) if shell.json else render.live.watch(shell.console(), interval)
@@ -149,12 +149,12 @@ def _watch(shell: Shell, results: AsyncGenerator[StatusResult, None], interval: 
     try:
         run_async(show_all())
     except Interrupted as stopped:
-        return stopped.exit  # the normal end
+        return stopped.exit  # the normal way to stop watching
     return Exit.DONE
 
 
 async def _reader_leaves_within(seconds: float) -> bool:
-    """Wait, and return whether the reader of stdout has gone; if so, return at once."""
+    """Wait for `seconds`, but return True early if stdout's reader goes away."""
     while seconds > 0:
         await asyncio.sleep(min(seconds, WATCH_INTERVAL))
         seconds -= WATCH_INTERVAL
@@ -164,33 +164,33 @@ async def _reader_leaves_within(seconds: float) -> bool:
 
 
 def _check(login: Login, options: ConnectOptions, *, by_member: bool) -> None:
-    """Raise UsageError for flags that contradict each other, or the file."""
+    """Raise UsageError for options that conflict with each other or with a topology file."""
     given = [f"--{name.replace('_', '-')}" for name, value in login._asdict().items() if value is not None]
     if given and not by_member:
         flags = f"{join_words(given)} {agree('is', given)}"
-        message = f"{flags} for HOST:PORT: a topology file says how to log in."
-        example = "write it into the file, such as 'auth: {username: NAME, password_env: NAME}'"
+        message = f"{flags} only for HOST:PORT. A topology file has its own login settings."
+        example = "set the login in the topology file, as in 'auth: {username: NAME, password_env: NAME}'"
         raise usage_error(message, example)
     if login.password_env is not None and options.ask_pass:
-        raise usage_error("--ask-pass and --password-env contradict each other.", "use one of them")
+        raise usage_error("--ask-pass and --password-env cannot be combined.", "use only one of them")
     if login.username is not None and login.password_env is None and not options.ask_pass:
         raise usage_error("--username needs a password.", "add --password-env or --ask-pass")
     if login.password_env is not None and not re.fullmatch(r"[A-Za-z_]\w*", login.password_env, re.ASCII):
-        # It is not repeated: it may be the password itself.
-        hint = "write the name without '$'" if login.password_env.startswith("$") else None
+        # Do not echo the value, which may be the password itself.
+        hint = "give the name without '$'" if login.password_env.startswith("$") else None
         message = "--password-env must be the name of an environment variable."
         raise UsageError.of("topology-invalid-value", message, hint=hint)
 
 
 def _by_member(shell: Shell, source: str, options: ConnectOptions, login: Login) -> Access | StandaloneResult:
-    """Return all nodes of the cluster of one member, or a report about a server that is no cluster node."""
+    """Discover a whole cluster from one member, or return a report if the server is not a cluster node."""
     from clusterboot.goal.describe import Answers, describe
     from clusterboot.loop.standalone_server import examine_server
     from clusterboot.topology.writer import described
 
     seed, *others = given_nodes([source])
     if others:
-        raise usage_error("'status' takes the address of one member.", "leave out the others: they are found")
+        raise usage_error("'status' accepts only one address.", "give one node; it will find the rest")
     auth = None if login.password_env is None else Auth(password_env=login.password_env)
     seed_alone = Topology((seed._replace(auth=auth),))
 
@@ -204,11 +204,11 @@ def _by_member(shell: Shell, source: str, options: ConnectOptions, login: Login)
     except NodeFailed as failed:
         if failed.problems[0].cause is not Cause.NO_CLUSTER_NODE:
             raise
-        # Without a password in the file, it has no place for a user name either.
+        # A topology file without a password cannot have a username either.
         flags = login.flags() if login.password_env else ""
         about = partial(examine_server, seed_alone, login=flags, ask_pass=options.ask_pass)
         return run_async(member.ask(about, tap=shell.tap))
-    # As the file that 'init --from' writes: its rules hold here too, and hints name its variable.
+    # Build the file that 'init --from' would write, so that its rules apply and hints name its variable.
     in_file = auth and auth._replace(username=login.username)
     topology = load_new(described(describe(answers), source, in_file), source)
     everyone = dict.fromkeys((node.name for node in topology.reached), member.credentials[seed.name])

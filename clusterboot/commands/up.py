@@ -1,4 +1,4 @@
-"""`up`: bring the nodes of a topology to Ready."""
+"""`up`: make a topology's nodes into a Ready cluster."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from clusterboot.results import UpResult
     from clusterboot.topology import Credential, Strategy, Topology
 
-# By how much --rebalance lowers its own priority.
+# How far --rebalance lowers its own CPU priority.
 _NICENESS = 10
 
 
@@ -52,9 +52,9 @@ def up(
     rebalance: bool = False,
     take_over: tuple[str, ...] = (),
 ) -> Exit:
-    """Bring the nodes of a topology to Ready."""
+    """Make a topology's nodes into a Ready cluster."""
     if exit_code and not dry_run:
-        raise usage_error("--exit-code needs --dry-run.", "add --dry-run, or leave it out")
+        raise usage_error("--exit-code needs --dry-run.", "add --dry-run, or omit --exit-code")
     _check(spawn=spawn, dry_run=dry_run, rebalance=rebalance, mesh_only=mesh_only, take_over=bool(take_over))
     access = read_access(file, options, strategy, _check_slots if rebalance else lambda topology: None)
     warnings, local, keep = access.warnings, None, None
@@ -73,7 +73,7 @@ def up(
         keep = values.keep
         warnings += values.earlier()
         if not take_over:
-            # Clients and servers here go first: with few cores they would notice each window of slots.
+            # Yield to local clients and servers, which with few cores would notice each window of slots.
             os.nice(_NICENESS)
     request = partial(
         Request,
@@ -87,7 +87,7 @@ def up(
         warnings=warnings,
         keep=keep,
     )
-    # Nothing is printed before the screen is clear and the event loop has ended.
+    # Print nothing until the screen is cleared and the event loop has stopped.
     try:
         result = run_async(_connected_run(shell, access, request, dry_run=dry_run))
     except ClusterbootError as failed:
@@ -99,28 +99,30 @@ def up(
 
 
 def _check(*, spawn: bool, dry_run: bool, rebalance: bool, mesh_only: bool, take_over: bool) -> None:
-    """Raise UsageError for options that contradict each other, or need another one."""
+    """Raise UsageError for options that conflict or that need another option."""
     if spawn and dry_run:
-        message = "--spawn starts servers and --dry-run changes nothing: they contradict each other."
-        raise usage_error(message, "leave out one of them; 'clusterboot plan' needs no servers")
+        message = "--dry-run changes nothing, so it cannot be combined with --spawn, which starts servers."
+        raise usage_error(message, "use only one of them; 'clusterboot plan' needs no servers")
     if rebalance and mesh_only:
-        message = "--rebalance moves slots and --meet-only only joins the nodes: they contradict each other."
-        raise usage_error(message, "leave out one of them")
+        message = (
+            "--rebalance moves slots, so it cannot be combined with --meet-only, which only joins nodes."
+        )
+        raise usage_error(message, "use only one of them")
     if take_over and not rebalance:
-        raise usage_error("--take-over needs --rebalance.", "add --rebalance, or leave it out")
+        raise usage_error("--take-over needs --rebalance.", "add --rebalance, or omit --take-over")
 
 
 def _check_slots(topology: Topology) -> None:
-    """Raise UsageError for a topology without slots, of which --rebalance can move none."""
+    """Raise UsageError if the topology has no slots for --rebalance to move."""
     if topology.slots == "none":
-        message = "--rebalance moves slots, and this topology has 'slots: none'."
-        raise usage_error(message, "leave out --rebalance, or remove 'slots: none' from the topology")
+        message = "--rebalance moves slots, but this topology has 'slots: none'."
+        raise usage_error(message, "omit --rebalance, or remove 'slots: none' from the topology")
 
 
 async def _connected_run(
     shell: Shell, access: Access, request: Callable[..., Request], *, dry_run: bool
 ) -> UpResult:
-    """Connect, and do what `request` returns for these connections; raises why the cluster is not Ready."""
+    """Connect, and run the request built for these connections. Raises if the cluster is not Ready."""
     from clusterboot.disk import records
     from clusterboot.settings.helper_client import HelperClient
     from clusterboot.wire.ask import GREETING
@@ -129,7 +131,7 @@ async def _connected_run(
         return render.live.reporter(shell.console(stderr=True), quiet=shell.quiet, groups=True, clock=clock)
 
     topology, deadline = access.topology, access.deadline
-    # A run without a time limit sends it signs of life.
+    # A run without an overall time limit sends heartbeats to the helper.
     beats, seconds = not deadline.bounded, deadline.seconds + OVERTIME
     helper = HelperClient(topology, access.credentials, seconds, beats=beats, tap=shell.log_file)
     if not dry_run:
@@ -137,7 +139,7 @@ async def _connected_run(
     try:
         async with connected(access, None if beats else deadline.left(), tap=shell.tap) as fleet:
             await fleet.greet(*GREETING)
-            # These imports take as long as all before, and nodes answer in that time.
+            # These imports take as long as all earlier ones together, so do them while the nodes answer.
             from clusterboot import bootstrap
             from clusterboot.loop.final_result import set_marks
             from clusterboot.render.deferred import deferred_reporter
@@ -147,13 +149,13 @@ async def _connected_run(
                 recorded = records.lowered_settings(topology)
                 if recorded and not dry_run:
                     records.forget_lowered_settings(topology, await set_marks(fleet, recorded))
-                    recorded = {}  # nodes without a mark have refused it
+                    recorded = {}  # any node that still has no mark has rejected it
                 work = bootstrap.dry_run if dry_run else bootstrap.up
                 result = await work(request(fleet, report, helper=helper, recorded=recorded))
     finally:
-        # A Ready cluster does not need it.
+        # A Ready cluster does not need the helper.
         helper.call_off()
-    if not (dry_run or result.verdict.ready):  # the memory of a node is full
+    if not (dry_run or result.verdict.ready):  # a node's memory is full
         not_done = from_problems(result.verdict.reasons)
         not_done.outcome = result
         raise not_done
@@ -172,7 +174,7 @@ def _print(shell: Shell, result: UpResult, access: Access, status: Exit) -> None
 
 
 def _how_to_connect(result: UpResult, credentials: Mapping[str, Credential]) -> str | None:
-    """Return how a user at this terminal connects to a Ready cluster; None where nobody types."""
+    """Return how to connect to the Ready cluster, or None if the run is not interactive."""
     if not result.ready or result.dry_run or not sys.stdout.isatty() or os.environ.get("CI"):
         return None
     serving = {row.name for row in result.nodes if row.slots}
@@ -185,7 +187,7 @@ def _how_to_connect(result: UpResult, credentials: Mapping[str, Credential]) -> 
 
 
 def _fail(shell: Shell, failed: ClusterbootError, local: Spawned | None) -> Exit:
-    """Print why a run failed; JSON and the job summary also have what it did before."""
+    """Print why a run failed. The JSON and the job summary also include what it had done so far."""
     from clusterboot.results import UpResult
 
     if local and local.names:
