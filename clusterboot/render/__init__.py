@@ -1,6 +1,6 @@
 """All output: results, problems and progress as text, JSON, a shell script and diagrams.
 
-Text functions add to a given `page.Page`. `github`, `json`, `script` and `words` do not import rich.
+The text functions append to a given `page.Page`. `github`, `json`, `script` and `words` do not import rich.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ __all__ = ["github", "json", "live", "page", "plan_text", "problems", "reporter"
 
 
 def __getattr__(name: str) -> ModuleType:
-    """Import a module of this package when it is used: a command needs either JSON or text."""
+    """Import a submodule on first use, because a command needs either JSON or text, but not both."""
     if name not in __all__:
         raise AttributeError(name)
     return import_module(f"{__name__}.{name}")

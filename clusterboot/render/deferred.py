@@ -1,4 +1,4 @@
-"""A reporter whose screen opens a moment later: rich is imported while the nodes shake hands."""
+"""A reporter that opens its screen after a short delay, so that rich is imported during the handshakes."""
 
 from __future__ import annotations
 
@@ -9,21 +9,21 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING
 
-import rich  # noqa: F401 - if it is missing, nothing must be changed; its modules are what takes long
+import rich  # noqa: F401 - fail before any change if rich is missing; only its submodules are slow to import
 
 from clusterboot.events import Event, Looked, Reporter
 
 if TYPE_CHECKING:
     from clusterboot.render.reporter import Clock, RunReporter
 
-# Seconds after which a user may wonder. Mostly the first look at the nodes comes earlier: the screen opens a
-# moment after it, when the next steps are sent.
+# The screen opens after `_LATER` seconds, when a user may start to wonder. Usually the first look at the
+# nodes comes sooner, and the screen opens a `_MOMENT` after that, while the next steps are being sent.
 _LATER, _MOMENT = 1.0, 0.01
 
 
 @contextmanager
 def deferred_reporter(opens: Callable[[Clock], RunReporter]) -> Iterator[Reporter]:
-    """Yield a reporter that keeps its events, with their times, for the one that `opens` returns later."""
+    """Yield a reporter that buffers events, with their times, for the reporter that `opens` returns later."""
     events: deque[tuple[float, Event]] = deque()
     screen: RunReporter | None = None
     loop = asyncio.get_running_loop()
@@ -37,7 +37,7 @@ def deferred_reporter(opens: Callable[[Clock], RunReporter]) -> Iterator[Reporte
             events.popleft()
 
     def show_early() -> None:
-        with suppress(ImportError):  # of a broken installation: the end raises it
+        with suppress(ImportError):  # a broken installation; the final `show` raises it
             show()
 
     timer = loop.call_later(_LATER, show_early)

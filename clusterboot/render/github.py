@@ -1,4 +1,4 @@
-"""What GitHub reads: workflow commands in a log, diagrams in Mermaid, the summary of a job."""
+"""Output for GitHub: workflow commands in the log, Mermaid diagrams, and the job summary."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ from clusterboot.render import words
 from clusterboot.render.words import MAX_MESSAGE, clean
 from clusterboot.results import Transfer, UpResult, Validated
 
-# What Mermaid draws unless its host allows more: a diagram cannot ask for it (`secure` in its config schema).
+# Mermaid's default limits. Only the host page can raise them, not a diagram (`secure` in its config schema).
 _MAX_ARROWS, _MAX_TEXT = 500, 50_000
 MAX_ROWS = 200
-_MAX_DRAWN = 60  # a picture of hundreds of nodes cannot be read
-# In bytes: GitHub refuses a step's summary over 1 MiB whole (AttachmentSizeLimit in FileCommandManager.cs).
-# What else the step writes needs room too.
+_MAX_DRAWN = 60  # a diagram of hundreds of nodes is unreadable
+# In bytes. GitHub rejects a step's entire summary if it exceeds 1 MiB (AttachmentSizeLimit in
+# FileCommandManager.cs), and the step's other output needs room too.
 MAX_SUMMARY = 1_000_000
-_NOT_DRAWN = ("", "The diagrams are left out: they would be too large.")
+_NOT_DRAWN = ("", "The diagrams are omitted because they would be too large.")
 _STATES = {"ok": "ok", "fail": "cluster_state:fail", "away": "does not answer", None: ""}
 
 
 def error_lines(problems: Iterable[Problem]) -> Iterator[str]:
-    """Yield a line for each problem of a file, with which GitHub shows it at its place there."""
+    """Yield a workflow command for each problem in a file, so that GitHub annotates that location."""
     for problem in problems:
         if problem.file is not None:
             place = {"file": _from_workspace(problem.file), "line": problem.line, "col": problem.column}
@@ -45,7 +45,7 @@ def _escaped(text: str) -> str:
 
 
 def _from_workspace(file: str) -> str:
-    """Return the path of a file as GitHub wants it: from the root of the repository."""
+    """Return a file's path relative to the repository root, as GitHub expects it."""
     root = os.environ.get("GITHUB_WORKSPACE")
     if root and (path := Path(file).absolute()).is_relative_to(root):
         return str(path.relative_to(root))
@@ -53,8 +53,8 @@ def _from_workspace(file: str) -> str:
 
 
 def raised_limits(diagram: str) -> str | None:
-    """Return the limits with which Mermaid draws a diagram, as JSON, or None if its defaults are enough."""
-    arrows = diagram.count("->")  # in a label > is escaped
+    """Return the Mermaid limits that a diagram needs, as JSON, or None if the defaults are enough."""
+    arrows = diagram.count("->")  # labels cannot match, because > is escaped in them
     if arrows <= _MAX_ARROWS and len(diagram) <= _MAX_TEXT:
         return None
     return f'{{"maxEdges": {max(arrows, _MAX_ARROWS)}, "maxTextSize": {max(len(diagram), _MAX_TEXT)}}}'
@@ -75,7 +75,7 @@ def _flowchart(
     arrows: Iterable[tuple[str, str, str]],
     zones: Mapping[str | None, Sequence[str]] | None = None,
 ) -> str:
-    """Return a diagram of nodes with their slots; those of a zone are in one box."""
+    """Return a diagram of nodes and their slots, with one box per zone."""
     ids = {name: f"n{number}" for number, name in enumerate(slots)}
     lines = ["flowchart LR"]
     for number, (zone, inside) in enumerate((zones or {None: list(slots)}).items()):
@@ -89,13 +89,13 @@ def _flowchart(
 
 
 def _label(text: str) -> str:
-    """Return text for a label, in which nothing is Mermaid, Markdown or HTML."""
-    # Mermaid knows entities by number between # and ;.
+    """Escape text for a label, so that none of it is read as Mermaid, Markdown or HTML."""
+    # Mermaid's numeric entities have the form #NN;.
     return re.sub(r"[^A-Za-z0-9 .:\[\]/_-]", lambda match: f"#{ord(match[0])};", clean(text))
 
 
 def summary(result: UpResult, errors: Sequence[Problem] = (), room: int = MAX_SUMMARY) -> str:
-    """Return the Markdown summary of a job in at most `room` bytes; pictures go first, then rows."""
+    """Return the Markdown job summary in at most `room` bytes, dropping diagrams first and then rows."""
     pictures = _pictures(result)
     for rows, shown in ((MAX_ROWS, pictures), (MAX_ROWS, _NOT_DRAWN), (20, _NOT_DRAWN), (0, _NOT_DRAWN)):
         markdown = _summary(result, errors, rows, shown)
@@ -130,7 +130,7 @@ def _summary(result: UpResult, errors: Sequence[Problem], rows: int, pictures: S
 
 
 def _pictures(result: UpResult) -> Sequence[str]:
-    """Return the primaries with arrows to their replicas, and the MEETs between nodes."""
+    """Return two diagrams: the primaries with arrows to their replicas, and the MEETs between nodes."""
     slots = {row.name: row.slots.short for row in result.nodes}
     follows = [(row.primary, "-->", row.name) for row in result.nodes if row.primary in slots]
     shards = _flowchart(slots, follows)
@@ -152,7 +152,7 @@ def _left_out(rows: Sequence[object], shown: int, noun: str) -> list[str]:
 
 
 def _moves(transfers: Sequence[Transfer], rows: int) -> list[str]:
-    """What a dry run would move, as a table."""
+    """Return a table of what a dry run would move."""
     if not transfers:
         return []
     lines = ["", "| from | to | slots | keys | by |", "|---|---|--:|--:|---|"]
@@ -163,6 +163,6 @@ def _moves(transfers: Sequence[Transfer], rows: int) -> list[str]:
 
 
 def _cell(text: str) -> str:
-    """Return text for a table cell, in which nothing is Markdown or HTML."""
+    """Escape text for a table cell, so that none of it is read as Markdown or HTML."""
     shown = re.sub(r"([\\`*_{}\[\]()#+!|~$@])", r"\\\1", clean(text))
     return shown.replace("&", "&amp;").replace("<", "&lt;")

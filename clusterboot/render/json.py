@@ -1,7 +1,7 @@
-"""The one JSON document of each command: pure functions from results to data for JSON (docs/json.md).
+"""Each command's JSON document: pure functions that turn results into JSON data (docs/json.md).
 
-Keys may be added, their meaning never changes. Every document of a command has all of that command's
-keys, also when the command failed.
+Keys may be added, but their meaning never changes. A command's document always has all of that command's
+keys, even when the command failed.
 """
 
 from __future__ import annotations
@@ -25,18 +25,18 @@ SCHEMA = 1
 
 Document = dict[str, Any]
 
-# JSON may hold these, but a terminal obeys some of them, line readers break at others, and a lone surrogate
-# cannot be written as UTF-8.
+# These characters are valid in JSON, but terminals act on some of them, line readers split at others, and a
+# lone surrogate cannot be encoded as UTF-8.
 _UNSAFE = re.compile(
     "[\x7f-\xa0\xad\u0600-\u0605\u061c\u180e\u200b-\u200f\u2028-\u202f\u2060-\u206f\ufeff\ufff9-\uffff"
     "\ud800-\udfff\U000e0000-\U000e0fff]"
 )
 
-# The fields of problems and nodes that documents have, in this order.
+# The problem and node fields that appear in documents, in this order.
 _OF_PROBLEM = "code message node peer hint file line column commands unless retire"
 _OF_NODE = "name address ip id role primary slots keys memory maxmemory version state unseen unseen_by"
 
-# What a command's document has when it failed before there was a result.
+# The fields of each command's document if the command failed before it had a result.
 _EMPTY: Mapping[str, Document] = {
     "init": {"file": None, "topology": None},
     "validate": {"nodes": [], "placement": {}, "plan": None},
@@ -71,13 +71,13 @@ _EMPTY: Mapping[str, Document] = {
 
 
 def dumps(doc: Document, *, line: bool = False) -> str:
-    """Return a document as UTF-8 text, or one `line`, with nothing that a terminal or a CI runner obeys."""
+    """Return a document as UTF-8 text, or as one `line`, with nothing that terminals or CI runners act on."""
     text = json.dumps(doc, ensure_ascii=False, indent=None if line else 2, allow_nan=False)
     return defused(_UNSAFE.sub(lambda match: json.dumps(match[0])[1:-1], text))
 
 
 def failure(command: str, errors: Sequence[Problem], warnings: Sequence[Problem] = ()) -> Document:
-    """Return the document of a command that failed before there was a result; its own keys are empty."""
+    """Return the document of a command that failed before it had a result. Its own keys are empty."""
     return _document(command, errors, warnings, **_EMPTY.get(command, {}))
 
 
@@ -97,7 +97,7 @@ def validated(result: results.Validated, command: str = "validate") -> Document:
 
 
 def validated_files(files: Sequence[tuple[str, Document]]) -> Document:
-    """Return the document of `validate` for several files: `files` has the document of each one."""
+    """Return the document of `validate` for several files; `files` holds each file's own document."""
     documents = [{"file": file, **document} for file, document in files]
     together = {
         key: [{**entry, "file": entry["file"] or doc["file"]} for doc in documents for entry in doc[key]]
@@ -108,7 +108,7 @@ def validated_files(files: Sequence[tuple[str, Document]]) -> Document:
 
 
 def up(result: results.UpResult, errors: Sequence[Problem] = (), status: Exit | None = None) -> Document:
-    """Return the document of `up`, with the `errors` that ended it; `status` takes the place of theirs."""
+    """Return the document of `up`, with the `errors` that stopped it. `status` overrides their status."""
     boost, moved = result.boost, result.moved
     fields: Document = {
         "changed": result.changed,
@@ -151,12 +151,12 @@ def standalone(result: results.StandaloneResult) -> Document:
 
 
 def roll(result: results.RollResult, errors: Sequence[Problem] = ()) -> Document:
-    """Return the document of `roll`, with the `errors` that ended it."""
+    """Return the document of `roll`, with the `errors` that stopped it."""
     fields = _fields(result, *_EMPTY["roll"])
     fields |= {"steps": list(map(step, result.steps)), "nodes": nodes(result.nodes, result.topology)}
     fields["seconds"] = round(result.seconds, 3)
     if result.dry_run:
-        fields["plan"] = {"steps": fields["steps"]}  # where a dry run of `up` has them
+        fields["plan"] = {"steps": fields["steps"]}  # the same place as in a dry run of `up`
     return _document("roll", errors, result.warnings, changed=bool(result.steps), **fields)
 
 
@@ -175,7 +175,7 @@ def backup(result: results.BackupResult) -> Document:
 
 
 def restore(result: results.RestoreResult, source: Sequence[str], errors: Sequence[Problem] = ()) -> Document:
-    """Return the document of `restore`, with the `errors` that ended it."""
+    """Return the document of `restore`, with the `errors` that stopped it."""
     fields = _EMPTY["restore"] | _fields(
         result, "keys", "expired", "outdated", "kept", "replaced", "libraries"
     )
@@ -212,7 +212,7 @@ def explained(entries: Sequence[Entry]) -> Document:
 
 
 def problem(reported: Problem) -> Document:
-    """Return an error, a warning or a reason; `file`, `line` and `column` are null outside of a file."""
+    """Return an error, warning or reason. `file`, `line` and `column` are null unless it is in a file."""
     hint = words.advice(reported) or None
     commands = [words.with_file(command, reported.source) for command in reported.commands]
     unless = reported.unless and words.with_file(reported.unless, reported.source)
@@ -225,7 +225,7 @@ def step(planned: Step | Restart) -> Document:
 
 
 def nodes(rows: Sequence[results.NodeRow], topology: Topology) -> list[Document]:
-    """Return the nodes as they are; what is not known of a node that did not answer is null."""
+    """Return the nodes' current state. Unknown fields of a node that did not answer are null."""
     zones = {node.name: node.zone for node in topology.nodes}
     return [{**_fields(row, *_OF_NODE.split()), "zone": zones.get(row.name)} for row in rows]
 

@@ -1,7 +1,7 @@
-"""A run while it works: a small screen on a terminal, plain lines elsewhere, nothing when quiet.
+"""Progress output: a small live screen on a terminal, plain lines elsewhere, and nothing when quiet.
 
-A thread of rich redraws the screen, so the clock runs while a node is silent; events only change what the
-next frame shows.
+rich redraws the screen from its own thread, so the clock keeps running while a node is silent. Events only
+change what the next frame shows.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ if TYPE_CHECKING:
     from rich.live import Live
 
 FRAMES = 10  # per second
-MAX_ROWS = 16  # nodes with a line each; of more nodes only those that are not ready are named
+MAX_ROWS = 16  # up to this many nodes get a line each; beyond that, only nodes that are not ready are named
 _MAX_NAMES = 5
 _STYLES = {"ready": GOOD, "away": BAD}
-# The default pink of rich looks like an error, and on a light terminal its dark track looks like a full bar.
+# rich's default pink looks like an error, and on a light terminal its dark track looks like a full bar.
 _BAR, _TRACK = "cyan", "grey50"
 
 
 def reporter(
     console: Console, *, quiet: bool = False, groups: bool = False, clock: Clock = time.monotonic
 ) -> RunReporter:
-    """Return the reporter that fits `console`, the one for stderr; `groups` are for GitHub Actions."""
+    """Return the right reporter for `console`, which is on stderr. `groups` is for GitHub Actions."""
     if quiet:
         return RunReporter(clock)
     on_github = groups and words.on_github()
@@ -45,12 +45,12 @@ def reporter(
 
 
 def drawable(console: Console) -> bool:
-    """Whether the console is a real terminal that can move its cursor; FORCE_COLOR does not make one."""
+    """Return whether the console is a real terminal that can move its cursor. FORCE_COLOR is not enough."""
     return console.is_interactive and console.file.isatty()
 
 
 class Screen(RunReporter):
-    """A few lines that are redrawn in place; when the run ends, one line with the times is left."""
+    """A few lines that are redrawn in place. When the run ends, only one line with the timings remains."""
 
     def __init__(self, console: Console, clock: Clock) -> None:
         super().__init__(clock)
@@ -72,20 +72,20 @@ class Screen(RunReporter):
             page = Page(self._console)
             if spent := self.spent():
                 page.line((spent, DIM), hang=0)
-            # The result of a failed run says how much it moved; an interrupted run has no result.
+            # A failed run reports how much it moved in its result, but an interrupted run has no result.
             moved = self.speed.last
             if any(exc) and not isinstance(exc[1], ClusterbootError) and isinstance(moved, Moved):
                 page.line(f"{moved.slots:,} of {moved.all_slots:,} slots moved")
             page.print()
 
     def __call__(self, event: Event, /) -> None:
-        """Take one event."""
+        """Handle one event."""
         super().__call__(event)
         if isinstance(event, Warned):
             warn(self._console, event.problem)
 
     def _frames(self) -> Callable[[], Page]:
-        """Return what draws the screen as it is to be now; called by the thread of rich."""
+        """Return a function that draws the current frame. rich calls it from its own thread."""
         from rich.progress import BarColumn, MofNCompleteColumn, Progress, SpinnerColumn, TextColumn
         from rich.table import Column as Wrapped
 
@@ -106,7 +106,7 @@ class Screen(RunReporter):
         def draw() -> Page:
             page = Page(console)
             if self._over:
-                page.line()  # one empty line, which rich clears: nothing can scroll away
+                page.line()  # a single empty line, which rich clears, so nothing can scroll out of reach
                 return page
             title.update(phase, description=page.text(self.title()).plain)
             page.parts.append(title)
@@ -132,7 +132,7 @@ class Screen(RunReporter):
 
 
 def _add_nodes(page: Page, run: RunReporter) -> None:
-    """Add a line for each node, or if there are too many, the names of nodes that are not ready."""
+    """Add a line for each node or, if there are too many, the names of the nodes that are not ready."""
     target, verdict = run.target, run.verdict
     if target is None or verdict is None:
         if run.away:
@@ -167,10 +167,10 @@ def watch(
     clock: Clock = time.monotonic,
     time_of_day: Callable[[], str] = lambda: time.strftime("%H:%M:%S"),
 ) -> Iterator[Callable[[StatusResult], None]]:
-    """Yield a function that shows a status: redrawn in place on a terminal, elsewhere printed on change.
+    """Yield a function that shows a status: redrawn in place on a terminal, otherwise printed on change.
 
-    Both begin with the time of the look. The screen also shows `interval`, the seconds between two looks, and
-    how old the last one is if the next is late.
+    Both forms start with the time of the look. The screen also shows `interval`, the seconds between looks,
+    and the age of the last look if the next one is late.
     """
     shown, printed = Page(console), ""
     looked, looked_at = clock(), ""
@@ -179,7 +179,7 @@ def watch(
         page = Page(console)
         seconds = int(clock() - looked)
         since = words.duration(seconds)
-        look = f"last look {looked_at}" if looked_at else f"first look for {since}"
+        look = f"last check {looked_at}" if looked_at else f"first check running for {since}"
         age = f", {since} ago" if looked_at and seconds > interval + 1 else ""
         page.line((f"every {words.duration(interval)}, {look}{age}", DIM))
         page.parts += shown.parts
@@ -189,7 +189,7 @@ def watch(
         nonlocal shown, printed, looked, looked_at
         page = Page(console)
         text.status(page, result, watched=True)
-        # Replaced as a whole: the thread of rich may draw a frame at any time.
+        # Replace the page as a whole, because rich's thread may draw a frame at any time.
         shown, looked, looked_at = page, clock(), time_of_day()
         if live is None:
             if (state := _without_activity(console, result)) != printed:
@@ -208,7 +208,7 @@ def watch(
 
 
 def _without_activity(console: Console, result: StatusResult) -> str:
-    """Return a status as text, with its slow nodes but without the figures that differ at every look."""
+    """Return a status as text, including its slow nodes but not the figures that change at every look."""
     page = Page(console)
     text.status(page, result)
     page.line(*(warning.node or "" for warning in words.about_slow_nodes(result.warnings)))
@@ -235,7 +235,7 @@ def _start(console: Console, draw: Callable[[], Page], *, transient: bool) -> Li
             before, self.width = self.width, console.width
             try:
                 if self.width < before:
-                    # A narrower window wraps what was drawn: rich does not know of these rows.
+                    # Narrowing the window wraps what was drawn, and rich does not know about those rows.
                     lengths = [sum(segment.cell_length for segment in line) for line in self.page.drawn]
                     wrapped = sum(max(0, min(length, before) - 1) // self.width for length in lengths)
                     up = ((ControlType.CURSOR_UP, 1), (ControlType.ERASE_IN_LINE, 2))

@@ -1,7 +1,7 @@
-"""Text for one console, laid out by rich: paragraphs and tables, safe to show, without markup.
+"""Lays out paragraphs and tables for one console with rich. The text is safe to display and has no markup.
 
-On a terminal paragraphs wrap and tables fit the width; elsewhere lines are not wrapped, so that logs can be
-searched. A stream that is not UTF-8 gets ASCII in place of the drawn characters.
+On a terminal, paragraphs wrap and tables fit the width. Elsewhere lines are not wrapped, so that logs stay
+searchable. A stream that is not UTF-8 gets ASCII in place of symbols and line-drawing characters.
 """
 
 from __future__ import annotations
@@ -19,26 +19,26 @@ from rich.text import Text
 from clusterboot.errors import Interrupted
 from clusterboot.render.words import Defused, obeyed, spell
 
-Part = str | tuple[str, str]  # a text, or a text and its style
+Part = str | tuple[str, str]  # text, or text and its style
 
 GOOD, BAD, WARN, DIM, HEAD = "green", "bold red", "yellow", "dim", "bold"
 
-OPTIONAL = 10  # columns of this rank and above go before any other column shrinks
+OPTIONAL = 10  # columns of this rank and above are dropped before any other column shrinks
 _UNBOUNDED = 10**9
-# Text in quotes is typed by the user, so no line is broken within it: this character replaces its spaces.
+# Quoted text is meant to be typed, so it must not wrap. `_GLUE` stands in for its spaces during wrapping.
 _TYPED, _GLUE = re.compile(r"(?<!\w)'[^']+'(?!\w)"), "\ue000"
 _ASCII = str.maketrans(dict(zip("→▶─├└●○✗✓·–×’…", ">>-+`*oxv.-x'~", strict=True)))
 
 
 def console(*, stderr: bool = False, no_color: bool = False, still: bool = False) -> Console:
-    """Return a console for stdout or stderr; with `still` nothing on it is redrawn.
+    """Return a console for stdout or stderr. With `still`, nothing on it is redrawn.
 
-    With `no_color` or NO_COLOR (https://no-color.org) not even bold is written: words say what colours say.
+    `no_color` and NO_COLOR (https://no-color.org) also turn off bold. The words alone carry the meaning.
     """
     plain = no_color or bool(os.environ.get("NO_COLOR"))
     stream = sys.stderr if stderr else sys.stdout
     return Console(
-        # Without a file rich looks up the stream at each print.
+        # Without a file, rich looks up the stream on every print.
         file=cast("IO[str]", Defused(stream)) if obeyed() else None,
         stderr=stderr,
         force_interactive=False if still else None,
@@ -50,7 +50,7 @@ def console(*, stderr: bool = False, no_color: bool = False, still: bool = False
 
 
 def confirm(console: Console, question: str) -> bool:
-    """Ask a question on a terminal; no answer is a no."""
+    """Ask a yes/no question on a terminal. The default is no."""
     from rich.prompt import Confirm
 
     class YesOrNo(Confirm):
@@ -67,9 +67,9 @@ def confirm(console: Console, question: str) -> bool:
 
 
 class Column(NamedTuple):
-    """A column of a table. With `least` it may shrink to that width; then its cells lose their middle.
+    """A table column. With `least`, it may shrink to that width, and its cells are shortened in the middle.
 
-    Where the table does not fit, columns with a `rank` are left out, the highest first.
+    If the table does not fit, columns with a `rank` are dropped, highest rank first.
     """
 
     title: str
@@ -80,32 +80,32 @@ class Column(NamedTuple):
 
 
 class Page:
-    """The text for one console, part by part; a rich renderable."""
+    """The text for one console, built up part by part. It is a rich renderable."""
 
     def __init__(self, console: Console) -> None:
         self.console = console
         self.parts: list[RenderableType] = []
         self.drawn: list[list[Segment]] = []  # the lines, as they were last rendered
-        self.headed = False  # whether its first line sums it up
-        self._details = 0  # where they begin in `parts`, if there are any
+        self.headed = False  # whether the first line is a summary
+        self._details = 0  # the index in `parts` where the details begin, if there are any
         self._last_line: list[RenderableType] = []
         self._ascii = console.options.ascii_only
 
     def line(self, *parts: Part, hang: int | None = 2) -> None:
-        """Add a paragraph whose later lines are indented by `hang`; with None it is one line at any width."""
+        """Add a paragraph whose continuation lines are indented by `hang`. With None, it never wraps."""
         self.parts.append(_Paragraph(self.text(*parts), hang))
 
     def details(self) -> None:
-        """Begin the details, with an empty line; what was added before is the verdict."""
+        """Start the details section with an empty line. Everything added before it is the verdict."""
         self.headed, self._details = True, len(self.parts)
         self.line()
 
     def last_line(self, *parts: Part) -> None:
-        """Set the last line, whatever comes before it; it is one line at any width."""
+        """Set a line that is always printed last and never wraps."""
         self._last_line = ["", _Paragraph(self.text(*parts), None)]
 
     def table(self, *columns: Column, indent: int = 2) -> None:
-        """Add a table; columns without a single text are left out."""
+        """Add a table, omitting columns whose cells are all empty."""
         titled = any(column.title for column in columns)
         shown = []
         for column in columns:
@@ -121,7 +121,7 @@ class Page:
         text = Text(overflow="ignore")
         for part in parts:
             shown, how = (part, "") if isinstance(part, str) else part
-            # Callers clean and cut text from outside; this escapes what they forgot.
+            # Callers clean and truncate external text. This escapes anything that they missed.
             shown = spell(shown)
             if self._ascii:
                 encoding = self.console.encoding
@@ -131,10 +131,10 @@ class Page:
         return text
 
     def print(self) -> None:
-        """Write everything at once.
+        """Write the whole page in one call.
 
-        Where a `headed` page is higher than the terminal, the verdict goes below the details; where that
-        alone is higher, its first line is repeated at the end.
+        If a `headed` page is taller than the terminal, the verdict moves below the details. If the verdict
+        alone is too tall, its first line is repeated at the end.
         """
         end = self._details or len(self.parts)
         verdict, details = self.parts[:end], self.parts[end:]
@@ -147,10 +147,10 @@ class Page:
             self.console.print(Segments(_trimmed(lines)), crop=False)
 
     def _scrolls(self, parts: Sequence[RenderableType]) -> bool:
-        """Whether the first line has left the terminal when the shell shows its next prompt."""
+        """Return whether the first line will have scrolled off by the time the shell shows its prompt."""
         width, height = self.console.size
         lines = self._rendered(self.console.options, parts)
-        # The terminal wraps what is too long.
+        # The terminal wraps lines that are too long.
         rows = sum(max(1, -(-Segment.get_line_length(line) // width)) for line in lines)
         return rows >= height
 
@@ -162,13 +162,13 @@ class Page:
         if not self.console.is_terminal:
             options = options.update(width=_UNBOUNDED)
         lines = list(Segment.split_lines(self.console.render(Group(*parts), options)))
-        if self._ascii:  # the ellipsis is rich's
+        if self._ascii:  # rich adds an ellipsis of its own
             lines = [[Segment(text.translate(_ASCII), style) for text, style, _ in line] for line in lines]
         return lines
 
 
 def _trimmed(lines: list[list[Segment]]) -> Iterator[Segment]:
-    """Return lines without the spaces that fill the last column: a narrower window would wrap them."""
+    """Yield the lines without trailing padding, which would wrap if the window became narrower."""
     for line in lines:
         while line and not line[-1].text.rstrip(" "):
             line.pop()
@@ -203,7 +203,7 @@ class _Paragraph(NamedTuple):
 
 
 class _Table(NamedTuple):
-    """A table whose columns are one text each, a line to a cell: much faster than a text per cell."""
+    """A table with one multi-line text per column, which renders much faster than one text per cell."""
 
     columns: list[tuple[Column, list[Text], int]]  # with the width of the widest cell
     indent: int
@@ -225,7 +225,7 @@ class _Table(NamedTuple):
         widths = [width for _, _, width in shown]
         least = [min(width, column.least or width) for column, _, width in shown]
         for _ in range(needed(shrunk=False) - options.max_width):
-            # The widest column that may shrink gets narrower.
+            # Narrow the widest column that may still shrink.
             place = max(range(len(widths)), key=lambda at: widths[at] if widths[at] > least[at] else 0)
             widths[place] = max(least[place], widths[place] - 1)
         table = Table(box=None, show_header=False, padding=(0, 0, 0, 2))
@@ -238,7 +238,7 @@ class _Table(NamedTuple):
 
 
 def _without_middle(text: Text, width: int) -> Text:
-    """Return text that fits: names of nodes differ near their start (a host) or at their end (a number)."""
+    """Cut out the middle of `text` to fit. Node names differ near the start (host) or at the end (number)."""
     if text.cell_len <= width:
         return text
     tail = (width - 1) // 3

@@ -1,4 +1,4 @@
-"""Plans as text: the place of each node, and the steps, with the MEETs drawn as stars and chains."""
+"""Plans as text: each node's placement, and the steps, with the MEETs drawn as stars and chains."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ from clusterboot.render.words import clean
 from clusterboot.results import Transfer, Validated
 from clusterboot.wording import agree
 
-MAX_STEPS = 6  # of each kind in the plan of a big cluster
-_MAX_LEAVING = 10  # names of nodes that leave
-_MAX_NAMED = 4  # nodes that forget the same one; of more only their number
+MAX_STEPS = 6  # steps shown per kind in a large cluster's plan
+_MAX_LEAVING = 10  # retiring nodes shown by name
+_MAX_NAMED = 4  # nodes named per FORGET; beyond that, only their number is shown
 _EPOCHS = " (version numbers: the higher one wins a disputed slot)"
 
 
 def plan(page: Page, result: Validated) -> None:
-    """Add the plan for fresh nodes: the nodes with their places, then the steps."""
+    """Add the plan for fresh nodes: first the nodes with their placement, then the steps."""
     topology, target = result.topology, result.placement
     big = len(topology.nodes) > tables.MAX_NODES
     page.line(("Plan for fresh nodes: ", HEAD), in_short(result))
@@ -39,7 +39,7 @@ def plan(page: Page, result: Validated) -> None:
         tables.planned(page, topology, target)
     if topology.retire:
         names = words.names([words.node(entry.name) for entry in topology.retire], _MAX_LEAVING)
-        page.line(f"  {names} {agree('leaves', topology.retire)} with 'up --rebalance'", hang=4)
+        page.line(f"  {names} {agree('is', topology.retire)} removed by 'up --rebalance'", hang=4)
     page.details()
     add_steps(page, result.plan, big=big)
     if big:
@@ -50,7 +50,7 @@ def plan(page: Page, result: Validated) -> None:
 
 
 def _shares(sizes: Sequence[int]) -> str:
-    """Return how many slots primaries get that get any: "546 to 547 slots (3.3 %) per primary"."""
+    """Return the slot count of the primaries that get slots: "546 to 547 slots (3.3 %) per primary"."""
     owned = [size for size in sizes if size] or [0]
     ends = (min(owned), max(owned))
     slots = "1 slot" if ends == (1, 1) else f"{' to '.join(dict.fromkeys(f'{end:,}' for end in ends))} slots"
@@ -58,14 +58,14 @@ def _shares(sizes: Sequence[int]) -> str:
 
 
 def in_short(result: Validated) -> str:
-    """Return a cluster and how it is made: "6 nodes, 3 primaries, 3 replicas, star of 5 MEETs"."""
+    """Return a summary of a cluster and how it forms: "6 nodes, 3 primaries, 3 replicas, star of 5 MEETs"."""
     meets = len(result.plan.meets)
     how = f"{result.topology.strategy} of {words.count(meets, 'MEET')}" if meets else "no MEET"
     return f"{words.shape(result.topology, result.placement)}, {how}"
 
 
 def add_steps(page: Page, planned: Plan, transfers: Sequence[Transfer] = (), *, big: bool) -> None:
-    """Add the steps by kind, in the order in which they are sent; of a `big` plan only the first of each."""
+    """Add the steps by kind, in the order they are sent. A `big` plan shows only a few of each kind."""
     most = MAX_STEPS if big else len(planned.steps) + len(transfers)
     page.line(("Steps, in order", HEAD))
     for kind, group in groupby(planned.steps, key=lambda step: step.kind):
@@ -80,11 +80,11 @@ def add_steps(page: Page, planned: Plan, transfers: Sequence[Transfer] = (), *, 
 
 
 def _add_rows(page: Page, steps: Sequence[Step], most: int) -> None:
-    """Add a line for each step: its node, and what the node is to be or to do."""
+    """Add a line for each step: its node, and what the step does to that node."""
     rows = [(clean(step.node), _value(step)) for step in steps[:most]]
     columns = list(zip(*rows, strict=True))
     if isinstance(steps[0], kinds.Replicate | kinds.Failover | kinds.Detach) and not _fits(page, columns):
-        # The second name goes below the first, both whole.
+        # Put the second name below the first, so that neither is truncated.
         for replica, primary in rows:
             page.line(f"    {replica}", hang=None)
             page.line(f"      {primary}", hang=None)
@@ -94,13 +94,13 @@ def _add_rows(page: Page, steps: Sequence[Step], most: int) -> None:
 
 
 def _fits(page: Page, columns: Iterable[Sequence[str]]) -> bool:
-    """Return whether a table shows these columns whole: names that are cut to fit would all look alike."""
+    """Return whether these columns fit in a table without truncation, which would make names look alike."""
     width = 2 + sum(2 + max(map(cell_len, column)) for column in columns)
     return not page.console.is_terminal or width <= page.console.width
 
 
 def _add_rest(page: Page, number: int, most: int) -> None:
-    """Add how many there are beyond those that are shown."""
+    """Add a line that says how many items are not shown, if any."""
     if number > most:
         page.line((f"    and {number - most} more", DIM))
 
@@ -120,12 +120,12 @@ def _value(step: Step) -> str:
         case kinds.Detach():
             return f"drops its copy of {clean(step.peer)} ({step.by})"
         case kinds.TakeOver():
-            since = "since its own start" if step.silence is None else f"for {words.duration(step.silence)}"
-            how = "by votes" if step.votes else "by TAKEOVER"
+            since = "since it started" if step.silence is None else f"for {words.duration(step.silence)}"
+            how = "by vote" if step.votes else "by TAKEOVER"
             keys = words.large(step.keys, "key")
-            return f"in place of {clean(step.peer)}, {how}: {keys}, has heard nothing {since}"
+            return f"in place of {clean(step.peer)}, {how}: {keys}, no contact {since}"
         case _:
-            return "HARD"  # of a RESET; the others are drawn in another way
+            return "HARD"  # a RESET; the remaining kinds are drawn elsewhere
 
 
 def _add_meets(page: Page, meets: Sequence[Meet], most: int) -> None:
@@ -152,14 +152,14 @@ def _add_meets(page: Page, meets: Sequence[Meet], most: int) -> None:
 
 
 def _peer(meet: Meet) -> str:
-    """Return the node that a MEET names, with address and bus port where its name does not say them."""
+    """Return a MEET's peer, with its address and bus port unless its name already shows them."""
     bus = f"@{meet.bus_port}" if meet.bus_port is not None else ""
     address = str(Endpoint(meet.host, meet.port))
     return f"{clean(meet.peer)}{bus if address == meet.peer else f' ({clean(address + bus)})'}"
 
 
 def _add_moves(page: Page, planned: Sequence[MoveSlots], transfers: Sequence[Transfer], most: int) -> None:
-    """Add the first `most` moves: the `transfers`, else what is `planned`, whose keys were not counted."""
+    """Add the first `most` moves from `transfers`, or else from `planned`, which has no key counts."""
     steps = [transfer.step for transfer in transfers] or planned
     keys = f" with {words.large(sum(move.keys for move in transfers), 'key')}" if transfers else ""
     if sizes := [move.size for move in transfers if move.size is not None]:
@@ -184,7 +184,7 @@ def _add_moves(page: Page, planned: Sequence[MoveSlots], transfers: Sequence[Tra
 
 
 def _add_forgets(page: Page, steps: Sequence[Forget], most: int) -> None:
-    """Add a line for each node that is forgotten, with those that forget it or how many they are."""
+    """Add a line for each forgotten node, with the names or the number of the nodes that forget it."""
     forgotten_by = grouped((step.peer, step.node) for step in steps)
     for peer, nodes in list(forgotten_by.items())[:most]:
         on = words.names(nodes, _MAX_NAMED) if len(nodes) <= _MAX_NAMED else words.count(len(nodes), "node")

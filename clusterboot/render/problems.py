@@ -1,7 +1,7 @@
 """Problems as text: `error: sentence [code]` with its hint below, or `file:line:col: sentence [code]`.
 
-A file that cannot be read at all has no line to point at: `error: file: sentence`. Names are never cut: the
-reader of an error has to find the node.
+A file that cannot be read at all has no line number, so its form is `error: file: sentence`. Names are never
+truncated, because the reader of an error has to find the node.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from clusterboot.render.page import BAD, DIM, HEAD, WARN, Page, Part
 from clusterboot.render.troubleshooting import Entry
 from clusterboot.render.words import MAX_HINT, MAX_MESSAGE, advice, clean, is_routine, routine
 
-MAX_ALIKE = 10  # problems with the same code; a network that fails gives hundreds
-_MAX_LINES = 30  # of one message
-# Of an entry, as of a manual page: a pager would break longer lines within words.
+MAX_ALIKE = 10  # problems shown per code; a network failure produces hundreds
+_MAX_LINES = 30  # per message
+# An entry is as wide as a man page, because a pager would break longer lines in the middle of words.
 _COLUMNS = 80
-# Their entries say no more than their messages.
+# For these codes, `explain` adds nothing to the message.
 _PLAIN = ("out-of-time", "call-refused", "other-databases")
 _STEP = re.compile(r"\d\. ")
 
@@ -33,12 +33,12 @@ REASON: Part = ("  ·", DIM)
 
 
 def errors(console: Console, problems: Sequence[Problem], *, quiet: bool = False) -> None:
-    """Print what ended a command; a problem in a file begins with `file:line:col:` instead of error."""
+    """Print why a command failed. A problem in a file begins with `file:line:col:` instead of `error:`."""
     page = Page(console)
     add(page, problems, ERROR)
     if not quiet:
         _add_way_to_explain(page, problems)
-    # All other problems are its reasons.
+    # A timeout is the headline, and all other problems are its reasons.
     page.headed = any(problem.code == "out-of-time" for problem in problems[:1])
     page.print()
 
@@ -53,11 +53,11 @@ def warnings(console: Console, problems: Sequence[Problem]) -> None:
 
 
 def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
-    """Add problems to a page, each behind `label` and with its hint below it.
+    """Add problems to a page, each after `label` and with its hint below it.
 
-    Of those with the same code the first `MAX_ALIKE` are shown, and how many more there are; problems of a
-    file are all shown. Consecutive problems with the same hint show it once, and their code too: then six
-    nodes that do not answer are six lines. Reasons end with the command that says more.
+    Only the first `MAX_ALIKE` problems with the same code are shown, followed by a count of the rest.
+    Problems in a file are always shown. Consecutive problems with the same hint and code show these once, so
+    six unreachable nodes take six lines. A list of reasons ends with the `explain` command.
     """
     margin = " " * (4 if label == REASON else 2)
     shown = list(_first_of_each_code(problems))
@@ -71,14 +71,16 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
         for line in other_lines:
             page.line((f"    {line}", DIM), hang=4)
         if omitted:
-            page.line(label, (f" and {omitted} more like these; -o json lists all", DIM), hang=len(margin))
+            page.line(
+                label, (f" and {omitted} more like these; -o json lists them all", DIM), hang=len(margin)
+            )
         if hint and hint != advice(following):
-            # Hints are never cut: a command that lacks a node is useless.
+            # Hints are never truncated, because a command with a node missing is useless.
             text, *commands = hint.split("\n")
             number = 5 if _STEP.match(text) else 2
             page.line((f"{margin}→ ", DIM), clean(text, MAX_HINT), hang=len(margin) + number)
             for line in commands:
-                # A command is to be pasted, so it is one line at any width.
+                # Users paste commands, so these must never wrap.
                 hang = len(margin) + 5 if _STEP.match(line) else None
                 page.line(f"{margin}  ", clean(line, MAX_HINT), hang=hang)
     if label == REASON:
@@ -86,7 +88,7 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
 
 
 def _add_way_to_explain(page: Page, problems: Sequence[Problem]) -> None:
-    """Add the command that explains the first problem; wrong usage and warnings need none."""
+    """Add the command that explains the first problem. Usage errors and warnings do not need it."""
     for problem in problems:
         if problem.exit in (Exit.REFUSED, Exit.NOT_READY, Exit.NODE) and problem.code not in _PLAIN:
             page.line((f"  more: clusterboot explain {problem.code}", DIM))
@@ -104,13 +106,13 @@ def entry(page: Page, entry: Entry) -> None:
         _wrap(page, line)
     if "docs/" in entry.text:
         page.line()
-        page.line(("docs/ is a folder in the repository of clusterboot.", DIM))
+        page.line(("docs/ is a directory in the clusterboot repository.", DIM))
 
 
 def codes(page: Page, entries: Sequence[Entry]) -> None:
     """Add all codes, chapter by chapter."""
-    page.line("'clusterboot explain CODE' says what a message means, and what to do.")
-    page.line("The code stands in brackets behind the message.")
+    page.line("'clusterboot explain CODE' explains a message and what to do about it.")
+    page.line("The code appears in brackets after the message.")
     page.details()
     for chapter, its_entries in groupby(entries, lambda entry: entry.chapter):
         if chapter != entries[0].chapter:
@@ -120,29 +122,29 @@ def codes(page: Page, entries: Sequence[Entry]) -> None:
 
 
 def _wrap(page: Page, text: str, style: str = "", margin: str = "", hang: str = "") -> None:
-    """Add a paragraph; a `Page` alone does not wrap it where there is no terminal."""
+    """Add a wrapped paragraph. A `Page` on its own wraps only on a terminal."""
     if item := re.match(r"- |\d+\. ", text):
         hang = " " * item.end()
     width = min(page.console.width, _COLUMNS)
     paragraph = textwrap.TextWrapper(width, margin, margin + hang, break_on_hyphens=False)
-    for line in paragraph.wrap(page.text(text).plain) or [""]:  # in ASCII it is longer
+    for line in paragraph.wrap(page.text(text).plain) or [""]:  # the ASCII form is longer, so convert first
         page.line((line, style), hang=None)
 
 
 def _head(problem: Problem, label: Part) -> list[Part]:
-    """Return the text before the message, with the place first, as compilers write it."""
+    """Return the text before the message, with the location first, as compilers print it."""
     if problem.file is None:
         return [label, " "]
     numbers = [f"{number}:" for number in (problem.line, problem.column) if number is not None]
     where: Part = (f"{clean(problem.file, MAX_MESSAGE)}:{''.join(numbers)}", HEAD)
     if problem.line is None:
         return [label, " ", where, " "]
-    # A warning still says that it is one.
+    # A warning keeps its label.
     return [where, " "] if label == ERROR else [where, " ", label, " "]
 
 
 def _safe_lines(message: str) -> list[str]:
-    """Return a message as safe lines: the end of a server's log may be part of it."""
+    """Return a message as safe lines. It may include the tail of a server log."""
     lines = message.strip("\n").split("\n")
     if len(lines) > _MAX_LINES:
         lines = [*lines[: _MAX_LINES - 1], f"… ({len(lines) - _MAX_LINES + 1} more lines)"]
@@ -150,7 +152,7 @@ def _safe_lines(message: str) -> list[str]:
 
 
 def _first_of_each_code(problems: Sequence[Problem]) -> Iterator[tuple[Problem, int]]:
-    """Return the problems to show, each with the number of similar ones that are left out after it."""
+    """Yield the problems to show, each with the number of similar problems omitted after it."""
     number = Counter(problem.code for problem in problems if problem.file is None)
     seen: Counter[str] = Counter()
     for problem in problems:

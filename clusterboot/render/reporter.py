@@ -1,6 +1,7 @@
-"""A run while it works: its state, folded from its events, the plain lines of logs, and those of --verbose.
+"""Tracks a run's state from its events, and prints plain progress lines and --verbose output.
 
-Plain lines are also for terminals that cannot move their cursor; `live` shows the same state on a screen.
+Plain lines are for logs and for terminals that cannot move their cursor. `live` shows the same state on a
+live screen.
 """
 
 from __future__ import annotations
@@ -26,19 +27,19 @@ from clusterboot.wording import beginning
 if TYPE_CHECKING:
     from clusterboot.wire.traffic import Exchange
 
-# Seconds of the past that the rate is taken from: moving adapts to what the nodes bear.
+# The rate is measured over this many recent seconds, because a move adapts its pace to the nodes' capacity.
 _WINDOW = 30.0
 # A rate over fewer seconds means nothing.
 _LEAST_SECONDS = 0.5
 
 
 class Speed(NamedTuple):
-    """How fast slots move or keys are copied: the `events` of the last `_WINDOW` seconds, and one more."""
+    """How fast slots move or keys are copied, based on the last `_WINDOW` seconds of `events`, plus one."""
 
     events: tuple[Moved | Copied, ...] = ()
 
     def after(self, event: Moved | Copied) -> Speed:
-        """Return the speed with one more event; if its time is earlier, another move has started."""
+        """Return the speed with one more event. An event with an earlier time starts a new move."""
         if self.events and event.seconds < self.events[-1].seconds:
             return Speed((event,))
         since = event.seconds - _WINDOW
@@ -51,7 +52,7 @@ class Speed(NamedTuple):
         return self.events[-1] if self.events else None
 
     def rate(self, field: str) -> float:
-        """Return by how much a field of the events grows per second; 0 as long as that is unknown."""
+        """Return how much an event field grows per second, or 0 while that is unknown."""
         points = [(event.seconds, getattr(event, field)) for event in self.events] or [(0.0, 0)]
         end, last = points[-1]
         for start, first in (points[0], (0.0, 0)):
@@ -60,7 +61,7 @@ class Speed(NamedTuple):
         return 0.0
 
     def seconds_left(self) -> float | None:
-        """Return about how many seconds it still takes, by slots or keys; None if not known."""
+        """Return the estimated seconds left, based on slots or keys, or None if unknown."""
         last = self.last
         left = {} if last is None else {"keys": last.all_keys - last.keys}
         left |= {"slots": last.all_slots - last.slots} if isinstance(last, Moved) else {}
@@ -69,7 +70,7 @@ class Speed(NamedTuple):
 
     @property
     def share(self) -> tuple[int, int, str]:
-        """How much is done of how much, and of what: "slots" or "keys"."""
+        """The number done, the total, and their unit: "slots" or "keys"."""
         last = self.events[-1]
         return (
             (last.slots, last.all_slots, "slots")
@@ -78,7 +79,7 @@ class Speed(NamedTuple):
         )
 
     def parts(self) -> Iterator[str]:
-        """Yield what a line says: the `share`, keys or bytes, the rate and the time left."""
+        """Yield the parts of a progress line: the `share`, keys or bytes, the rate and the time left."""
         last = self.last
         if last is None:
             return
@@ -110,9 +111,10 @@ def _rounded(seconds: float) -> str:
 
 Clock = Callable[[], float]
 
-INTERVAL = 5.0  # seconds between two lines about a phase that takes long
-_SHORTEST = 0.05  # seconds; less is shown as 0.0 s
+INTERVAL = 5.0  # seconds between progress lines during a long phase
+_SHORTEST = 0.05  # seconds; anything less would be shown as 0.0 s
 _LABELS: dict[PhaseName, str] = {
+    "look": "poll",
     "lower": "lower timers",
     "mesh": "wait for mesh",
     "ready": "wait for Ready",
@@ -121,16 +123,16 @@ _LABELS: dict[PhaseName, str] = {
 }
 _STAGES = frozenset({"move", "retire", "roll", "check"})
 
-# What a closed pipe or stream raises; rich turns a broken pipe into SystemExit, which must not end a run
-# that still has timers to restore.
+# The exceptions that a closed pipe or stream raises. rich turns a broken pipe into SystemExit, which must not
+# stop a run that still has timers to restore.
 GONE = (OSError, ValueError, SystemExit)
 
 
 class RunReporter:
-    """A `Reporter` that shows nothing; the base of those that do.
+    """A `Reporter` that shows nothing, and the base class of reporters that do.
 
-    A context manager, so that a screen is left clean. `warned` are the warnings. Times are seconds of
-    `clock`. Attributes are replaced, never changed, so that another thread may read them.
+    It is a context manager, so that a screen is always cleaned up. `warned` holds the warnings. Times are in
+    seconds on `clock`. Attributes are replaced rather than mutated, so that another thread can read them.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -155,7 +157,7 @@ class RunReporter:
         self._end_phase()
 
     def __call__(self, event: Event, /) -> None:
-        """Take one event, quickly and without raising. A phase that is already on gets its new detail."""
+        """Handle one event, quickly and without raising. Repeating the current phase updates its detail."""
         match event:
             case Phase():
                 if self.begins(event):
@@ -179,7 +181,7 @@ class RunReporter:
                 self.warned.append(event.problem)
 
     def begins(self, event: Event) -> bool:
-        """Return whether an event begins another phase; each stage of `--rebalance` is one."""
+        """Return whether an event begins a new phase. Each stage of `--rebalance` counts as a phase."""
         if not isinstance(event, Phase) or self.phase is None:
             return isinstance(event, Phase)
         return event.name != self.phase.name or (event.name in _STAGES and event != self.phase)
@@ -192,14 +194,14 @@ class RunReporter:
         self._since = now
 
     def title(self) -> str:
-        """Return the phase and its detail: "meet: 5 MEETs around a"."""
+        """Return the phase and its detail: "meet: 5 MEETs, star around a"."""
         if self.phase is None:
             return "start"
         label = _LABELS.get(self.phase.name, self.phase.name)
         return f"{label}: {clean(self.phase.detail, 400)}" if self.phase.detail else label
 
     def progress(self) -> str:
-        """Return what was done and seen in this phase; empty when nothing."""
+        """Return what was done and seen in this phase, which may be empty."""
         parts = [*self.speed.parts(), *words.count_done(self._done)]
         if self._looked and self.verdict is not None:
             parts.append(f"{self.verdict.links} of {self.verdict.total} links")
@@ -216,7 +218,7 @@ class RunReporter:
         return len(self.verdict.nodes) + len(self.away) if self.verdict is not None else 0
 
     def spent(self) -> str:
-        """Return the time of each phase that took any: "look 0.1s · mesh 0.4s"."""
+        """Return the duration of each phase that took measurable time: "poll 0.1s · mesh 0.4s"."""
         return " · ".join(
             f"{_LABELS.get(name, name).removeprefix('wait for ')} {words.seconds(took).replace(' ', '')}"
             for name, took in self._spent.items()
@@ -225,7 +227,7 @@ class RunReporter:
 
 
 class Lines(RunReporter):
-    """Plain lines for logs: each phase, its outcome, one every `INTERVAL`; in `groups` GitHub folds them."""
+    """Plain log lines: each phase, its outcome, and progress every `INTERVAL`. GitHub folds the `groups`."""
 
     def __init__(self, console: Console, clock: Clock, *, groups: bool = False) -> None:
         super().__init__(clock)
@@ -240,7 +242,7 @@ class Lines(RunReporter):
         self._end()
 
     def __call__(self, event: Event, /) -> None:
-        """Take one event."""
+        """Handle one event."""
         begins = self.begins(event)
         if begins:
             self._end()
@@ -256,7 +258,7 @@ class Lines(RunReporter):
         elif isinstance(event, Planned):
             self._line(f"plan: {words.count_steps(event.plan.steps) or 'nothing is missing'}")
         elif isinstance(event, Note):
-            # A run notes the same in every round; a log needs it once.
+            # A run repeats its notes in every round, but a log needs each one only once.
             if self.note and self.note not in self._notes:
                 self._notes.add(self.note)
                 self._line(f"  {self.note}")
@@ -270,7 +272,7 @@ class Lines(RunReporter):
             self._command("endgroup")
 
     def _command(self, name: str, message: str = "", **properties: object) -> None:
-        """Write a command to GitHub, past the stream that makes commands harmless."""
+        """Write a GitHub workflow command, bypassing the stream that defuses such commands."""
         if self._groups:
             from clusterboot.render import github
 
@@ -294,19 +296,19 @@ class Lines(RunReporter):
 
 
 def warn(console: Console, problem: Problem) -> None:
-    """Print a warning that asks for something; a stream that is gone does not end the run."""
+    """Print a warning that needs action. A closed stream does not stop the run."""
     if not words.is_routine(problem):
         with suppress(*GONE):
             problems.warnings(console, [problem])
 
 
-# Max characters of a reply where lines are not cut to a width; the file of --log has more.
+# The most characters shown of a reply when lines are not cut to a width. The --log file has more.
 MAX_REPLY = 1_000
 _LINE_ENDS = re.compile(r"[\r\n]+")
 
 
 def printer(console: Console) -> Callable[[Exchange], None]:
-    """Return what prints exchanges on `console`: on a terminal cut to its width, elsewhere whole."""
+    """Return a function that prints exchanges on `console`, cut to its width only if it is a terminal."""
     page = Page(console)
     colors = ColorSystem.STANDARD if console.color_system else None
 
@@ -323,12 +325,12 @@ def printer(console: Console) -> Callable[[Exchange], None]:
         reply = safe(_LINE_ENDS.sub(" | ", beginning(exchange.reply.strip(), MAX_REPLY)))
         if console.is_terminal:
             room = max(12, console.width - cell_len(node + arrow))
-            # A short reply is always seen.
+            # A short reply always stays visible.
             sent = cut(sent, max(room * 2 // 3, room - cell_len(reply)))
             reply = cut(reply, room - cell_len(sent))
         style = console.get_style(WARN if exchange.failed else DIM)
         with suppress(*GONE):
-            # Ten times as fast as `console.print`: a run may send thousands of commands.
+            # This is ten times as fast as `console.print`, and a run may send thousands of commands.
             console.file.write(style.render(node + sent + arrow + reply, color_system=colors) + "\n")
             console.file.flush()
 

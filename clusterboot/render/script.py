@@ -1,7 +1,7 @@
-"""A plan as a POSIX shell script of redis-cli lines (6.2 and later) that does the same on fresh nodes.
+"""Turns a plan for fresh nodes into an equivalent POSIX shell script for redis-cli 6.2 and later.
 
-It holds no password and no node id. redis-cli exits with 0 when a server refuses a command, so every answer
-is checked. What comes from the topology is quoted, and escaped to ASCII in comments: it cannot become code.
+The script contains no passwords or node IDs. redis-cli exits with 0 when a server rejects a command, so every
+reply is checked. Text from the topology is quoted, or escaped to ASCII in comments, so it cannot become code.
 """
 
 from __future__ import annotations
@@ -17,48 +17,48 @@ from clusterboot.render import words
 from clusterboot.render.words import clean
 from clusterboot.topology import Auth, Node, Tls, Topology
 
-# For each source of a password, an Auth without user name: the variable that holds it, the lines that set it.
+# Maps each password source (an Auth without a username) to its shell variable and the lines that set it.
 Passwords = dict[Auth, tuple[str, str]]
 
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 
-_NODES = "# The nodes. $REDIS_CLI names another client, such as valkey-cli; $CLUSTER_TIMEOUT is in seconds."
+_NODES = "# The nodes. $REDIS_CLI selects another client, such as valkey-cli. $CLUSTER_TIMEOUT is in seconds."
 
 _FUNCTIONS = r"""give_up() { # REASON
     printf 'error: %s\n' "$1" >&2
     exit 1
 }
 
-must() { # NODE COMMAND...: the node has to answer OK
+must() { # NODE COMMAND...: the node must reply OK
     answer=$("$@") || answer="${answer:-no answer}"
-    [ "$answer" = OK ] || give_up "$(name "$1") answers $2 ${3:-} with: $answer"
+    [ "$answer" = OK ] || give_up "$(name "$1") replied to $2 ${3:-} with: $answer"
 }
 
-fresh() { # NODE: it has to answer, to know no other node, and to serve no slots
+fresh() { # NODE: it must answer, know no other nodes, and own no slots
     answer=$("$1" CLUSTER INFO) || answer="${answer:-no answer}"
     case "$answer" in
     *cluster_slots_assigned:0[!0-9]*cluster_known_nodes:1[!0-9]*) ;;
-    *cluster_known_nodes:1[!0-9]*) give_up "$(name "$1") already serves slots" ;;
+    *cluster_known_nodes:1[!0-9]*) give_up "$(name "$1") already owns slots" ;;
     *cluster_known_nodes:*) give_up "$(name "$1") already knows other nodes" ;;
-    *) give_up "$(name "$1") answers CLUSTER INFO with: $answer" ;;
+    *) give_up "$(name "$1") replied to CLUSTER INFO with: $answer" ;;
     esac
 }
 
-sees() { # NODE: how many nodes it is connected to and finds nothing wrong with, itself included
+sees() { # NODE: how many nodes it sees as connected and healthy, including itself
     "$1" CLUSTER NODES 2>/dev/null |
         awk '$8 == "connected" && $3 !~ /handshake|noaddr|fail/ { n++ } END { print n + 0 }'
 }
 
-deadline() { # start the clock again
+deadline() { # restart the clock
     end=$(($(date +%s) + ${CLUSTER_TIMEOUT:-TIMEOUT}))
 }
 
-pause() { # WHY: the reason to give up with when the time is over
-    [ "$(date +%s)" -lt "$end" ] || give_up "out of time: $1"
+pause() { # WHY: the reason to report on timeout
+    [ "$(date +%s)" -lt "$end" ] || give_up "timed out: $1"
     sleep 0.2 2>/dev/null || sleep 1
 }"""
 
-_RESOLVE = r"""resolve() { # HOST: its IP address, because CLUSTER MEET takes no host name
+_RESOLVE = r"""resolve() { # HOST: its IP address, because CLUSTER MEET does not accept hostnames
     address=
     if command -v getent >/dev/null 2>&1; then
         address=$(getent ahostsv4 "$1" 2>/dev/null | awk 'NR == 1 { print $1 }')
@@ -76,14 +76,14 @@ _ROLES = r"""replicas() { # NODE: how many replicas it knows of
 
 _HEADINGS = {
     "epoch": "Each node gets a different config epoch, so that there are no collisions to resolve later.",
-    "slots": "Slots: ADDSLOTS, because ADDSLOTSRANGE needs 7.0.",
-    "meet": "The MEETs: one fewer than there are nodes, in one direction only.",
-    "replicate": "Replicas follow their primaries, by node id.",
+    "slots": "Assign the slots with ADDSLOTS, because ADDSLOTSRANGE needs 7.0.",
+    "meet": "Join the nodes. N nodes need only N - 1 MEETs, each sent in one direction.",
+    "replicate": "Attach the replicas to their primaries, by node ID.",
 }
 
 
 def script(topology: Topology, plan: Plan, file: str | None = None) -> str:
-    """Return the script for a plan of fresh nodes; a comment names `file`."""
+    """Return the script for a plan for fresh nodes. Its header comment names `file`."""
     return "\n\n".join(filter(None, _blocks(topology, plan, file))) + "\n"
 
 
@@ -94,21 +94,21 @@ def _blocks(topology: Topology, plan: Plan, file: str | None) -> Iterator[str]:
     serving = any(isinstance(step, AddSlots) for step in plan.steps)
     replicas = [functions[step.node] for step in plan.steps if isinstance(step, Replicate)]
     passwords = _passwords(topology)
-    source = f" of {_comment(file)}" if file else ""
+    source = f" in {_comment(file)}" if file else ""
     yield f"""#!/bin/sh
-# Forms the cluster{source} on fresh nodes, which know no other node and hold no data:
+# Forms the cluster{source} on fresh nodes, which know no other nodes and hold no data:
 # {nodes}; {words.count_steps(plan.steps) or "nothing to do"}.
-# Unlike 'clusterboot up' it repairs nothing and cannot continue after an interruption.
+# Unlike 'clusterboot up', it repairs nothing and cannot resume after an interruption.
 set -eu"""
     yield "\n".join(lines for _, lines in passwords.values())
     calls = [_function(node, functions[node.name], topology.tls, passwords) for node in topology.nodes]
     yield "\n".join((_NODES, *calls))
     names = [f"    {function}) printf %s {quote(_comment(name))} ;;" for name, function in functions.items()]
-    yield "\n".join(('name() { # NODE: what the topology calls it\n    case "$1" in', *names, "    esac\n}"))
+    yield "\n".join(('name() { # NODE: its name in the topology\n    case "$1" in', *names, "    esac\n}"))
     yield _FUNCTIONS.replace("TIMEOUT:-TIMEOUT", f"TIMEOUT:-{max(60, total)}")
     yield "" if all(is_numeric(step.host) for step in plan.meets) else _RESOLVE
     yield _ROLES if replicas else ""
-    nothing = "# Nothing is changed before every node has answered and is fresh."
+    nothing = "# Change nothing until every node has answered and is fresh."
     yield "\n".join((nothing, _each(every, '    fresh "$node"')))
     for kind, heading in _HEADINGS.items():
         steps = [_command(step, functions) for step in plan.steps if step.kind == kind]
@@ -117,18 +117,18 @@ set -eu"""
         if steps and kind == "meet":
             sees = f'seen=$(sees "$node"); [ "$seen" -eq {total} ]'
             why = f'$(name "$node") sees $seen of {total} nodes; can the nodes reach each other\'s bus ports?'
-            gossip = "# Gossip does the rest: wait until every node sees all others."
+            gossip = "# Gossip does the rest. Wait until every node sees every other node."
             yield f"{gossip}\ndeadline\n{_wait(every, sees, why)}"
     if serving:
         serves = '"$node" CLUSTER INFO 2>/dev/null | grep -q "^cluster_state:ok"'
-        waits = [_wait(every, serves, '$(name "$node") still says cluster_state:fail')]
+        waits = [_wait(every, serves, '$(name "$node") still reports cluster_state:fail')]
         if replicas:
             knows = f'known=$(replicas "$node"); [ "$known" -eq {len(replicas)} ]'
             waits.append(_wait(every, knows, f'$(name "$node") knows $known of {len(replicas)} replicas'))
             in_sync = '"$node" INFO replication 2>/dev/null | grep -q "^master_link_status:up"'
             waits.append(_wait(replicas, in_sync, '$(name "$node") is not in sync with its primary'))
         also = " and knows every replica" if replicas else ""
-        yield "\n".join((f"# Wait until every node answers clients{also}.", "deadline", *waits))
+        yield "\n".join((f"# Wait until every node serves clients{also}.", "deadline", *waits))
     yield f"echo {quote(nodes + (': Ready' if serving else ': a full mesh'))}"
 
 
@@ -141,7 +141,7 @@ def _command(step: Step, functions: dict[str, str]) -> str:
             ranges = [str(low) if low == high else f"$(seq {low} {high})" for low, high in step.slots.ranges]
             return f"must {node} CLUSTER ADDSLOTS {' '.join(ranges)}"
         case Meet():
-            # An assignment ends the script when resolving fails; inside the arguments it would continue.
+            # If resolving fails in an assignment, the script exits. Inside an argument, it would continue.
             resolved = "" if is_numeric(step.host) else f"ip=$(resolve {quote(step.host)})\n"
             host = quote(step.host) if is_numeric(step.host) else '"$ip"'
             bus = "" if step.bus_port is None else f" {step.bus_port}"
@@ -164,7 +164,7 @@ def _function(node: Node, function: str, tls: Tls | None, passwords: Passwords) 
 
 
 def connect(program: str, node: Node, tls: Tls | None, *, password: bool) -> str:
-    """Return the command with which a user connects to the cluster; `program` asks for the password."""
+    """Return the command that a user runs to connect to the cluster. `program` prompts for the password."""
     user = node.auth.username if node.auth and password else None
     host = None if node.host == "127.0.0.1" else node.host  # the default of `program`
     asks = "" if password else None
@@ -172,7 +172,7 @@ def connect(program: str, node: Node, tls: Tls | None, *, password: bool) -> str
 
 
 def _options(options: dict[str, object], tls: Tls | None) -> str:
-    """Return options of redis-cli for a shell, with those for TLS; None leaves one out, "" is no value."""
+    """Return shell-quoted redis-cli options, including TLS. None omits an option; "" gives a bare flag."""
     if tls is not None:
         options |= {"--tls": "", "--cacert": tls.ca, "--cert": tls.cert, "--key": tls.key}
         options |= {"--insecure": None if tls.verify else "", "--sni": tls.server_name}
@@ -187,21 +187,21 @@ def _passwords(topology: Topology) -> Passwords:
         auth = (node.auth or Auth())._replace(username=None)
         if auth == Auth() or auth in passwords:
             continue
-        # Inside "${NAME:?…}": no quotes, braces and expansions.
+        # This goes inside "${NAME:?…}", so it must not contain quotes, braces or expansions.
         name = re.sub(r"[^A-Za-z0-9_.:,\[\] -]", "?", _comment(node.name))
         whose = f"the password of {name}"
         comment = ""
         if auth.password_file is not None:
             source = f"$(cat <{quote(str(auth.password_file))})"
         elif auth.password_env is not None and _VARIABLE.fullmatch(auth.password_env):
-            source = f'"${{{auth.password_env}:?holds {whose}}}"'
+            source = f'"${{{auth.password_env}:?must hold {whose}}}"'
         else:
             asked += 1
             variable = "REDISCLI_AUTH" if asked == 1 else f"REDISCLI_AUTH_{asked}"
-            comment = "# The topology has this password in plain text, so it is left out here.\n"
+            comment = "# This password is in plain text in the topology, so it is omitted here.\n"
             if auth.password_env is not None:
                 name = _comment(auth.password_env)
-                comment = f"# A shell cannot read the variable {name} of the topology.\n"
+                comment = f"# A shell cannot read the variable {name} that the topology names.\n"
             source = f'"${{{variable}:?set it to {whose}}}"'
         holder = f"password_{len(passwords) + 1}"
         passwords[auth] = (f"${holder}", f"{comment}{holder}={source}")
@@ -218,5 +218,5 @@ def _each(nodes: Sequence[str], body: str) -> str:
 
 
 def _comment(text: str) -> str:
-    """Return text from the topology for a comment: printable ASCII on one line."""
+    """Return topology text that is safe in a comment: printable ASCII on one line."""
     return clean(text).encode("ascii", "backslashreplace").decode("ascii")

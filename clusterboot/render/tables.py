@@ -20,14 +20,14 @@ from clusterboot.topology import Topology
 from clusterboot.topology.model import Balance
 from clusterboot.wording import milliseconds
 
-MAX_NODES = 32  # with a row each; a screen does not hold more
+MAX_NODES = 32  # the most nodes that get a row each; more would not fit on a screen
 _MAX_MISSED = 20
 _TOP = 3  # busiest and slowest nodes
-_NAME = 16  # the least width of a column of names
+_NAME = 16  # the minimum width of a name column
 
 
 def _shards(primary_of: Mapping[str, str | None]) -> Iterator[tuple[str, str]]:
-    """Yield every node with its branch: each primary, then its replicas; replicas of others have none."""
+    """Yield each primary and then its replicas, with tree branches. Replicas of other nodes get no branch."""
     replicas_of = grouped((primary, name) for name, primary in primary_of.items())
     primaries = set(replicas_of.pop(None, ()))
     for name, primary in primary_of.items():
@@ -39,15 +39,15 @@ def _shards(primary_of: Mapping[str, str | None]) -> Iterator[tuple[str, str]]:
 
 
 def same_version(rows: Sequence[NodeRow]) -> str:
-    """Return ", Valkey 9.1.2" for the head line if every node answers and has this version, else nothing."""
+    """Return ", Valkey 9.1.2" for the headline if every node answers and runs that version, otherwise ""."""
     [version, *others] = {row.version for row in rows} or {None}
     return f", {clean(version.capitalize())}" if version and not others else ""
 
 
 def actual(page: Page, topology: Topology, rows: Sequence[NodeRow], slow: Set[str] | None = None) -> None:
-    """Add a table of nodes as they are, with versions where these differ: else the head line has them.
+    """Add a table of the nodes' current state. Versions appear here if they differ, or else in the headline.
 
-    With the names of the `slow` nodes, it also shows the activity of each node.
+    If `slow` (the names of the slow nodes) is given, the table also shows each node's activity.
     """
     by_name = {row.name: row for row in rows}
     zones = {node.name: node.zone or "" for node in topology.nodes}
@@ -56,9 +56,9 @@ def actual(page: Page, topology: Topology, rows: Sequence[NodeRow], slow: Set[st
     shown = [by_name[name] for name, _ in order]
     roles = [_role(by_name[name], branch, topology) for name, branch in order]
     alone = words.not_seen({row.name: row.unseen for row in rows if row.id is not None})
-    # How big empty nodes are says nothing.
+    # The size of empty nodes is of no interest.
     loaded = shown if any(row.keys for row in rows) else []
-    # Where activity needs the room, roles and slots go first: they rarely change, and the tree shows roles.
+    # If activity needs the room, drop roles and slots first. They rarely change, and the tree shows roles.
     timed, role_rank, slots_rank = ([], 1, 0) if slow is None else (shown, OPTIONAL + 2, OPTIONAL + 1)
     page.table(
         Column("node", [f"{branch}{clean(name)}" for name, branch in order], least=_NAME),
@@ -69,7 +69,7 @@ def actual(page: Page, topology: Topology, rows: Sequence[NodeRow], slow: Set[st
         Column("memory", [_memory(row) for row in loaded], 3, right=True),
         Column("ops/s", [_ops(row) for row in timed], right=True),
         Column("response", [_response(row, slow or ()) for row in timed], right=True),
-        # Most often all see all, and else `who_sees_whom` says it too.
+        # Usually every node sees every other, and if not, `who_sees_whom` shows that too.
         Column("sees", [_sees(row, len(rows) - 1, alone) for row in shown], OPTIONAL + 5, right=True),
         Column("state", [_state(row, mesh_only, alone) for row in shown]),
         Column("server", [] if same_version(rows) else [clean(row.version or "") for row in shown], 2),
@@ -90,7 +90,7 @@ def busiest_and_slowest(page: Page, rows: Sequence[NodeRow], slow: Set[str]) -> 
 
 
 def _ops(row: NodeRow) -> str:
-    # A fixed width keeps the columns from jumping between two looks.
+    # A fixed width keeps the columns from jumping between looks.
     return "" if row.ops_per_second is None else f"{row.ops_per_second:7,}"
 
 
@@ -99,7 +99,7 @@ def _response(row: NodeRow, slow: Container[str]) -> Part:
 
 
 def _address(row: NodeRow) -> str:
-    """Return the address where it is not the name, and the IP address of a host name."""
+    """Return the address if it differs from the name, and the IP address if the host is a hostname."""
     address = clean(row.address) if row.address != row.name else ""
     if row.ip is None or row.ip in row.address:
         return address
@@ -107,7 +107,7 @@ def _address(row: NodeRow) -> str:
 
 
 def _role(row: NodeRow, branch: str, topology: Topology) -> str:
-    leaves = ", leaves" if row.name in topology.leaving else ""
+    leaves = ", retiring" if row.name in topology.leaving else ""
     if row.role == "replica" and not branch:
         return f"replica of {clean(words.node(row.primary or '?'))}{leaves}"
     return f"{row.role}{leaves}" if row.role else ""
@@ -126,7 +126,7 @@ def _sees(row: NodeRow, others: int, alone: Set[str]) -> Part:
     if row.id is None:
         return ""
     missed = {*row.unseen} - {row.name}
-    # What all miss says something about that node only.
+    # If no node sees a certain node, only that node is at fault.
     return (f"{others - len(missed)}/{others}", "" if alone >= missed else BAD)
 
 
@@ -145,9 +145,9 @@ def planned(
     moves: Sequence[MoveSlots] = (),
     balanced: Balanced | None = None,
 ) -> None:
-    """Add a table of nodes as they are to be: role, slots, zone; with `moves`, their shares after them.
+    """Add a table of each node's planned role, slots and zone, and its share after any `moves`.
 
-    Shares are of slots, or of what is `balanced`, and then also as they are now.
+    Shares refer to slots or, with `balanced`, to its measure, in which case current shares are shown too.
     """
     by_name = {node.name: node for node in topology.nodes}
     order = list(_shards({name: spot.primary for name, spot in target.spots.items()}))
@@ -158,7 +158,7 @@ def planned(
         slots_after[step.peer] += len(step.slots)
     sizes = [slots_after[name] for name, _ in order]
     addresses = [clean(node.address) if node.address != node.name else "" for node in nodes]
-    leaves = dict.fromkeys(topology.leaving, ", leaves")
+    leaves = dict.fromkeys(topology.leaving, ", retiring")
     roles = [f"{target.spots[name].role}{leaves.get(name, '')}" for name, _ in order]
     shares = [f"{size:,} ({words.percent(size)} %)" if size > 0 else "" for size in sizes]
     title, now = "share after" if moves else "share", []
@@ -179,7 +179,7 @@ def planned(
 
 
 def _part(by: Balance, amounts: Mapping[str, int], name: str) -> str:
-    """Return what a primary has, and how much of the whole that is: "1.2 GB (33 %)"; load has no unit."""
+    """Return a primary's amount and its share of the total: "1.2 GB (33 %)". Load shows only the share."""
     if name not in amounts:
         return ""
     part = f"{100 * amounts[name] / max(1, sum(amounts.values())):.0f} %"
@@ -189,7 +189,7 @@ def _part(by: Balance, amounts: Mapping[str, int], name: str) -> str:
 
 
 def spread(page: Page, topology: Topology, target: Placement) -> None:
-    """Add how many primaries and replicas each zone is to have, or each host where there are no zones."""
+    """Add the planned number of primaries and replicas per zone, or per host if there are no zones."""
     zoned = any(node.zone is not None for node in topology.nodes)
     places = {node.name: (node.zone or "no zone") if zoned else node.host for node in topology.nodes}
     roles_at = grouped((place, target.spots[name].role) for name, place in places.items())
@@ -202,11 +202,11 @@ def spread(page: Page, topology: Topology, target: Placement) -> None:
         Column("replicas", [str(roles.count("replica")) for _, roles in shown], right=True),
     )
     if omitted > 1:
-        page.line((f"  and {words.count(omitted, kind)} more", DIM))
+        page.line((f"  and {words.count(omitted, f'more {kind}')}", DIM))
 
 
 def slow_log(page: Page, reply: object) -> bool:
-    """Add a reply to SLOWLOG GET, a row for each command; returns False if it has another shape."""
+    """Add a SLOWLOG GET reply with one row per command. Returns False if the reply has a different shape."""
     if not isinstance(reply, list):
         return False
     rows = []
@@ -234,7 +234,7 @@ def slow_log(page: Page, reply: object) -> bool:
 
 
 def who_sees_whom(page: Page, rows: Sequence[NodeRow]) -> None:
-    """Add the matrix of links, or nodes not seen if many; nothing if all that answer see each other."""
+    """If any answering nodes do not see each other, add the link matrix (a list for a large cluster)."""
     answering = {row.name for row in rows if row.id is not None}
     if not any(answering & set(row.unseen) - {row.name} for row in rows):
         return
@@ -242,13 +242,13 @@ def who_sees_whom(page: Page, rows: Sequence[NodeRow]) -> None:
     if len(rows) > MAX_NODES:
         _not_seen(page, rows, answering)
         return
-    page.line(("who sees whom", HEAD), ("  (rows look at columns: · seen, ✗ not seen, ? not answering)", DIM))
-    # One character per node if two do not fit: 32 nodes then still fit into 40 columns.
+    page.line(("who sees whom", HEAD), ("  (row sees column: · seen, ✗ not seen, ? not answering)", DIM))
+    # Use one character per node if two do not fit, so that 32 nodes still fit in 40 columns.
     room = page.console.width if page.console.is_terminal else 1000
     gap = " " if 8 + 2 * len(rows) + _NAME <= room else ""
     digits = len(str(len(rows)))
     numbers = [str(number).rjust(digits) for number in range(1, len(rows) + 1)]
-    # The number of each column is above it, digit below digit.
+    # Each column's number is written vertically above it.
     heading = [page.text((gap.join(digit), DIM)) for digit in zip(*numbers, strict=True)]
     cells = [page.text(*_links(row, rows, gap)) for row in rows]
     above: list[Part] = [""] * digits
@@ -273,8 +273,8 @@ def _links(row: NodeRow, rows: Sequence[NodeRow], gap: str) -> Iterator[Part]:
 
 
 def _not_seen(page: Page, rows: Sequence[NodeRow], answering: Set[str]) -> None:
-    """Add a line for each node that answers and is not seen, first those that most nodes do not see."""
-    page.line(("who is not seen", HEAD))
+    """Add a line for each node that answers but is not seen, starting with those that most nodes miss."""
+    page.line(("nodes not seen", HEAD))
     missed = [row for row in rows if row.name in answering and row.unseen_by]
     missed.sort(key=lambda row: -len(row.unseen_by))
     for row in missed[:_MAX_MISSED]:
@@ -282,4 +282,6 @@ def _not_seen(page: Page, rows: Sequence[NodeRow], answering: Set[str]) -> None:
         others = f"all {len(blind)} others" if len(blind) >= len(answering) - 1 > 1 else words.names(blind, 4)
         page.line(f"  {clean(row.name)} is not seen by {others}", hang=4)
     if len(missed) > _MAX_MISSED:
-        page.line((f"  and {words.count(len(missed) - _MAX_MISSED, 'node')} more; -o json lists all", DIM))
+        page.line(
+            (f"  and {words.count(len(missed) - _MAX_MISSED, 'more node')}; -o json lists them all", DIM)
+        )

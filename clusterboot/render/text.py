@@ -1,4 +1,4 @@
-"""Results as text, on a page: what a command did or found, in a few lines, then the table of the nodes."""
+"""Results as text: a few lines on what a command did or found, followed by the node table."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from clusterboot.render.words import MAX_MESSAGE, clean
 from clusterboot.wording import agree
 
 _MAX_NAMES = 10
-_ABOVE_TABLE = 8  # lines of a watched status above its first node, with a warning
-_FEW = 6  # nodes; a summary would take as many lines as their table
-_SLOW = 5.0  # seconds; why a run took longer is of interest
+_ABOVE_TABLE = 8  # lines above the first node in `status --watch`, including one warning
+_FEW = 6  # for this many nodes, a summary would take as many lines as the table
+_SLOW = 5.0  # seconds; if a run takes longer, the user will want to know why
 
 
 def init(page: Page, result: results.InitResult) -> None:
@@ -31,7 +31,7 @@ def init(page: Page, result: results.InitResult) -> None:
 
 
 def validated(page: Page, result: results.Validated, file: str) -> None:
-    """Add that a topology file is valid, and the plan that it gives on fresh nodes."""
+    """Add a line saying that a topology file is valid, with its plan for fresh nodes."""
     page.line((clean(file), HEAD), (" is valid", GOOD), f": {plan_text.in_short(result)}")
 
 
@@ -43,7 +43,7 @@ def _verdict(*, ready: bool, mesh_only: bool, already: bool = False) -> Part:
 
 
 def up(page: Page, result: results.UpResult, *, verbose: bool = False, connect: str | None = None) -> None:
-    """Add what `up` did and how the cluster stands; `connect` is the last line: how clients connect."""
+    """Add what `up` did and the cluster's state. `connect`, the last line, says how clients connect."""
     page.headed = True
     if result.dry_run:
         _dry_run(page, result)
@@ -82,7 +82,7 @@ def _boost(page: Page, boost: results.BoostReport, *, verbose: bool, slow: bool)
     lowered = words.count(len(boost.settings), "setting")
     text = f"  boost: {lowered} lowered on {words.count(boost.nodes, 'node')}, restored on "
     if boost.restored < boost.nodes:
-        page.line((f"{text}{boost.restored} only{reason and f': {reason}'}", WARN), hang=4)
+        page.line((f"{text}only {boost.restored}{reason and f': {reason}'}", WARN), hang=4)
     elif verbose:
         page.line((f"{text}{'all of them' if boost.nodes > 1 else 'it'}", DIM), hang=4)
 
@@ -116,7 +116,7 @@ def _dry_run(page: Page, result: results.UpResult) -> None:
             tables.planned(page, result.topology, result.target, (), result.balanced)
     else:
         clients = "" if result.mesh_only else answers(result.verdict.served)
-        page.line(("No step is missing", HEAD), f": {shape}, but not Ready yet{clients}")
+        page.line(("No steps missing", HEAD), f": {shape}, but not Ready yet{clients}")
         if result.half_moved:
             page.line(f"  {finished}")
         problems.add(page, result.verdict.reasons, problems.REASON)
@@ -125,7 +125,7 @@ def _dry_run(page: Page, result: results.UpResult) -> None:
 def status(page: Page, result: results.StatusResult, *, watched: bool = False) -> None:
     """Add the verdict with its reasons, every node, and which nodes are not seen.
 
-    If it is `watched`, also how busy and how slow the nodes are.
+    With `watched`, also add each node's load and response time.
     """
     verdict = result.verdict
     total = words.count(len(result.topology.nodes), "node")
@@ -154,14 +154,14 @@ def status(page: Page, result: results.StatusResult, *, watched: bool = False) -
 
 
 def _with_activity(page: Page, result: results.StatusResult) -> None:
-    """Add the warnings about slow nodes, and the table of nodes with their activity."""
+    """Add the warnings about slow nodes, and the node table with each node's activity."""
     warnings = words.about_slow_nodes(result.warnings)
     slow = [warning.node for warning in warnings if warning.node]
-    # The screen does not scroll: more warnings would push the table out of it.
+    # The screen does not scroll, so more warnings would push the table off it.
     problems.add(page, warnings[:1], problems.WARNING)
     if slow[1:]:
         page.line(f"  also slow: {words.names(slow[1:], 3)}", hang=4)
-    page.line()  # not `details`: the verdict stays right below the time of the look, at any height
+    page.line()  # not `details`, so the verdict stays right below the time of the look at any height
     cropped = page.console.is_terminal and len(result.nodes) > max(page.console.height - _ABOVE_TABLE, _FEW)
     if cropped or len(result.nodes) > tables.MAX_NODES:
         tables.busiest_and_slowest(page, result.nodes, {*slow})
@@ -170,7 +170,7 @@ def _with_activity(page: Page, result: results.StatusResult) -> None:
 
 
 def standalone(page: Page, result: results.StandaloneResult) -> None:
-    """Add what will not work on a cluster node, then how a standalone server becomes one."""
+    """Add what will stop working in cluster mode, then the steps to convert the standalone server."""
     head, *obstacles = result.reasons
     [row] = result.nodes
     server = f"{row.version}, {words.large(row.keys or 0, 'key')}"
@@ -185,13 +185,13 @@ def standalone(page: Page, result: results.StandaloneResult) -> None:
         page.line(("What will change", HEAD))
         problems.add(page, result.warnings, problems.REASON)
         page.line()
-    page.line(("To make it a cluster", HEAD))
+    page.line(("To turn it into a cluster", HEAD))
     for number, step in enumerate((first, *others), 1):
         page.line(f"  {number}. {step}", hang=5)
 
 
 def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) -> None:
-    """Add which nodes were restarted, or the steps of a dry run with the `commands` by node."""
+    """Add which nodes were restarted or, for a dry run, the steps with each node's entry in `commands`."""
     version = tables.same_version(result.nodes)
     if not result.steps:
         page.line(("● Nothing to restart", f"bold {GOOD}"), f": all nodes are done{version}")
@@ -201,7 +201,7 @@ def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) ->
         number = words.count(sum(isinstance(step, Restart) for step in result.steps), "node")
         page.line((f"● {number} restarted", f"bold {GOOD}"), f" in {words.seconds(result.seconds)}{version}")
     if result.left and result.steps:
-        page.line(f"  left as they are: {words.names(result.left, _MAX_NAMES)}", hang=4)
+        page.line(f"  skipped: {words.names(result.left, _MAX_NAMES)}", hang=4)
     page.details()
     if result.dry_run:
         for place, step in enumerate(result.steps, 1):
@@ -213,7 +213,7 @@ def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) ->
 
 
 def backup(page: Page, result: results.BackupResult) -> None:
-    """Add what a backup has, where it is, and how to restore it."""
+    """Add what a backup contains, where it is, and how to restore it."""
     keys, size = (sum(getattr(shard, field) for shard in result.shards) for field in ("keys", "bytes"))
     what = f"{words.large(keys, 'key')} from {words.count(len(result.shards), 'shard')}, {words.size(size)}"
     page.line(("● Backed up", f"bold {GOOD}"), f" in {words.seconds(result.seconds)}: {what}")
@@ -222,7 +222,7 @@ def backup(page: Page, result: results.BackupResult) -> None:
 
 
 def restore(page: Page, result: results.RestoreResult) -> None:
-    """Add how many keys were restored and why others were not; for a dry run, also how they fit."""
+    """Add how many keys were restored and why others were not. A dry run also says whether they fit."""
     what = f"{words.large(result.keys, 'key')} from {words.count(result.shards, 'shard')}"
     what += f" into {result.primaries}"
     if result.libraries:
@@ -239,7 +239,7 @@ def restore(page: Page, result: results.RestoreResult) -> None:
         (result.expired, "had expired or been deleted" if result.live else "had expired since the backup"),
         (
             result.outdated,
-            f"{were(result.outdated)} left out as outdated: their shard did not serve their slots",
+            f"{were(result.outdated)} skipped as outdated (in a shard that did not own the slot)",
         ),
         (result.kept, f"already existed and {were(result.kept)} kept"),
         (result.replaced, f"already existed and {were(result.replaced)} replaced"),
@@ -248,18 +248,18 @@ def restore(page: Page, result: results.RestoreResult) -> None:
         page.line(f"  {line}", hang=4)
     if result.dry_run:
         fits = f"they fit: the fullest primary would use {result.fullest} % of its maxmemory"
-        fits = "no primary has a maxmemory" if result.fullest is None else fits
+        fits = "no primary has maxmemory set" if result.fullest is None else fits
         memory = f"{words.size(result.memory)} {'more' if result.replaced else 'of'} memory"
         page.line(f"  the keys need about {memory}; {fits}", hang=4)
     elif result.live:
-        page.line("  writes to the source since the copy began may be missing", hang=4)
+        page.line("  writes made to the source after the copy began may be missing", hang=4)
 
 
 def call(page: Page, result: results.CallResult, *, closed: bool = False, slow_log: bool = False) -> None:
-    """Add each answer below the nodes that gave it; the answer of a single node is shown without its name.
+    """Add each reply below the nodes that gave it. If only one node was asked, its name is omitted.
 
-    `closed`: the command makes a server close the connection instead of answering. `slow_log`: the command is
-    SLOWLOG GET.
+    `closed` means that the command makes a server close the connection instead of replying. `slow_log` means
+    that the command is SLOWLOG GET.
     """
     alone = len(result.answers) == 1 and not result.errors
     for nodes, reply in result.answers:
@@ -273,7 +273,7 @@ def call(page: Page, result: results.CallResult, *, closed: bool = False, slow_l
 
 
 def _reply(reply: object, margin: str = "") -> Iterator[str]:
-    """Yield the lines of a reply, as redis-cli prints it for scripts; lists in lists are indented."""
+    """Yield the lines of a reply as redis-cli prints it for scripts, with nested lists indented."""
     if isinstance(reply, list):
         for item in reply:
             yield from _reply(item, margin + "  " if isinstance(item, list) else margin)
@@ -288,7 +288,7 @@ def down(page: Page, result: results.DownResult) -> None:
     gone = "" if result.kept else f", {agree('its', result.gone)} keys deleted"
     for names, noun, what in (
         (result.stopped, "spawned server", f"stopped{stopped}"),
-        (result.gone, "spawned server", f"had already ended{gone}"),
+        (result.gone, "spawned server", f"had already exited{gone}"),
         (result.reset, "node", "reset to standalone, without slots"),
     ):
         if names:
@@ -297,8 +297,8 @@ def down(page: Page, result: results.DownResult) -> None:
         page.line("Nothing to stop: 'up --spawn' has no servers running for this file")
     if result.kept:
         # Servers that were killed may not have saved any.
-        keys = "these keys" if result.stopped else "the keys that they had saved"
-        later = f"'{UP} --spawn' goes on with {keys}, '{DOWN}' deletes them"
+        keys = "these keys" if result.stopped else "any saved keys"
+        later = f"'{UP} --spawn' restarts with {keys}; '{DOWN}' deletes them"
         page.line(("  → ", DIM), words.with_file(later), hang=4)
     if result.left and not (result.stopped or result.gone or result.reset):
         started = "'clusterboot ls' lists the spawned clusters"
@@ -307,7 +307,7 @@ def down(page: Page, result: results.DownResult) -> None:
 
 
 def ls(page: Page, result: results.LsResult) -> None:
-    """Add the spawned clusters, which of their servers run, and where they log."""
+    """Add the spawned clusters, which of their servers are running, and where the logs are."""
     if not result.clusters:
         page.line("No spawned clusters.")
     for index, cluster in enumerate(result.clusters):
@@ -317,19 +317,21 @@ def ls(page: Page, result: results.LsResult) -> None:
         running = [server.address for server in cluster.servers if server.running]
         ended = [server.address for server in cluster.servers if not server.running]
         if not running:
-            page.line(("○ ", DIM), name, (": stopped, saved keys kept" if cluster.kept else ": ended", DIM))
+            page.line(("○ ", DIM), name, (": stopped, saved keys kept" if cluster.kept else ": exited", DIM))
         elif ended:
-            page.line(("✗ ", BAD), name, (f": {len(running)} of {len(cluster.servers)} servers run", WARN))
+            page.line(
+                ("✗ ", BAD), name, (f": {len(running)} of {len(cluster.servers)} servers running", WARN)
+            )
         else:
-            page.line(("● ", GOOD), name, f": {words.count(len(running), 'server runs', 'servers run')}")
+            page.line(("● ", GOOD), name, f": {words.count(len(running), 'server')} running")
         for label, value, style in (
             ("file", clean(cluster.file or "", MAX_MESSAGE), ""),
             ("server", clean(words.server(cluster.version) or ""), ""),
-            ("runs", words.names(running, tables.MAX_NODES), ""),
-            ("ended", words.names(ended, tables.MAX_NODES), DIM if cluster.kept and not running else BAD),
+            ("running", words.names(running, tables.MAX_NODES), ""),
+            ("exited", words.names(ended, tables.MAX_NODES), DIM if cluster.kept and not running else BAD),
         ):
             if value:
                 page.line((f"  {label.ljust(7)} ", DIM), (value, style), hang=10)
         if cluster.logs:
-            # It is to be pasted, so it is one line at any width.
+            # Users paste this pattern, so it must never wrap.
             page.line(("  logs    ", DIM), clean(cluster.logs, MAX_MESSAGE), hang=None)

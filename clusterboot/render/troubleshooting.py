@@ -1,6 +1,6 @@
 """The entries of docs/troubleshooting.md, one for each problem code, as plain text.
 
-troubleshooting.md in this folder is a link to that page; packages have a copy in its place.
+troubleshooting.md in this directory is a symlink to that page. Built packages contain a copy instead.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from typing import NamedTuple
 _PAGE = Path(__file__).with_name("troubleshooting.md")
 _MARKDOWN = (
     (r"\n+\*\*Do:\*\*", "\n\nDo:"),
-    # A line break within a paragraph or an item of a list.
+    # A line break within a paragraph or a list item.
     (r"(?<!\n)\n(?!\n|- |\d+\. |[|>#]|\Z) *", " "),
-    # Links to an entry, to a page, and to a part of one.
+    # Links to an entry, to a page, and to a section of a page.
     (r"\[`(.*?)`\]\(#.*?\)", r"\1 ('clusterboot explain \1')"),
     (r"\[\S+\.md\]\((.*?)\)", r"docs/\1"),
     (r"\[([^]]*)\]\((\w.*?)\)", r"\1 (docs/\2)"),
@@ -22,12 +22,12 @@ _MARKDOWN = (
     (r"`(.*?)`", r"'\1'"),
     (r"\\\|", "|"),
 )
-# In plain text: short entries are rows of tables, with code, messages and text. The others have a heading.
+# Matched against the plain text. Short entries are table rows (code, messages, text); others have a heading.
 _ENTRY = r"(?m)^\| '([a-z-]+…?)' \| (.+?) \| (.+) \|$|^### '([a-z-]+)'\n((?:>.*\n)*)((?:(?![#|]).*\n)*)"
 
 
 class Entry(NamedTuple):
-    """What a code means: messages, with … for what varies, and paragraphs that end with the next step."""
+    """What a code means: its messages, with … for variable parts, and text that ends with the next step."""
 
     code: str
     chapter: str
@@ -36,12 +36,12 @@ class Entry(NamedTuple):
 
     @property
     def family(self) -> str:
-        """The start of all codes that share this entry (`topology-…`); empty for an entry of one code."""
+        """The prefix of all codes that share this entry (`topology-…`), or empty for a single code."""
         return self.code[:-1] if self.code.endswith("…") else ""
 
 
 def read() -> list[Entry]:
-    """Return all entries in the order of the page."""
+    """Return all entries in page order."""
     page = _PAGE.read_text(encoding="utf-8")
     for markdown, plain in _MARKDOWN:
         page = re.sub(markdown, plain, page)
@@ -51,7 +51,7 @@ def read() -> list[Entry]:
         for row, cell, step, heading, quote, body in re.findall(_ENTRY, content):
             text = step or body.strip()
             for title in re.findall(r"\[below\]\(#(.*?)\)", text):
-                # That part of the page belongs to the entry.
+                # The linked section belongs to this entry.
                 part = re.split(rf"(?i)\n### {title.replace('-', ' ')}\n", page)[1].partition("\n#")[0]
                 text = f"{text.replace(f'[below](#{title})', 'below')}\n\n{part.strip()}"
             messages = cell.split("<br>") if row else re.findall(r"> (.*?)(?:<br>)?\n", quote)

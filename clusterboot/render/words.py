@@ -1,7 +1,7 @@
-"""Text as people read it: counts, durations, names, steps, states and hints; the same in all output.
+"""The wording that all output formats share: counts, durations, names, steps, states and hints.
 
 Terminals obey escape sequences, and invisible or right-to-left text misleads readers (Boucher and Anderson,
-"Trojan Source", 2021): `clean` escapes every character that is not plain and printable, such as ESC as \\x1b.
+"Trojan Source", 2021). So `clean` escapes every character that is not plain and printable: ESC becomes \\x1b.
 CI runners obey `::` at the start of a line and `##[` anywhere (GitHub), `##vso[` (Azure) and `##teamcity[`.
 """
 
@@ -36,11 +36,11 @@ _MAX_MARKS = 2
 _MAX_RETIRED = 10
 _ID = re.compile("[0-9a-f]{40}")
 _TO_RUNNER = re.compile(r"^([ \t]*):(?=:)|##(?=\w*\[)", re.MULTILINE)
-# Where `command_lines` leaves room for the topology file, and the file that this process was called with.
+# The placeholder that `command_lines` leaves for the topology file, and the file given to this process.
 _COMMAND = re.compile(r"clusterboot (\w+|restore \S+) TOPOLOGY\b")
 _called_with = {"file": "TOPOLOGY"}
 _shown_with: set[str] = set()
-# By kind, in the order in which they are sent.
+# Step names by kind, in the order in which the steps are sent.
 STEPS = {
     "take-over": "takeover",
     "epoch-bump": "epoch bump",
@@ -55,17 +55,17 @@ STEPS = {
     "forget": "FORGET",
     "reset": "RESET",
 }
-# Warnings that need no action, by code: failovers and replicas that move are normal in a cluster. It stays as
-# it is until the user wants the roles of the file back.
+# Warnings that need no action, by code. Failovers and moved replicas are normal in a cluster, and are left
+# alone until the user asks to restore the roles in the topology.
 _ROUTINE = {"failed-over": "failover", "replica-moved": "moved replica"}
 
 
 def clean(text: str, limit: int = MAX_NAME) -> str:
-    """Return `text` on one line of at most `limit` characters, with invisible and active ones escaped.
+    """Return `text` as one line of at most `limit` characters, with invisible and active characters escaped.
 
     These are control and format characters (bidi overrides, zero-width characters), surrogates, private and
-    unassigned code points, every space but the plain one, and combining marks that pile up. An ellipsis
-    replaces the middle of a text that is too long.
+    unassigned code points, every space but the plain one, and stacked combining marks. If the text is too
+    long, an ellipsis replaces its middle.
     """
     if len(text) > 2 * limit:
         text = f"{text[:limit]}{text[-limit:]}"
@@ -95,18 +95,18 @@ def on_github() -> bool:
 
 
 def obeyed() -> bool:
-    """Return whether a CI runner obeys what this process prints."""
+    """Return whether a CI runner reads this process's output for commands."""
     return on_github() or not os.environ.keys().isdisjoint({"TF_BUILD", "TEAMCITY_VERSION"})
 
 
 class Defused:
-    """A text stream on which no text is a command to a CI runner; `raw` is the stream below."""
+    """A text stream whose output a CI runner never reads as a command. `raw` is the underlying stream."""
 
     def __init__(self, raw: TextIO) -> None:
         self.raw = raw
 
     def write(self, text: str) -> int:
-        """Write text with a space in what would be a command."""
+        """Write text, inserting a space into anything that would be a command."""
         return self.raw.write(_TO_RUNNER.sub(lambda start: f"{start[0]} ", text))
 
     def __getattr__(self, name: str) -> object:
@@ -126,7 +126,7 @@ def size(number: int) -> str:
 
 
 def seconds(value: float) -> str:
-    """Return a duration with one decimal: "0.8 s", from two minutes on "2 min 5.0 s"."""
+    """Return a duration with one decimal: "0.8 s", or "2 min 5.0 s" for two minutes or more."""
     value = max(0.0, value)
     if round(value, 1) < 120:
         return f"{value:.1f} s"
@@ -141,7 +141,7 @@ def names(words: Sequence[str], most: int) -> str:
 
 
 def node(name: str) -> str:
-    """Return a node's name; of a node id, which stands for a node without a name, the first 8 digits."""
+    """Return a node's name. A node without a name goes by its ID, which is cut to 8 digits."""
     return f"{name[:8]}…" if _ID.fullmatch(name) else name
 
 
@@ -152,7 +152,7 @@ def server(version: str | None) -> str | None:
 
 
 def percent(number: int) -> str:
-    """Return how much of all slots a number of slots is, in per cent: "25.0"."""
+    """Return a number of slots as a percentage of all slots: "25.0"."""
     return f"{100 * number / len(ALL):.1f}"
 
 
@@ -186,28 +186,28 @@ def shape(topology: Topology, target: Placement, *, meet_only: bool = False) -> 
 
 
 def rebalanced(result: UpResult) -> Iterator[str]:
-    """Yield a line each about nodes that took over, moved slots, and retired nodes, if there are any."""
+    """Yield one line each for takeovers, moved slots and retired nodes, if there were any."""
     from clusterboot.diagnosis.verdict import answers
     from clusterboot.plan.steps import TakeOver
 
     moved = result.moved
     takeovers = [done.step for done in result.steps if isinstance(done.step, TakeOver)]
-    if pairs := [f"{step.node} took the place of {step.peer}" for step in takeovers]:
+    if pairs := [f"{step.node} took over from {step.peer}" for step in takeovers]:
         yield f"{names(pairs, _MAX_RETIRED)}{answers(result.verdict.served)}"
     if moved.slots:
         keys = f" with {large(moved.keys, 'key')}" if moved.keys else ""
         yield f"{large(moved.slots, 'slot')}{keys} moved in {seconds(moved.seconds)}"
     if result.retired:
         retired = names([node(name) for name in result.retired], _MAX_RETIRED)
-        # --take-over lets nodes leave without any.
+        # --take-over removes nodes that have no entry under 'retire'.
         listed = [entry for entry in result.topology.retire if entry.line and entry.name in result.retired]
         entries = "its entry" if len(listed) == 1 else "their entries"
-        more = f": {entries} under 'retire' can be deleted now" if listed else ""
+        more = f"; you can now delete {entries} under 'retire'" if listed else ""
         yield f"{retired} retired{more}"
 
 
 def is_routine(warning: Problem) -> bool:
-    """Return whether a warning needs no action; `routine` sums these up."""
+    """Return whether a warning needs no action. `routine` summarizes such warnings."""
     return warning.code in _ROUTINE
 
 
@@ -224,9 +224,9 @@ def routine(warnings: Iterable[Problem]) -> str:
 
 
 def states(healths: Mapping[str, NodeHealth | None]) -> dict[str, str]:
-    """Return what each node lacks first, or "ready"; "away" when it did not answer.
+    """Return the first thing that each node lacks, "ready" if it lacks nothing, or "away" if it is silent.
 
-    A node that no other sees, or that has not its own role yet, holds up itself alone.
+    A node that no other node sees, or that does not have its role yet, holds up only itself.
     """
     answering = {name: health for name, health in healths.items() if health is not None}
     alone = not_seen({name: health.unseen for name, health in answering.items()})
@@ -235,9 +235,9 @@ def states(healths: Mapping[str, NodeHealth | None]) -> dict[str, str]:
 
 
 def not_seen(unseen: Mapping[str, Sequence[str]]) -> set[str]:
-    """Return the nodes that no other node sees; `unseen` has by node which others it does not see.
+    """Return the nodes that no other node sees. `unseen` maps each node to the nodes that it does not see.
 
-    None stands out unless most nodes see all but these: a cluster that begins to form has no such node.
+    The result is empty unless most nodes see all the rest, so it is empty while a cluster starts to form.
     """
     alone = set(unseen)
     for name in sorted(unseen, key=lambda name: len(unseen[name])):
@@ -254,7 +254,7 @@ def _state(name: str, health: NodeHealth | None, alone: Set[str], behind: Set[st
     if name in alone or not alone >= {*health.unseen}:
         return "joining"
     if health.strangers:
-        return "sees strangers"
+        return "sees unlisted nodes"
     if name in behind or not behind >= {*health.stale}:
         return "learning roles"
     if not health.in_sync:
@@ -263,7 +263,7 @@ def _state(name: str, health: NodeHealth | None, alone: Set[str], behind: Set[st
 
 
 def name_file(file: str | os.PathLike[str]) -> None:
-    """Let hints name the topology file of this command."""
+    """Set the topology file that hints name for this command."""
     _called_with["file"] = _quoted_file(os.fspath(file))
 
 
@@ -283,10 +283,10 @@ def with_file(hint: str, source: str | None = None) -> str:
 
 
 def file_was_missing() -> bool:
-    """Return whether a command was shown that needs a topology file, while none was named."""
+    """Return whether a hint showed a command that needs a topology file, although none was given."""
     return "TOPOLOGY" in _shown_with
 
 
 def advice(problem: Problem) -> str:
-    """Return what to do about a problem: a sentence, and each command that is not in it on a line below."""
+    """Return what to do about a problem, plus a line for each command that the text does not mention."""
     return with_file("\n".join(filter(None, (problem.advice, *problem.commands_below))), problem.source)
