@@ -1,4 +1,4 @@
-"""The entry point of the command, and of `python -m clusterboot`."""
+"""The entry point for the `clusterboot` command and for `python -m clusterboot`."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ import signal
 def main() -> None:
     """Run the command line; see `clusterboot.cli.main`."""
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
-        # Ctrl-C during the imports ends the process without a traceback. Commands set their own handlers.
+        # Let Ctrl-C during the imports exit without a traceback. Commands set their own handlers.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-    # Nearly all objects of the imports stay: looking for garbage among them takes a tenth of the start-up.
+    # Nearly all objects created by imports stay alive, and scanning them for garbage is 10% of startup time.
     gc.set_threshold(50_000)
     from clusterboot.cli.main import main as run
 

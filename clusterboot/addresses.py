@@ -6,16 +6,16 @@ import re
 from typing import NamedTuple
 
 BUS_OFFSET = 10000
-"""A server's bus port is by default its client port + 10000 (CLUSTER_PORT_INCR)."""
+"""By default, a server's bus port is its client port + 10000 (CLUSTER_PORT_INCR)."""
 
 BUS_MODE = "cluster-bus-port-protected-mode"
-"""With its default, yes, Redis since 8.12 starts as a cluster node only if the bus has TLS (tls-cluster)."""
+"""With this setting at its default, yes, Redis 8.12+ starts in cluster mode only with tls-cluster enabled."""
 
 _IPV4_LOOPBACK = re.compile(r"127(\.[0-9]{1,3}){3}")
 
 
 class Endpoint(NamedTuple):
-    """A host and a port (of clients or of the bus); as text "host:port", with IPv6 in brackets."""
+    """A host and a client or bus port. Prints as "host:port", with IPv6 addresses in brackets."""
 
     host: str
     port: int
@@ -25,7 +25,7 @@ class Endpoint(NamedTuple):
 
 
 def is_numeric(host: str) -> bool:
-    """Return whether `host` is an IP address, not a name."""
+    """Return whether `host` is an IP address rather than a hostname."""
     from ipaddress import ip_address
 
     try:
@@ -36,15 +36,15 @@ def is_numeric(host: str) -> bool:
 
 
 def is_loopback_address(ip: str) -> bool:
-    """Return whether `ip`, a numeric address (IPv6 in its shortest form), is 127.0.0.0/8 or ::1."""
+    """Return whether the numeric address `ip` (IPv6 in its shortest form) is in 127.0.0.0/8 or is ::1."""
     return ip.partition("%")[0] == "::1" or _IPV4_LOOPBACK.fullmatch(ip) is not None
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether `host`, a name or an address, can only mean the machine that dials it."""
+    """Return whether `host`, a hostname or an address, always refers to the machine that connects to it."""
     return host.lower().removesuffix(".") == "localhost" or is_loopback_address(host)
 
 
 def is_socket(host: str) -> bool:
-    """Return whether `host` is the path of a Unix socket, which only clusterboot's own servers have."""
+    """Return whether `host` is a Unix socket path, which only clusterboot's own servers use."""
     return host.startswith("/")

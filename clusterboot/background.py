@@ -1,9 +1,9 @@
-"""Work beside this process: in others that clean up after it, and in threads that may never finish.
+"""Background work: processes that clean up after this one, and threads that may never finish.
 
-The processes must outlive clusterboot for a moment. Their command line does not contain "clusterboot", so
-'pkill -f clusterboot' spares them. Their environment does not have the variables by which CI runners find the
-processes of a job, so its end spares them too. With `-I -S` they import nothing of the user's environment or
-of site-packages, so they start fast.
+The processes must briefly outlive clusterboot. Their command line does not contain "clusterboot", so
+'pkill -f clusterboot' spares them. Their environment lacks the variables that CI runners use to find a job's
+processes, so they survive the end of the job. With `-I -S` they import nothing from the user's environment or
+from site-packages, so they start quickly.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 _START = "import os; exec(os.environ.pop('START'))"
-# The runners of GitHub and Azure (JobExtension.cs) and Jenkins (ProcessTree.java) kill processes with these.
+# GitHub and Azure runners (JobExtension.cs) and Jenkins (ProcessTree.java) kill processes that have these.
 _TRACKING = {
     *("RUNNER_TRACKING_ID", "VSTS_PROCESS_LOOKUP_ID"),
     *("JENKINS_NODE_COOKIE", "JENKINS_SERVER_COOKIE", "HUDSON_COOKIE"),
@@ -26,29 +26,29 @@ _TRACKING = {
 
 
 def python_command(function: str, *arguments: object) -> tuple[list[str], dict[str, str]]:
-    """Return the command and the environment of a process that calls `function` ("package.module.name").
+    """Return the command and environment for a process that calls `function` ("package.module.name").
 
-    `arguments` are literals, passed in the environment: no secrets.
+    `arguments` must be literals. They are passed in the environment, so they must not contain secrets.
     """
     module, _, name = function.rpartition(".")
     root = str(Path(__file__).parents[1].absolute())
     literals = ", ".join(map(repr, arguments))
     code = f"import sys; sys.path.append({root!r}); from {module} import {name}; {name}({literals})"
-    # Not the Python of a virtual environment, whose path may name clusterboot.
+    # Avoid the virtual environment's Python, because its path may contain "clusterboot".
     executable = getattr(sys, "_base_executable", sys.executable)
     env = {name: value for name, value in os.environ.items() if name not in _TRACKING}
     return [executable, "-I", "-S", "-c", _START], {**env, "START": code}
 
 
 def within(seconds: float | None, work: Callable[[], T]) -> T:
-    """Return what `work` returns; raises TimeoutError if it takes longer than `seconds` (None: no limit).
+    """Return the result of `work`, or raise TimeoutError after `seconds` (None means no limit).
 
-    `work` runs in a thread, which is abandoned after that time: no signal interrupts reading a pipe without a
-    writer, or a file system that hangs. A daemon thread does not delay the end of the process.
+    `work` runs in a thread that is abandoned on timeout, because no signal interrupts a read from a pipe with
+    no writer or from a hung file system. It is a daemon thread, so it does not keep the process from exiting.
     """
     if seconds is None:
         return work()
-    # This imports logging, which commands without connections do not need otherwise.
+    # Imported late: it imports logging, which commands that open no connections do not otherwise need.
     from concurrent.futures import Future
 
     done: Future[T] = Future()
@@ -61,6 +61,6 @@ def within(seconds: float | None, work: Callable[[], T]) -> T:
 
     try:
         Thread(target=deliver, daemon=True).start()
-    except RuntimeError:  # processes are at their limit
+    except RuntimeError:  # the process limit is reached
         return work()
     return done.result(min(seconds, TIMEOUT_MAX))

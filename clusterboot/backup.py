@@ -1,11 +1,11 @@
 """The steps of `backup`.
 
-    look     at all nodes: each slot has one owner that answers, and no slot is being moved
-    choose   for each shard a replica that has caught up, else its primary
-    receive  the RDB files of all shards at once; when all senders have forked, look at the slots again
+    look     at all nodes: every slot must have one owner that answers, and no slot may be moving
+    choose   a replica that has caught up for each shard, or its primary if there is none
+    receive  all shards' RDB files in parallel; once every sender has forked, check the slots again
     finish   add the topology and the manifest, and give the files their final names
 
-No setting of a node changes.
+A backup does not change any node's settings.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from clusterboot.wording import count
 async def backup(session: Session, folder: NewBackup) -> BackupResult:
     """Write a backup of the cluster into `folder`."""
     async with session.running():
-        session.begin("look", count(len(session.topology.nodes), "node"), "looking at the nodes")
+        session.begin("look", count(len(session.topology.nodes), "node"), "checking the nodes")
         created = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         views = await look_at_shards(session)
         await refuse_moving_slots(session.fleet, views)
@@ -51,11 +51,11 @@ async def backup(session: Session, folder: NewBackup) -> BackupResult:
 
 
 async def _confirm_slots(session: Session, snapshots: Sequence[Snapshot], before: Views) -> None:
-    """Raise Refused if slots have moved before the last fork: their keys might be in no file."""
+    """Raise Refused if slots moved before the last fork, because their keys might not be in any file."""
     for snapshot in snapshots:
         await snapshot.forked.wait()
     after = await look_at_shards(session)
     await refuse_moving_slots(session.fleet, after)
     if [view.me.slots for view in owners(before)] != [view.me.slots for view in owners(after)]:
-        hint = "run the same command again once the move is done"
+        hint = "run the same command again once the move has finished"
         raise Refused.of("slots-open", "slots have moved since the backup began.", hint=hint)

@@ -1,19 +1,19 @@
-"""`up` on one screen: look at every node, do what is missing, and look again, until nothing is missing.
+"""`up` on one screen: look at every node, make the missing changes, and repeat until nothing is missing.
 
-    look        at all nodes once they answer, and refuse what is unsafe: nothing has been changed so far
-    take over*  promote replicas of primaries that are permanently lost (--take-over)
-    begin*      take the lock of the cluster, so that no other run moves slots, and finish half-moved slots
-    form        lower the timers of new nodes for a moment, so that they find each other sooner; send the
-                missing steps, such as MEET, and follow them until the cluster is Ready
-    restore     give the nodes their own timers back
-    stages*     failovers, replicas for other primaries, slots with their keys, members that leave; if a node
-                dies in the meantime, wait for its replica to take over or for its return
+    look        at all nodes once they answer, and refuse anything unsafe before making any change
+    take over*  promote the replicas of permanently lost primaries (--take-over)
+    begin*      acquire the cluster lock, so that no other run moves slots, and finish open slots
+    form        briefly lower the timers on new nodes, so that they find each other sooner; send the missing
+                steps, such as MEET, and track them until the cluster is Ready
+    restore     set the timers back to their original values
+    stages*     fail over, reassign replicas, move slots with their keys, and remove retiring nodes; if a node
+                crashes along the way, wait until it returns or its replica takes over
 
-    * only with --rebalance, on a cluster that serves
+    * only with --rebalance, on a live cluster
 
-However a run ends, the nodes get their own timers back, and then the lock is released. The missing steps are
-worked out from the nodes each time, and a node remembers its own timers while they are lowered. So a crash,
-Ctrl-C or a second `up` is not a special case.
+No matter how a run ends, the timers are restored and then the lock is released. The missing steps are always
+worked out from the nodes' current state, and each node remembers its original timers while they are lowered.
+So a crash, Ctrl-C or a second `up` needs no special handling.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ __all__ = ["Request", "dry_run", "up"]
 
 
 async def up(request: Request) -> UpResult:
-    """Bring the nodes of a topology to Ready (with --meet-only: to a full mesh), and return what was done.
+    """Make a topology's nodes Ready (with --meet-only, a full mesh), and return what was done.
 
-    The result says so if the memory of a node is full, so that the cluster takes no writes there.
+    If a node rejects writes because its memory is full, the result reports that.
     """
     async with running(request) as run:
         goal = await first_goal(run)
@@ -56,11 +56,11 @@ async def dry_run(request: Request) -> UpResult:
 
 @asynccontextmanager
 async def running(request: Request, *, dry_run: bool = False) -> AsyncIterator[Run]:
-    """Begin a run, and clean up after it: the nodes get their own timers back, then the lock is released.
+    """Start a run and clean up after it: restore the nodes' timers, then release the lock.
 
-    If the run ends early, the error has every reason and, as `outcome`, the steps that were done. It is
-    Refused if something is unsafe, NodeFailed if a node is away or refuses a step, OutOfTime at the deadline,
-    Interrupted after a signal. It names timers that could not be restored; the next run restores them.
+    If the run stops early, the error carries every reason, and its `outcome` has the completed steps. It is
+    Refused if something is unsafe, NodeFailed if a node is unreachable or rejects a step, OutOfTime at the
+    deadline, and Interrupted after a signal. It names any timers that are left for the next run to restore.
     """
     run = Run(request, dry_run=dry_run)
     if request.rebalance:
@@ -76,9 +76,9 @@ async def running(request: Request, *, dry_run: bool = False) -> AsyncIterator[R
 
 
 def next_work(run: Run, goal: Goal) -> Work | None:
-    """Return the next work; None when nothing is left to do.
+    """Return the next piece of work, or None when nothing is left to do.
 
-    The `goal` has the views of the last look, and the steps that lead from there to the topology.
+    `goal` holds the views from the last look, and the steps still needed to match the topology.
     """
     assert run.verdict is not None, "each look ends with a verdict"
     if work := run.rebalance.before_forming(goal):
@@ -91,9 +91,9 @@ def next_work(run: Run, goal: Goal) -> Work | None:
 
 
 async def restore(run: Run, goal: Goal) -> Goal:
-    """Give the nodes their own timers back.
+    """Restore the nodes' original timers.
 
-    If a node has stalled or failed in the meantime, the cluster may not be Ready any more.
+    If a node stalled or failed in the meantime, the cluster may no longer be Ready.
     """
     run.report(Phase("restore"))
     calm = await run.boost.restore()

@@ -1,4 +1,4 @@
-"""The commands that hints name, as lines for a shell. `render` writes the file in place of TOPOLOGY. Pure."""
+"""Shell command lines for use in hints. `render` replaces TOPOLOGY with the file name. Pure."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ TAKEOVER = "CLUSTER FAILOVER TAKEOVER"
 
 
 def call(names: Iterable[str], command: str, *, ask_pass: bool = False) -> str:
-    """Return the line that sends `command`, as a shell reads it, to these nodes; without `names` to all."""
+    """Return the line that sends `command` (already shell-quoted) to the named nodes, or to all if none."""
     options = "".join(f" --node {quote(name)}" for name in names) + (" --ask-pass" if ask_pass else "")
     return f"clusterboot call TOPOLOGY{options} -- {command}"
 
 
 def restore(source: str) -> str:
-    """Return the line that copies the keys of a live `source` into the cluster, and overwrites none."""
+    """Return the line that copies keys from a live `source` into the cluster without overwriting any."""
     return f"clusterboot restore {quote(source)} TOPOLOGY --existing keep"
 
 
 def send(commands: Mapping[str, Iterable[str]], *, everyone: bool = False) -> tuple[str, ...]:
     """Return the lines that send each node its `commands`; nodes with the same command share a line.
 
-    `everyone`: they are all nodes of the topology, so a line for all of them need not name any.
+    Set `everyone` if `commands` covers the whole topology. A line that goes to every node then omits --node.
     """
     nodes: dict[str, list[str]] = {}
     for name, lines in commands.items():
@@ -38,7 +38,7 @@ def send(commands: Mapping[str, Iterable[str]], *, everyone: bool = False) -> tu
 
 
 def configure(settings: Mapping[str, Mapping[str, object]]) -> tuple[str, ...]:
-    """Return the lines that give each node its `settings`; nodes that get the same one share a line."""
+    """Return the lines that apply each node's `settings`; nodes with the same value share a line."""
     commands = {
         name: [f"CONFIG SET {setting} {quote(str(value))}" for setting, value in values.items()]
         for name, values in settings.items()

@@ -1,4 +1,4 @@
-"""Time limits of commands, runs and waits, and whether there is still progress."""
+"""Time limits for commands, runs and waits, with progress tracking."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from asyncio import Timeout
 
-# The least that `left` returns: the limits of connections and answers have better messages, and have to end
+# The minimum that `left` returns. Connection and reply timeouts have better messages, so they must expire
 # first.
 _LEAST_SECONDS = 0.1
 
 
 class Deadline:
-    """A time limit in seconds, which all parts of the work share.
+    """A time limit in seconds, shared by all parts of the work.
 
-    If it is not `bounded`, it limits only the time without progress. Reporting numbers for the first time in
-    more than `gap` seconds counts as progress too: a node has just come back, or this machine was suspended.
+    Unless it is `bounded`, it limits only the time without progress. The first report after more than `gap`
+    seconds also counts as progress, because a node has just come back or this machine was suspended.
     """
 
     def __init__(self, seconds: float = inf, *, bounded: bool = True, gap: float = inf) -> None:
@@ -33,17 +33,17 @@ class Deadline:
         self.restart()
 
     def restart(self) -> None:
-        """Start again, after a step that may take any time, such as typing a password."""
+        """Restart the clock after a step of unpredictable length, such as typing a password."""
         self._start = self._limited_from = self._last_progress = self._last_report = time.monotonic()
 
     @property
     def end(self) -> float:
-        """The end of the time, by the clock of the event loop."""
+        """The time at which the limit expires, on the event loop's clock."""
         return self._limited_from + self.seconds
 
     @property
     def spent(self) -> float:
-        """The seconds that have passed."""
+        """The elapsed time in seconds."""
         return time.monotonic() - self._start
 
     @property
@@ -57,13 +57,13 @@ class Deadline:
         return time.monotonic() >= self.end
 
     def left(self) -> float:
-        """Return the seconds that are left, at least a moment."""
+        """Return the remaining seconds, but never less than `_LEAST_SECONDS`."""
         return max(_LEAST_SECONDS, self.end - time.monotonic())
 
     def progress(self, *numbers: float, of: object = None) -> bool:
-        """Return whether there is progress: one of the `numbers` `of` something is higher than ever before.
+        """Return whether there is progress: any of the `numbers` is at a new high for the subject `of`.
 
-        So a repeated step, or a sync that starts over, is not progress. A call without numbers always is.
+        A repeated step or a sync that starts over is thus not progress. A call without numbers always is.
         """
         now, record = time.monotonic(), self._records.get(of)
         if numbers:
@@ -78,14 +78,14 @@ class Deadline:
         return advanced
 
     def skip(self, seconds: float) -> None:
-        """Do not count a pause of this process as time without progress. A `bounded` limit does count it."""
+        """Exclude a pause of this process from the time without progress. A `bounded` limit ignores this."""
         if not self.bounded:
             self._limited_from = min(self._limited_from + seconds, time.monotonic())
             self._set_limit()
 
     @asynccontextmanager
     async def enforced(self) -> AsyncIterator[None]:
-        """Raise TimeoutError in a block that takes longer than the time that is left."""
+        """Raise TimeoutError in a block that runs past the remaining time."""
         import asyncio
 
         self._limited_from = time.monotonic() + self.left() - self.seconds
@@ -94,7 +94,7 @@ class Deadline:
 
     @contextmanager
     def extended(self, seconds: float) -> Iterator[None]:
-        """Give a part of an `enforced` block some more seconds than the rest."""
+        """Allow extra seconds for one part of an `enforced` block."""
         self._extension = seconds
         self._set_limit()
         try:

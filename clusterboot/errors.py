@@ -1,6 +1,6 @@
-"""Problems that are reported, and the exceptions that carry them. Pure.
+"""The problems that clusterboot reports, and the exceptions that carry them. Pure.
 
-An exception ends a command; the worst of its problems decides the exit status (docs/json.md lists them all).
+An exception stops a command, and its worst problem decides the exit status (docs/json.md lists them all).
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from typing import ClassVar, NamedTuple, Self, TypedDict
 
 
 class Exit(IntEnum):
-    """The exit statuses of all commands; `run` returns the status of its command instead.
+    """The exit statuses of all commands except `run`, which returns the status of the user's command.
 
-    MISSING is no failure: `up --dry-run --exit-code` was asked for it.
+    MISSING is not a failure: the user asks for it with `up --dry-run --exit-code`.
     """
 
     DONE = 0
@@ -37,7 +37,7 @@ RESUME = "continue with:"
 
 
 class Cause(Flag):
-    """Why a node cannot be used or has refused a command, as far as a run reacts to it."""
+    """Why a node is unusable or rejected a command, in as much detail as a run needs in order to react."""
 
     OTHER = auto()
     NOT_LISTENING = auto()
@@ -45,14 +45,14 @@ class Cause(Flag):
     UNRESOLVED = auto()
     TIMED_OUT = auto()
     NO_ROUTE = auto()
-    # It takes connections and answers nobody, as a process that is stopped or stuck.
+    # The node accepts connections but never replies, like a suspended or hung process.
     SILENT = auto()
     NO_TLS = auto()
     TOO_MANY_CLIENTS = auto()
     BUSY = auto()
     LOADING = auto()
     NO_CLUSTER_NODE = auto()
-    # Something else than Redis or Valkey listens there.
+    # Something other than Redis or Valkey is listening on the port.
     NO_SERVER = auto()
     WRONG_LOGIN = auto()
     NO_PERMISSION = auto()
@@ -62,9 +62,9 @@ class Cause(Flag):
     REFUSED = auto()
 
     UNREACHED = NOT_LISTENING | HUNG_UP | UNRESOLVED | TIMED_OUT | NO_ROUTE
-    # Any other cause comes from a server that is alive.
+    # Every other cause means that the server is running.
     MAYBE_DEAD = UNREACHED | SILENT
-    # Worth waiting for. Some can have a lasting cause too, such as a wrong port, and look the same.
+    # These are worth waiting for, although a permanent cause, such as a wrong port, can look the same.
     MAY_PASS = MAYBE_DEAD | NO_TLS | TOO_MANY_CLIENTS | BUSY | LOADING
     FORBIDDEN = NO_PERMISSION | NO_COMMAND
 
@@ -95,26 +95,26 @@ _CAUSES = {
 
 
 class Kind(Enum):
-    """What a run or the output does about a problem beside showing it."""
+    """Problems that a run or the output handles specially, besides showing them."""
 
     OTHER = auto()
     FAILOVER = auto()
-    # Only `up --rebalance` does this.
+    # Only `up --rebalance` makes this change.
     FOR_REBALANCE = auto()
-    # `up` has something to do, though no step is missing.
+    # `up` has work to do, even though no step is missing.
     SETTINGS_LOWERED = auto()
     LOAD_UNKNOWN = auto()
-    # Reported at once: no later look finds it again.
+    # Reported immediately, because no later look will find it again.
     KEYS_AT_RISK = auto()
-    # In spite of it nodes can join, move slots and restart.
+    # Nodes can still join, move slots and restart.
     MEMORY_FULL = auto()
     # A primary without slots may be about to get some.
     NO_SLOTS = auto()
-    # By its settings or its version a replica cannot begin to copy its primary.
+    # A replica's settings or version prevent it from starting to sync with its primary.
     CANNOT_ATTACH = auto()
-    # A member that the topology does not list, living or lost.
+    # A member that is not in the topology, whether it is running or lost.
     STRANGER = auto()
-    # Its commands let held copies begin.
+    # The problem's commands release held syncs.
     ENDS_HOLD = auto()
     SETSLOT_REFUSED = auto()
     SETSLOT_AT_REPLICA = auto()
@@ -124,30 +124,30 @@ class Kind(Enum):
 
 
 class Urgency(IntEnum):
-    """What is shown first: the first problem says what to do, and it must not cost a key."""
+    """The display order. The first problem tells the user what to do, so its advice must never lose a key."""
 
     KEYS_IN_DANGER = 0
-    # Two servers have one id, or a node has another id than before: whatever is done now may be undone.
+    # Two servers share an ID, or a node's ID has changed. Any change made now may be undone.
     CLONE = 1
-    # `up` gets nowhere until a person has started a server, or let its copies begin.
+    # `up` cannot make progress until the operator starts a server or releases its held syncs.
     SERVER_STEP = 2
     REFUSAL = 3
     CAUSE = 4
-    # It may only follow from another problem, which then replaces it.
+    # This may be just a consequence of another problem, which then replaces it.
     SYMPTOM = 5
     WARNING = 6
 
 
 class Lasting(Enum):
-    """How long a problem stays if nobody does anything: whether it makes sense to wait."""
+    """How long a problem lasts without intervention, which decides whether waiting makes sense."""
 
-    # A sync ends, gossip arrives, a node comes back.
+    # A sync finishes, gossip arrives, or a node comes back.
     MAY_PASS = auto()
     # Only `up` corrects it.
     FOR_UP = auto()
-    # The rules for new containers may come some seconds after them.
+    # Network rules for new containers may take effect a few seconds after the containers start.
     NETWORK = auto()
-    # Nodes do not change their settings, and a disk stays full.
+    # Settings do not change on their own, and a full disk stays full.
     SETTING = auto()
     COSTS_KEYS = auto()
 
@@ -165,22 +165,23 @@ class Remedy(TypedDict, total=False):
 class Problem(NamedTuple):
     """One thing that is wrong: a reason in a verdict, a warning, or part of an exception.
 
-    `code` is stable, for scripts. `message` is one sentence that names the node; `hint` is the next step.
-    `node` and `peer` are names in the topology, or addresses without one. `exit` is the exit status for this
-    problem alone. `file`, `line` and `column` (from 1) are its place in a topology file. `lasting` says how
-    long it stays, unless this one is known to end on its own (`passes`). If it is about a live `source` of
+    `code` is stable, for scripts. `message` is one statement that names the node, and `hint` is the next
+    step. `node` and `peer` are topology names, or addresses for nodes without a name. `exit` is the exit
+    status for this problem alone. `file`, `line` and `column` (1-based) locate it in a topology file.
+    `lasting` says how long it persists, unless this instance is known to clear on its own (`passes`). If the
+    problem concerns a live `source` of `restore`, its advice names that source in place of TOPOLOGY.
     `restore`, its advice names that in place of TOPOLOGY.
 
-    `commands` are lines for a shell that do what the hint says, in order; with TOPOLOGY for the file. What a
-    person has to do on a server or make sure of before them is `unless`, one step per line (`steps`): it is
-    shown before the hint, and is not part of it.
-    `retire` are ids to write under that key of the file. `extra_lines` are shown below the hint, but are not
-    for scripts: a line for redis-cli, or more steps. A hint is never edited: a caller that knows more adds
-    `remarks`, which are shown after it, or gives the problem another one (`with_hint`).
+    `commands` are shell lines that carry out the hint, in order, with TOPOLOGY standing for the file.
+    `unless` holds the steps that the operator must first take on a server or verify, one per line (see
+    `steps`). It is shown before the hint and is not part of it. `retire` holds node IDs to add under that key
+    in the topology. `extra_lines`, such as a redis-cli line or further steps, are shown below the hint but
+    are not meant for scripts. A hint is never edited: a caller that knows more either adds `remarks`, which
+    are shown after the hint, or replaces the hint (`with_hint`).
 
-    `kind` says what a run does about the problem, `urgency` what is shown first. Less urgent problems that it
-    `replaces` are left out: all of a code or of an exit status, or those of a code about one node, as (code,
-    node). By default that is `state-fail`: the cluster is down because of whatever else is wrong.
+    `kind` says how a run handles the problem, and `urgency` sets the display order. `replaces` hides less
+    urgent problems by code, by exit status, or by (code, node) for a single node. It defaults to
+    `state-fail`, because a cluster that is down is a consequence of whatever else is wrong.
     """
 
     code: str
@@ -206,12 +207,12 @@ class Problem(NamedTuple):
 
     @property
     def cause(self) -> Cause:
-        """What a run can do about the failure of a node, whatever is said of it."""
+        """The cause of a node's failure, so that a run can react without reading the message."""
         return _CAUSES.get(self.code, Cause.OTHER)
 
     @property
     def remedy(self) -> Remedy:
-        """What to do about it, for a problem that follows from this one."""
+        """The advice fields, for reuse in a problem that follows from this one."""
         return Remedy(
             hint=self.hint,
             unless=self.unless,
@@ -222,7 +223,7 @@ class Problem(NamedTuple):
 
     @property
     def advice(self) -> str:
-        """What a person has to do, as text; `render` adds the commands and fills in the file."""
+        """The operator's next steps as text; `render` adds the commands and fills in the file name."""
         todo = [step for step in (*re.split(r"\n(?! )", self.unless or ""), self.hint) if step]
         todo[-1:] = filter(None, ["; ".join((*todo[-1:], *self.remarks))])
         if len(todo) > 1:
@@ -231,7 +232,7 @@ class Problem(NamedTuple):
 
     @property
     def commands_below(self) -> tuple[str, ...]:
-        """The commands that the advice does not name: they are shown below it."""
+        """The commands that the advice does not mention, which are shown below it."""
         return tuple(command for command in self.commands if command not in self.advice)
 
     def with_hint(
@@ -243,40 +244,40 @@ class Problem(NamedTuple):
         retire: tuple[str, ...] = (),
         extra_lines: tuple[str, ...] = (),
     ) -> Problem:
-        """Return the problem with this advice in place of all that it had."""
+        """Return the problem with all of its advice replaced."""
         return self._replace(
             hint=hint, unless=unless, commands=commands, retire=retire, extra_lines=extra_lines, remarks=()
         )
 
     def with_other_case(self, unless: str, otherwise: str) -> Problem:
-        """Return the problem with steps for another case first; its hint is the step `otherwise`."""
+        """Return the problem with steps for another case first, then its hint prefixed with `otherwise`."""
         return self._replace(unless=steps(unless, f"{otherwise}, {self.hint}"), hint=None)
 
     def as_server_step(self) -> Problem:
-        """Return the problem with its hint in `unless`, where scripts look for steps on a server."""
+        """Return the problem with its hint moved to `unless`, where scripts expect steps on a server."""
         return self._replace(unless=self.hint, hint=None)
 
     def resumed_with(self, command: str) -> Problem:
-        """Return the problem of a run that has stopped halfway, with the `command` that continues it."""
+        """Return the problem of a run that stopped halfway, with the `command` that resumes the run."""
         if self.exit in SIGNALS or not self.advice:
             return self.with_hint(RESUME, extra_lines=(command,))
-        # Other lines to paste may save keys: nothing comes between them and their hint.
+        # Other lines to paste may save keys, so nothing must come between them and their hint.
         if self.extra_lines or self.commands_below:
             return self
         return self.with_remarks(f"then {RESUME}")._replace(extra_lines=(command,))
 
     def with_remarks(self, *remarks: str) -> Problem:
-        """Return the problem with more to say after its hint."""
+        """Return the problem with `remarks` added after its hint."""
         return self._replace(remarks=(*self.remarks, *filter(None, remarks)))
 
 
 def steps(*lines: str) -> str:
-    """Return the lines that are not empty as `unless`. A step may have an indented line to paste below it."""
+    """Join the non-empty lines into a value for `unless`. A step may end with an indented line to paste."""
     return "\n".join(filter(None, lines))
 
 
 warning = partial(Problem, exit=Exit.DONE)
-# Whatever forbids a change says more of members outside the file than that a node lists them.
+# A refusal says more about unlisted members than `stranger`, which only reports that a node lists them.
 refusal = partial(
     Problem,
     exit=Exit.REFUSED,
@@ -289,9 +290,9 @@ node_problem = partial(Problem, exit=Exit.NODE)
 
 
 class ClusterbootError(Exception):
-    """Ends a command without success; takes the problems that were found together, in order.
+    """Makes a command fail. It holds the problems that were found together, in order.
 
-    A run of `up` adds its `warnings`, and as `outcome` the `results.UpResult` so far.
+    A run of `up` adds its `warnings`, and sets `outcome` to the `results.UpResult` so far.
     """
 
     exit_status: ClassVar[Exit] = Exit.DEFECT
@@ -309,61 +310,61 @@ class ClusterbootError(Exception):
 
     @property
     def exit(self) -> Exit:
-        """The exit status: that of the worst problem."""
+        """The exit status of the worst problem."""
         return worst(problem.exit for problem in self.problems)
 
 
 class UsageError(ClusterbootError):
-    """Flags or arguments that do not fit (exit status 2)."""
+    """Invalid options or arguments (exit status 2)."""
 
     exit_status = Exit.USAGE
 
 
 def usage_error(message: str, hint: str) -> UsageError:
-    """Return the error for flags or arguments that do not fit."""
+    """Return the error for invalid options or arguments."""
     return UsageError.of("usage", message, hint=hint)
 
 
 class TopologyError(ClusterbootError):
-    """A topology file that cannot be used (2); `problems` has every problem of the file."""
+    """A topology file is unusable (2); `problems` lists everything that is wrong with it."""
 
 
 class Refused(ClusterbootError):
-    """Going on would be unsafe (3); nothing was changed."""
+    """Continuing would be unsafe (3); nothing was changed."""
 
     exit_status = Exit.REFUSED
 
 
 class OutOfTime(ClusterbootError):
-    """The deadline came before the goal (4)."""
+    """The run timed out before reaching its goal (4)."""
 
     exit_status = Exit.NOT_READY
 
 
 class NodeFailed(ClusterbootError):
-    """A node cannot be reached, authenticated or used as a cluster node, or refused a step (5)."""
+    """A node is unreachable, rejects the login, is not usable as a cluster node, or rejected a step (5)."""
 
     exit_status = Exit.NODE
 
 
 class Interrupted(ClusterbootError):
-    """Signal n ended the run (128 + n); settings that it could not restore are among the problems.
+    """Signal n stopped the run (128 + n). The problems include any settings that could not be restored.
 
-    `waiting` is what the run did then: "waiting for b: loading data".
+    `waiting` is what the run was doing at the time, such as "waiting for b: loading data".
     """
 
     waiting = ""
 
 
 def worst(exits: Iterable[Exit]) -> Exit:
-    """Return the status for all `exits` together, the first in the order below; DONE for none."""
+    """Return the worst of `exits`, in the order below, or DONE if there are none."""
     statuses = set(exits)
     order = (Exit.DEFECT, *SIGNALS, Exit.USAGE, Exit.NODE, Exit.REFUSED, Exit.NOT_READY)
     return next((status for status in order if status in statuses), Exit.DONE)
 
 
 def from_problems(problems: Iterable[Problem]) -> ClusterbootError:
-    """Return the exception whose class fits the worst of `problems`."""
+    """Return an exception of the class that matches the worst of `problems`."""
     problems = tuple(problems)
     status = worst(problem.exit for problem in problems)
     if status in SIGNALS:

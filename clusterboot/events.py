@@ -1,6 +1,6 @@
 """The events that a run reports while it works. Pure.
 
-Other rooms are imported for types alone, as in `results`.
+As in `results`, other rooms are imported only for type checking.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ PhaseName = Literal[
 
 
 class Phase(NamedTuple):
-    """A new phase has begun; `detail` is "6 nodes" or "5 MEETs around a", for example."""
+    """A new phase has begun; `detail` is, for example, "6 nodes" or "5 MEETs, star around a"."""
 
     name: PhaseName
     detail: str = ""
@@ -48,7 +48,7 @@ class Planned(NamedTuple):
 
 
 class Done(NamedTuple):
-    """A node accepted a step; `again` when a lost one is repeated, `extra` when not in the plan."""
+    """A node accepted a step; `again` marks a lost step that was resent, `extra` a step outside the plan."""
 
     step: Step
     again: bool = False
@@ -56,14 +56,14 @@ class Done(NamedTuple):
 
 
 class Looked(NamedTuple):
-    """All nodes were asked once more; `away` are the nodes that did not answer."""
+    """All nodes were polled again; `away` lists the nodes that did not answer."""
 
     verdict: Verdict
     away: tuple[str, ...] = ()
 
 
 class Moved(NamedTuple):
-    """How far moving slots has got: `slots` of `all_slots` and `keys` of about `all_keys`, in `seconds`."""
+    """The progress of a move: `slots` of `all_slots` and `keys` of about `all_keys`, after `seconds`."""
 
     slots: int
     all_slots: int
@@ -73,7 +73,7 @@ class Moved(NamedTuple):
 
 
 class Copied(NamedTuple):
-    """How far a backup or a restore has got: `keys` of about `all_keys`, with `size` bytes, in `seconds`."""
+    """The progress of a backup or restore: `keys` of about `all_keys`, and `size` bytes, after `seconds`."""
 
     keys: int
     all_keys: int
@@ -88,7 +88,7 @@ class Warned(NamedTuple):
 
 
 class Note(NamedTuple):
-    """One sentence for the user, as in "waiting for b: loading data"."""
+    """A one-line note for the user, such as "waiting for b: loading data"."""
 
     text: str
 
@@ -97,4 +97,4 @@ Event = Phase | Planned | Done | Looked | Moved | Copied | Warned | Note
 
 
 Reporter = Callable[[Event], None]
-"""Shows a run to the user: takes one event, quickly and without raising."""
+"""Shows a run to the user, one event at a time. It must return quickly and never raise."""

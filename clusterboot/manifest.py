@@ -1,4 +1,4 @@
-"""The manifest of a backup: its RDB files, with the slots of each. Pure. docs/backup.md has the format."""
+"""A backup's manifest, which lists its RDB files and their slots. Pure. docs/backup.md has the format."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from clusterboot.slots import Slots
 
 NAME, TOPOLOGY = "manifest.json", "topology.yaml"
 VERSION = 1
-# The first bytes of an RDB file have the number of its format.
+# The first bytes of an RDB file contain its format version.
 HEADER_BYTES = 9
 _HEADER = re.compile(rb"(?:REDIS|VALKEY)(\d{3,4})")
 _FILE_NAME = re.compile(r"\w[\w.-]*")
 
 
 class Shard(NamedTuple):
-    """The RDB `file` of a shard, which `node` has sent. The number of `keys` is approximate."""
+    """A shard's RDB `file`, as sent by `node`. The number of `keys` is approximate."""
 
     file: str
     slots: Slots
@@ -31,16 +31,16 @@ class Shard(NamedTuple):
 
     @property
     def fields(self) -> dict[str, Any]:
-        """The shard as JSON has it."""
+        """The shard's JSON fields."""
         return {**self._asdict(), "slots": str(self.slots)}
 
 
 class NewerVersion(ValueError):
-    """A manifest in a format that only a later clusterboot knows."""
+    """The manifest's format needs a newer version of clusterboot."""
 
 
 def rdb_format(header: bytes) -> int | None:
-    """Return the format of an RDB file that begins with `header`; None if it is not an RDB file."""
+    """Return the format version of the RDB file that begins with `header`, or None if it is not RDB."""
     match = _HEADER.fullmatch(header[:HEADER_BYTES])
     return int(match[1]) if match else None
 
@@ -52,7 +52,7 @@ def dumps(created: str, shards: Sequence[Shard]) -> str:
 
 
 def loads(text: bytes) -> list[Shard]:
-    """Return the shards of a manifest; raises ValueError with what is wrong."""
+    """Return the shards in a manifest, or raise a ValueError that says what is wrong."""
     try:
         document = json.loads(text)
     except (ValueError, RecursionError):
@@ -65,7 +65,7 @@ def loads(text: bytes) -> list[Shard]:
 def _shard(entry: Any) -> Shard:
     file, slots, node, server = (_field(entry, name, str) for name in ("file", "slots", "node", "server"))
     if not _FILE_NAME.fullmatch(file):
-        raise ValueError("'file' is not the name of a file in the same folder")
+        raise ValueError("'file' does not name a file in the same directory")
     rdb, size = (_field(entry, name, int) for name in ("rdb", "bytes"))
     return Shard(file, Slots.parse(slots), node, server, rdb, size, _field(entry, "sha256", str))
 

@@ -4,9 +4,9 @@
         client = clean_redis_cluster.client(decode_responses=True)
         client.set("order:1", "tea")
 
-The cluster starts with the first test that uses it. Each pytest-xdist worker has its own; at the running one
-of a topology file they take turns. pytest imports this module in every run where clusterboot is installed,
-so the rest is imported in the fixtures.
+The cluster starts with the first test that uses it. Each pytest-xdist worker gets its own cluster, or the
+workers take turns if a topology file names a running one. pytest imports this module on every run wherever
+clusterboot is installed, so the rest of the package is imported inside the fixtures.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ if TYPE_CHECKING:
     from clusterboot.throwaway.fixture import Turns
 
 _OPTIONS = {
-    "primaries": ("N", "primaries of the throwaway cluster (default: 3)"),
-    "replicas": ("N", "replicas of each primary (default: 1)"),
-    "server": ("PATH", "the server to start: a path, or a name on PATH"),
-    "topology": ("FILE", "use the running cluster of this topology file instead of starting one"),
+    "primaries": ("N", "number of primaries in the throwaway cluster (default: 3)"),
+    "replicas": ("N", "replicas per primary (default: 1)"),
+    "server": ("PATH", "the server binary to start: a path, or a name on PATH"),
+    "topology": ("FILE", "use the running cluster in this topology file instead of starting one"),
 }
 
 
 class RedisCluster:
-    """A running cluster: `nodes` are its nodes as `host:port`, `url` is the URL of one primary."""
+    """A running cluster. `nodes` lists its nodes as `host:port`, and `url` is the URL of one primary."""
 
     def __init__(self, nodes: tuple[str, ...], url: str, options: Mapping[str, Any]) -> None:
-        """Take the nodes, the URL, and the options of every client (credentials, TLS)."""
+        """Store the nodes, the URL, and the options that every client gets (credentials, TLS)."""
         self.nodes = nodes
         self.url = url
         self._options = options
@@ -55,11 +55,11 @@ class RedisCluster:
         return client
 
     def flush(self) -> None:
-        """Delete all keys, on replicas too."""
-        # A new client, because a test may have caused a failover.
+        """Delete all keys, including those on replicas."""
+        # Use a new client, because a test may have caused a failover.
         with self._connect({}) as client:
             for node in client.get_primaries():
-                # One connection: WAIT covers only the writes of its own connection.
+                # Use a single connection, because WAIT covers only the writes made on its own connection.
                 with client.get_redis_connection(node).client() as primary:
                     primary.flushall()
                     replicas = primary.info("replication")["connected_slaves"]
@@ -86,7 +86,7 @@ class RedisCluster:
 
 
 def _pool(context: SSLContext, server_name: str | None) -> type[ConnectionPool]:
-    """Return a connection pool class with this TLS context, for certificates with this server name."""
+    """Return a connection pool class that uses this TLS context and expects this name in certificates."""
     from redis import connection
 
     class Connection(connection.SSLConnection):
@@ -101,7 +101,7 @@ def _pool(context: SSLContext, server_name: str | None) -> type[ConnectionPool]:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the options and ini settings of the cluster."""
+    """Add the plugin's command-line options and ini settings."""
     group = parser.getgroup("clusterboot", "a Redis or Valkey Cluster for tests")
     for name, (metavar, text) in _OPTIONS.items():
         group.addoption(f"--redis-cluster-{name}", metavar=metavar, default=None, help=text)
@@ -109,7 +109,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 class _Session(NamedTuple):
-    """The cluster of the session, or why there is none; the turns at it; and what to close in the end."""
+    """The session's cluster (or why there is none), the turns that tests take on it, and its cleanup."""
 
     cluster: RedisCluster | None
     reason: str
@@ -122,16 +122,16 @@ _SESSION = pytest.StashKey[_Session]()
 
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
-    """Wait for a turn at a running cluster before the test, whose time limit does not include that."""
+    """Wait for a turn on a running cluster before the test starts, so the wait is outside its timeout."""
     names = getattr(item, "fixturenames", ())
-    # A skipped test needs no cluster, which may be the reason for skipping it.
+    # A skipped test needs no cluster, and a missing cluster may be why it is skipped.
     skips = any(mark.name in ("skip", "skipif") for mark in item.iter_markers())
     if "redis_cluster" in names and not skips and _option(item.config, "topology"):
         _open(item.config)
     if turns := _turns(item.config):
         alone = "clean_redis_cluster" in names
-        if alone or "redis_cluster" in names or "request" in names:  # which may get any fixture
-            # Processes of pytest-xdist have no screen.
+        if alone or "redis_cluster" in names or "request" in names:  # `request` can fetch any fixture
+            # pytest-xdist workers have no terminal.
             screen = item.config.pluginmanager.get_plugin("terminalreporter")
             turns.begin(alone=alone, tell=screen and screen.write_line)
     yield
@@ -145,7 +145,7 @@ def redis_cluster(request: pytest.FixtureRequest) -> Iterator[RedisCluster]:
     session = _open(request.config)
     with session.stack:
         if session.cluster is None:
-            pytest.fail(f"there is no cluster for this test: {session.reason}", pytrace=False)
+            pytest.fail(f"no cluster is available for this test: {session.reason}", pytrace=False)
         if session.turns:
             session.turns.begin(alone=False)
         yield session.cluster
@@ -154,7 +154,7 @@ def redis_cluster(request: pytest.FixtureRequest) -> Iterator[RedisCluster]:
 
 @pytest.fixture
 def clean_redis_cluster(redis_cluster: RedisCluster, request: pytest.FixtureRequest) -> RedisCluster:
-    """The same cluster, emptied: FLUSHALL before each test that uses it."""
+    """The same cluster, emptied with FLUSHALL before each test that uses it."""
     if turns := _turns(request.config):
         turns.begin(alone=True)
     redis_cluster.flush()
@@ -162,7 +162,7 @@ def clean_redis_cluster(redis_cluster: RedisCluster, request: pytest.FixtureRequ
 
 
 def _open(config: pytest.Config) -> _Session:
-    """Start or find the cluster of the session, once."""
+    """Start or find the session's cluster. Later calls return the same one."""
     if _SESSION in config.stash:
         return config.stash[_SESSION]
     from clusterboot.errors import ClusterbootError
@@ -183,7 +183,7 @@ def _open(config: pytest.Config) -> _Session:
 
 
 def _reason(problem: Problem) -> str:
-    """Return a problem as text, with its place in a file and its hint."""
+    """Return a problem as text, with its file location and its hint."""
     place = [str(part) for part in (problem.file, problem.line, problem.column) if part is not None]
     message = ": ".join(filter(None, (":".join(place), problem.message)))
     return "\n  → ".join(filter(None, (message, problem.advice.replace("\n", "\n    "))))
@@ -200,10 +200,10 @@ def _option(config: pytest.Config, name: str) -> str | None:
 
 
 def _path(config: pytest.Config, name: str) -> str | None:
-    """Return the full path that an option names, or a name on PATH.
+    """Return an option's value as an absolute path, or as a bare name to look up on PATH.
 
-    A relative path starts at the current folder, or at that of the ini file which has it. If nothing is
-    there, the other one of these folders is tried, and pytest's root folder.
+    A relative path is resolved against the current directory, or against the ini file's directory if it comes
+    from that file. If it does not exist there, pytest's root directory and then the other one are tried.
     """
     text = _option(config, name)
     if text is None or (name == "server" and os.sep not in text):

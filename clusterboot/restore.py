@@ -1,13 +1,13 @@
 """The steps of `restore`.
 
-    look     at the target: it serves all slots, none is being moved, and its versions read the sources
-    check    the sources: the checksums of files, and then the keys. A local server loads one file at a time
-    refuse   whatever would stop the restore halfway: nothing has been changed so far
-    copy     the functions to all primaries, and each key with DUMP and RESTORE to the owner of its slot
+    look     at the target: it must serve all slots, have none moving, and run versions that read the sources
+    check    the sources: first the file checksums, then the keys. A local server loads one file at a time
+    refuse   anything that would stop the restore halfway, before making any change
+    copy     the functions to all primaries, and each key to its slot's owner with DUMP and RESTORE
     confirm  that no primary has failed over, restarted or evicted keys, and that the replicas have caught up
 
-The target only gets the commands of an ordinary client, and a live source is only read. So a killed run
-leaves nothing but keys, and the next run skips these.
+The target receives only ordinary client commands, and a live source is only read. So a killed run leaves
+nothing behind but keys, which the next run skips.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from clusterboot.wire.replies import Command
 from clusterboot.wire.traffic import OnExchange
 from clusterboot.wording import clause, count
 
-# Max seconds for the replicas to catch up at the end.
+# How many seconds the replicas get to catch up at the end.
 _CATCH_UP_SECONDS = 10.0
 
 
@@ -56,7 +56,7 @@ class Request(NamedTuple):
 
 
 async def restore(session: Session, request: Request) -> RestoreResult:
-    """Restore all sources, and return what was restored. An error has that as its `outcome`."""
+    """Restore all sources, and return what was restored. On failure, that is the error's `outcome`."""
     run = _Restore(session, request)
     try:
         await run.run()
@@ -76,7 +76,7 @@ class _Restore:
 
     @property
     def result(self) -> RestoreResult:
-        """What was restored so far, also after an error; in a dry run, what would be."""
+        """What has been restored so far, even after an error, or what a dry run would restore."""
         result = self._planned._replace(
             seconds=self._session.deadline.spent, warnings=(*self._session.warnings,)
         )
@@ -89,7 +89,7 @@ class _Restore:
         """Restore all sources."""
         session, request = self._session, self._request
         async with session.running():
-            session.begin("look", count(len(session.topology.nodes), "node"), "looking at the nodes")
+            session.begin("look", count(len(session.topology.nodes), "node"), "checking the nodes")
             views = await self._look()
             async with AsyncExitStack() as stack:
                 sources = [*await self._live_sources(views), *await self._file_sources(views, stack)]
@@ -112,7 +112,7 @@ class _Restore:
             await self._confirm(views, writer)
 
     async def _look(self) -> Views:
-        """Look at the target, and raise what forbids a restore whatever the sources contain."""
+        """Look at the target, and raise any problem that forbids a restore regardless of the sources."""
         session, request = self._session, self._request
         views = await look_at_shards(session)
         await refuse_moving_slots(session.fleet, views)
@@ -130,7 +130,7 @@ class _Restore:
         sources: list[Source] = []
         servers = {"the target": [*views.values()]}
         for session in self._request.live:
-            self._session.begin("check", session.name, f"looking at {session.name}")
+            self._session.begin("check", session.name, f"checking {session.name}")
             sources.append(await live_source(session))
             origins = await sources[-1].origins()
             for origin in origins:
@@ -139,7 +139,7 @@ class _Restore:
         return sources
 
     async def _file_sources(self, views: Views, stack: AsyncExitStack) -> list[Source]:
-        """Return the files, once they are verified; their server is stopped with the `stack`."""
+        """Verify the files and return them as sources. Closing `stack` stops the server that loads them."""
         session, files = self._session, self._request.files
         if not files:
             return []
@@ -151,7 +151,7 @@ class _Restore:
             try:
                 for _ in verify(file):
                     session.deadline.progress()
-                    await asyncio.sleep(0)  # for signals and the deadline
+                    await asyncio.sleep(0)  # let signals and the deadline interrupt
             except Refused as damaged:
                 others = [other for other in files if other != file]
                 raise Refused(with_other_files(damaged.problems[0], others)) from None
@@ -161,7 +161,7 @@ class _Restore:
         session, request = self._session, self._request
         max_value = await target_checks.max_value_size(session.fleet, views)
         inventory = Inventory(session, views, request.existing, max_value, dry_run=request.dry_run)
-        # The files of a backup have different slots.
+        # The files of one backup never share slots.
         may_overlap = len(sources) > max(1, sum(file.shard is not None for file in request.files))
         for added, source in enumerate(sources, 1):
             session.begin("check", source.name, f"reading {source.name}")
@@ -169,7 +169,7 @@ class _Restore:
         return inventory
 
     def _plan(self, inventory: Inventory, views: Views, functions: Mapping[str, list[Command]]) -> None:
-        """Note what the restore is about to do."""
+        """Record what the restore is about to do."""
         request = self._request
         replaced = inventory.existing if request.existing == "replace" else 0
         kept = inventory.existing - replaced
@@ -195,7 +195,7 @@ class _Restore:
         for name in sorted(writer.receivers):
             later = after.get(name)
             if later is None or later.me.replica or later.run_id != before[name].run_id:
-                message = f"{name} has failed over or restarted during the restore, so keys may be missing."
+                message = f"{name} failed over or restarted during the restore, so keys may be missing."
                 refuse([node_problem("primary-changed", message, name)])
         await writer.check_evictions()
         pairs = [(primary, replica) for primary in owners(after) for replica in replicas_of(primary, after)]
@@ -204,6 +204,6 @@ class _Restore:
                 *(caught_up(session.fleet, *pair, _CATCH_UP_SECONDS) for pair in pairs)
             )
         if behind := [replica.name for (_, replica), has_all in zip(pairs, done, strict=True) if not has_all]:
-            message = f"{clause(behind, 'has')} not caught up yet: a failover now would lose restored keys."
-            hint = f"keep the source until '{STATUS}' says Ready"
+            message = f"{clause(behind, 'has')} not caught up yet. A failover now would lose restored keys."
+            hint = f"keep the source until '{STATUS}' reports Ready"
             session.warn([warning("replica-behind", message, behind[0], hint=hint)])

@@ -1,7 +1,7 @@
-"""What commands return. Pure.
+"""The results that commands return. Pure.
 
-All of it is frozen data, which only `clusterboot.render` makes into text or JSON. Other rooms are imported
-for types alone: commands that look at no cluster start quickly.
+Results are frozen data, and only `clusterboot.render` turns them into text or JSON. Other rooms are imported
+only for type checking, so that commands that do not contact a cluster start quickly.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ if TYPE_CHECKING:
 
 
 class NodeRow(NamedTuple):
-    """One node as results show it: `id`, `version` and `state` are None where it did not answer.
+    """One node as shown in results. `id`, `version` and `state` are None if the node was not queried.
 
-    `ip` is the numeric address that answered, to which a host name was resolved. `keys` are those of all
-    databases. `memory` are the bytes that count towards `maxmemory`, which is None without a limit; all three
-    are None where INFO does not tell them. `state` is "ok", "fail" or "away". `unseen` are the names of the
-    nodes that it does not see, `unseen_by` of those that do not see it. Only `status` fills in
-    `ops_per_second` and the `response` time, in seconds.
+    `ip` is the numeric address that answered, after resolving any hostname. `keys` counts all databases.
+    `memory` is the number of bytes that count toward `maxmemory`, which is None if there is no limit. All
+    three are None if INFO does not report them. `state` is "ok", "fail", or "away" if the node did not
+    answer. `unseen` names the nodes that this node does not see, and `unseen_by` the nodes that do not see
+    it. Only `status` fills in `ops_per_second` and the `response` time, in seconds.
     """
 
     name: str
@@ -55,8 +55,9 @@ class NodeRow(NamedTuple):
 class BoostReport(NamedTuple):
     """What the boost lowered during the run, and whether everything was restored.
 
-    `settings` are the lowered values by name, `nodes` how many nodes took them, `restored` on how many
-    the own values were read back; `reason` says why there was no boost, or why a node is not restored.
+    `settings` maps names to lowered values. `nodes` counts the nodes that accepted them, and `restored` the
+    nodes whose original values were read back. `reason` says why there was no boost, or why a node was not
+    restored.
     """
 
     used: bool
@@ -67,7 +68,7 @@ class BoostReport(NamedTuple):
 
 
 class MoveReport(NamedTuple):
-    """How many slots and keys a run has moved, and the seconds that it took."""
+    """How many slots and keys a run moved, and how many seconds that took."""
 
     slots: int = 0
     keys: int = 0
@@ -75,9 +76,9 @@ class MoveReport(NamedTuple):
 
 
 class Transfer(NamedTuple):
-    """A planned move of slots: how many keys each slot of the source holds, if any, and how they travel.
+    """A planned move of slots, with the key count for each non-empty slot on the source, and the method.
 
-    `why_copied` is empty where they move atomically. `size` is about how many bytes they take, if that was
+    `why_copied` is empty if the slots move atomically. `size` is their approximate size in bytes, if it was
     measured.
     """
 
@@ -94,12 +95,13 @@ class Transfer(NamedTuple):
 
 
 class UpResult(NamedTuple):
-    """What `up` did, and how the cluster stands.
+    """What `up` did, and the state of the cluster.
 
-    `plan` is what was missing at first, `steps` what was done, `started` how many local servers were started.
-    `moved` and `retired` (names) are what `--rebalance` did, `transfers` what a dry run would move, and
-    `half_moved` how many open slots it would finish before. `balanced` is there where it has measured what
-    slots contain. `repaired`: it has finished open slots, or restored settings.
+    `plan` is what was missing at the start, `steps` is what was done, and `started` counts the local servers
+    that were started. `moved` and `retired` (node names) are the work of `--rebalance`. For a dry run,
+    `transfers` is what would move, and `half_moved` counts the open slots that would be finished first.
+    `balanced` is set if the slots' contents were measured, and `repaired` if the run finished open slots or
+    restored settings.
     """
 
     topology: Topology
@@ -129,21 +131,21 @@ class UpResult(NamedTuple):
 
     @property
     def missing(self) -> bool:
-        """Whether there was anything to do at first, settings that another run has left lowered included.
+        """Whether there was anything to do at the start, including settings that another run left lowered.
 
-        Also where a dry run cannot tell.
+        This is also true if a dry run cannot tell.
         """
         told = any(warning.kind in (Kind.SETTINGS_LOWERED, Kind.LOAD_UNKNOWN) for warning in self.warnings)
         return bool(self.plan.steps or self.transfers or self.half_moved or told)
 
     @property
     def ready(self) -> bool:
-        """Whether the cluster is Ready; a full mesh is not, even if no more was wanted."""
+        """Whether the cluster is Ready. A full mesh alone is not, even if that was the goal."""
         return self.verdict.ready and not (self.mesh_only or self.topology.slots == "none")
 
 
 class StatusResult(NamedTuple):
-    """The verdict over a cluster as it is; its reasons also name nodes that could not be judged."""
+    """The verdict on a cluster's current state. Its reasons also name nodes that could not be assessed."""
 
     topology: Topology
     verdict: Verdict
@@ -152,12 +154,12 @@ class StatusResult(NamedTuple):
 
     @property
     def ready(self) -> bool:
-        """Whether the cluster is Ready; a full mesh is not, even if no more was wanted."""
+        """Whether the cluster is Ready. A full mesh alone is not, even if that was the goal."""
         return self.verdict.ready and self.topology.slots != "none"
 
     @property
     def exit(self) -> Exit:
-        """The exit status: 0 when Ready, 5 for a node that cannot be used, else 4."""
+        """The exit status: 0 when Ready, 5 if a node is unusable, otherwise 4."""
         if self.verdict.ready:
             return Exit.DONE
         away = any(reason.exit is Exit.NODE for reason in self.verdict.reasons)
@@ -165,9 +167,9 @@ class StatusResult(NamedTuple):
 
 
 class StandaloneResult(NamedTuple):
-    """A server that is no cluster node: the first of `reasons` has the steps in its hint, a line for each.
+    """A server that is not a cluster node. The first reason's hint lists the conversion steps, one per line.
 
-    The others say why it would not start as one, `warnings` what will not work afterwards.
+    The other `reasons` say why it would not start as a cluster node, and `warnings` what will stop working.
     """
 
     topology: Topology
@@ -177,7 +179,7 @@ class StandaloneResult(NamedTuple):
 
 
 def rows(topology: Topology, views: Views, verdict: Verdict, ids: Mapping[str, str]) -> tuple[NodeRow, ...]:
-    """Return a row for each node of the topology, by what the nodes say about themselves."""
+    """Return a row for each node in the topology, based on what the nodes report about themselves."""
     from clusterboot.nodes.memory import memory
     from clusterboot.nodes.views import grouped
 
@@ -210,7 +212,7 @@ def rows(topology: Topology, views: Views, verdict: Verdict, ids: Mapping[str, s
 
 
 class Validated(NamedTuple):
-    """A valid topology file and the placement that it gives on fresh nodes."""
+    """A valid topology file, and the placement that it produces on fresh nodes."""
 
     topology: Topology
     placement: Placement
@@ -219,7 +221,7 @@ class Validated(NamedTuple):
 
 
 class InitResult(NamedTuple):
-    """A new topology: the `text` in `file` (None: on stdout), what it says, and the command to run `next`."""
+    """A new topology: the `text` written to `file` (None for stdout), and the command to run `next`."""
 
     file: str | None
     text: str
@@ -230,9 +232,9 @@ class InitResult(NamedTuple):
 
 
 class RollResult(NamedTuple):
-    """What `roll` did, or with `dry_run` would do, and the nodes as they are then.
+    """What `roll` did (or would do, with `dry_run`), and the state of the nodes afterward.
 
-    `left` are the nodes that were skipped: they had the new version, had started later, or were not named.
+    `left` lists the nodes skipped because they had the new version, started after --since, or were not named.
     """
 
     topology: Topology
@@ -245,14 +247,14 @@ class RollResult(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """What `nodes` have answered alike: text, a number, None, or a list of these."""
+    """A reply that all of `nodes` gave: text, a number, None, or a list of these."""
 
     nodes: tuple[str, ...]
     reply: object
 
 
 class CallResult(NamedTuple):
-    """The different answers to one command, why other nodes have none, and if it may have `changed` any."""
+    """The distinct replies to a command, why other nodes gave none, and whether it may have `changed` any."""
 
     answers: tuple[Answer, ...]
     errors: tuple[Problem, ...] = ()
@@ -269,17 +271,17 @@ class BackupResult(NamedTuple):
 
 
 Existing = Literal["keep", "replace"]
-"""What `restore` does with a key that the cluster has already."""
+"""What `restore` does with a key that already exists in the cluster."""
 
 
 class RestoreResult(NamedTuple):
-    """What was restored from some `shards` into some `primaries`, or with `dry_run` would be.
+    """What was restored (or would be, with `dry_run`) from a number of `shards` into a number of `primaries`.
 
-    `keys` were written, with `size` bytes, and include those that `replaced` others. Left out were the
-    `expired` keys, the `outdated` ones, whose slots are not those of their file, and those that the cluster
-    has `kept`. `libraries` of functions were loaded. `memory` is about how many more bytes the primaries
-    need, and `fullest` the highest percentage of its maxmemory that one of them reaches. `live`: a source
-    was a running server or cluster.
+    `keys` and `size` count the keys and bytes written, including keys that `replaced` existing ones. Skipped
+    keys are counted as `expired`, `outdated` (their slot does not belong to their file) or `kept` (the
+    cluster kept its own key). `libraries` counts the function libraries loaded. `memory` is roughly how many
+    more bytes the primaries need, and `fullest` is the highest percentage of maxmemory that any of them
+    reaches. `live` is true if a source was a running server or cluster.
     """
 
     shards: int = 0
@@ -302,9 +304,9 @@ class RestoreResult(NamedTuple):
 class DownResult(NamedTuple):
     """What `down` did, by node name.
 
-    `stopped` are spawned servers that it stopped, `gone` those that had already ended. `reset` are live
-    nodes that are standalone and empty again, `left` those that it did not touch. With `kept`, the keys of
-    spawned servers stay on disk.
+    `stopped` lists the spawned servers that it stopped, and `gone` those that had already exited. `reset`
+    lists the live nodes that are standalone and empty again, and `left` those that it did not touch. With
+    `kept`, the spawned servers' keys stay on disk.
     """
 
     stopped: tuple[str, ...] = ()
@@ -324,9 +326,9 @@ class ServerRow(NamedTuple):
 
 
 class ClusterRow(NamedTuple):
-    """One spawned cluster: its name, its topology file and its servers; `kept` if their keys are on disk.
+    """One spawned cluster: its name, topology file and servers. `kept` means that its keys are on disk.
 
-    `logs` is a pattern that a shell expands to the logs of all its servers.
+    `logs` is a shell pattern that matches the logs of all its servers.
     """
 
     name: str

@@ -1,12 +1,12 @@
-"""`roll` on one screen: restart the nodes of a cluster that serves, one after the other.
+"""`roll` on one screen: restart the nodes of a live cluster, one at a time.
 
-    look       the cluster must be Ready, and no other run may be at work
-    save       keys that a restart would delete, because their node does not serve their slots
-    step       a failover, or a restart by the user's command
-    wait       until the server is another process, has loaded its data, and the cluster is Ready again
+    look       the cluster must be Ready, and no other run may be active
+    save       keys that a restart would delete because their node does not serve their slots
+    step       fail over, or restart a node with the user's command
+    wait       until the server is a new process and has loaded its data, and the cluster is Ready again
 
-Then it looks again, and stops at the first doubt. `plan/restart_order` finds the next step. `up` waits for
-Ready, and moves slots away from a primary without a replica.
+Then it looks again, and stops as soon as anything seems wrong. `plan/restart_order` chooses the next step.
+`up` does the waiting for Ready, and moves the slots away from a primary that has no replica.
 """
 
 from __future__ import annotations
@@ -55,23 +55,23 @@ from clusterboot.wording import agree, count, shortened
 
 _PAUSE = 0.1
 _SERVER_STEPS = {
-    # It serves no slots, so no replica copies it.
-    Cause.NOT_LISTENING: f"look at its log, and start it again with its data; {READ_LOG}",
-    # The other nodes log in there with the old password, and a roll needs all of them.
-    Cause.WRONG_LOGIN: "a restart must not change the password: start it again with that of the other nodes",
+    # The node owns no slots, so no replica syncs from it.
+    Cause.NOT_LISTENING: f"check its log, and start it again with its data; {READ_LOG}",
+    # The other nodes log in to this one with the old password, and a roll needs all of them.
+    Cause.WRONG_LOGIN: "start it again with the other nodes' password, which a restart must not change",
 }
 
 
 @dataclass(frozen=True)
 class Request:
-    """What a run of `roll` is asked to do.
+    """The input for a run of `roll`.
 
-    `restart` runs the user's command for a node and returns its exit status; the file descriptors that it
-    gets stay open as long as the command runs, even if this run is killed. Waiting ends after `seconds`
-    without progress. Nodes that have started after `since` are done; `time` returns the present time, both in
-    seconds since the epoch. If `nodes` has names, only these nodes restart. `helper` restores settings if
-    this process is killed while slots move, and `keep` saves values that are removed then. `lock` is set once
-    this run holds the cluster.
+    `restart` runs the user's command for a node and returns its exit status. The file descriptors passed to
+    it stay open as long as the command runs, even if this run is killed. A wait times out after `seconds`
+    without progress. Nodes that started after `since` count as done, and `time` returns the current time;
+    both are in seconds since the epoch. If `nodes` is not empty, only those nodes restart. `helper` restores
+    settings if this process is killed while slots are moving, and `keep` saves any values that a move
+    removes. `lock` is set once this run holds the cluster lock.
     """
 
     topology: Topology
@@ -91,8 +91,8 @@ class Request:
 async def roll(request: Request) -> RollResult:
     """Restart all nodes that are not done yet, and return what was done.
 
-    Raises Refused before the first step unless the cluster is Ready and can spare each node. At the first
-    doubt it raises NodeFailed or OutOfTime, and touches no other node; `outcome` of the error has the steps.
+    Raises Refused before the first step unless the cluster is Ready and can spare each node. If anything
+    seems wrong, raises NodeFailed or OutOfTime (with the steps in `outcome`) before touching another node.
     """
     result = RollResult(request.topology, (), (), (), dry_run=request.dry_run)
     start = now()
@@ -114,7 +114,7 @@ async def roll(request: Request) -> RollResult:
             return result._replace(steps=steps, seconds=now() - start)
         async with hold(request.fleet, views, partial(_warn, request)) as lock:
             request = replace(request, lock=lock)
-            # Another run may have been at work since the first look, and may have been killed.
+            # Another run may have made changes since the first look, and may have been killed.
             result = _after(result, await _ready(request))
             result = await _save_unserved(request, result, await _views_now(request))
             views = await _views_now(request)
@@ -126,7 +126,7 @@ async def roll(request: Request) -> RollResult:
                 result = result._replace(steps=(*result.steps, step))
                 views = await _views_now(request)
             if any(isinstance(step, Restart) and step.emptied for step in result.steps):
-                request.report(Phase("move", "slots to where the topology has them"))
+                request.report(Phase("move", "move slots back to match the topology"))
                 own = restart_order.with_emptied_primary(request.topology, views, None)
                 result = _after(result, await _up(request, own, rebalance=True))
     except (ClusterbootError, asyncio.CancelledError) as ended:
@@ -139,9 +139,9 @@ async def roll(request: Request) -> RollResult:
 
 
 def _after(result: RollResult, up: UpResult) -> RollResult:
-    """Return the result with the nodes and warnings of a run of `up`, and the earlier warnings about keys."""
+    """Return the result with the nodes and warnings from `up`, keeping earlier warnings about keys."""
     lasting = [problem for problem in result.warnings if problem.kind is Kind.KEYS_AT_RISK]
-    warnings = [problem for problem in up.warnings if problem.kind is not Kind.FAILOVER]  # its own
+    warnings = [problem for problem in up.warnings if problem.kind is not Kind.FAILOVER]  # roll caused these
     warnings += [reason._replace(exit=Exit.DONE) for reason in up.verdict.reasons]
     return result._replace(nodes=up.nodes, warnings=tuple(dict.fromkeys((*lasting, *warnings))))
 
@@ -149,10 +149,10 @@ def _after(result: RollResult, up: UpResult) -> RollResult:
 async def _save_unserved(
     request: Request, result: RollResult, views: Views, *, dry_run: bool = False
 ) -> RollResult:
-    """Move keys from nodes that do not serve their slots to the owners of these, or keep them in a file.
+    """Move keys that are on a node that does not serve their slots to the slots' owners, or to a file.
 
-    Newer servers delete such keys when they start. No served slot moves. Raises NodeFailed if a node does not
-    say whether it has any, and Refused if some could not be saved.
+    Newer servers delete such keys at startup. No served slot moves. Raises NodeFailed if a node does not
+    report whether it has such keys, and Refused if some of them could not be saved.
     """
     if not await unserved(request.fleet, views.values()):
         return result
@@ -169,21 +169,21 @@ async def _save_unserved(
 def _can_roll(verdict: Verdict) -> bool:
     """Return whether the cluster is Ready, apart from nodes whose memory is full.
 
-    Restarting them makes nothing worse, and may be how they get more memory.
+    Restarting such nodes does no harm, and may be how they get more memory.
     """
     return verdict.ready or {reason.kind for reason in verdict.reasons} == {Kind.MEMORY_FULL}
 
 
 async def _refuse(request: Request, steps: Sequence[Restart | Failover], views: Views) -> None:
-    """Raise what forbids `steps`; changes nothing."""
-    # INFO counts good replicas only if some are needed. If CONFIG is refused, it is not known how many.
+    """Raise an error if anything forbids `steps`. Changes nothing."""
+    # INFO counts good replicas only if some are required. If CONFIG is denied, that minimum is unknown.
     needed = {
         name: number(view.config.get("min-replicas-to-write", view.info.get("min_slaves_good_slaves", "")))
         for name, view in views.items()
     }
     problems = list(restart_order.restart_refusals(steps, views, needed, request.topology.nodes))
     failovers = ((step.node, ("CLUSTER", "FAILOVER")) for step in steps if isinstance(step, Failover))
-    # INFO tells one process from the next.
+    # INFO is needed to tell a restarted process from the old one.
     problems += await missing_permissions(request.fleet, failovers, ((name, ("INFO",)) for name in views))
     if problems:
         raise from_problems(problems)
@@ -195,31 +195,31 @@ async def _refuse(request: Request, steps: Sequence[Restart | Failover], views: 
 async def _do(
     request: Request, step: Restart | Failover, views: Views, finished: Collection[str]
 ) -> UpResult | None:
-    """Take one step; after a restart, returns the state of the cluster."""
+    """Perform one step. Returns the cluster's state after a restart, and None after a failover."""
     if isinstance(step, Failover):
         actor = Actor(request.fleet, lambda event: None)
         await fail_over(request.fleet, actor, step, views, lambda why: request.report(Note(why)))
         return None
     topology = request.topology
     if step.emptied:
-        # Also after the restart: if the file has fewer primaries, it would make the empty node a replica.
+        # Keep using this after the restart: a file with fewer primaries would make the empty node a replica.
         topology = restart_order.with_emptied_primary(topology, views, step.node)
         await _up(request, topology, rebalance=True)
     await _restart(request, step.node, views, finished)
     up = await _up(request, topology)
     if others := restarted_since(views, await _views_now(request)).keys() - {step.node}:
-        message = f"{shortened(sorted(others))} {agree('was', others)} restarted with {step.node}."
-        hint = "let the command restart one server only: name its {port} too"
+        message = f"{shortened(sorted(others))} {agree('was', others)} restarted along with {step.node}."
+        hint = "make the command restart only one server by including {port} in it"
         raise NodeFailed.of("restarted-too", message, node=step.node, hint=hint)
     return up
 
 
 async def _ready(request: Request) -> UpResult:
-    """Wait until the cluster is Ready: a killed run may have left it otherwise. Refused if `up` has work."""
+    """Wait until the cluster is Ready, which it may not be after a killed run. Refuses if `up` has work."""
     preview = await _up(request, request.topology, dry_run=True)
     moving = any(problem.kind is Kind.FOR_REBALANCE for problem in preview.warnings)
     if preview.plan.steps or moving:
-        message = "the cluster is not what the topology says: no node is restarted before it is."
+        message = "the cluster does not match the topology, so no node will be restarted until it does."
         hint = f"run '{REBALANCE if moving else UP}' first"
         raise Refused.of("not-as-written", message, hint=hint)
     if request.dry_run:
@@ -235,7 +235,7 @@ async def _ready(request: Request) -> UpResult:
 async def _up(
     request: Request, topology: Topology, *, rebalance: bool = False, dry_run: bool = False
 ) -> UpResult:
-    """Run `up`: it waits for nodes that are away, until the cluster is Ready."""
+    """Run `up`, which waits for unreachable nodes until the cluster is Ready."""
 
     def report(event: Event) -> None:
         warned = isinstance(event, Warned) and event.problem.kind is Kind.KEYS_AT_RISK
@@ -267,20 +267,20 @@ def _warn(request: Request, problems: Iterable[Problem]) -> None:
 
 
 async def _restart(request: Request, name: str, views: Views, finished: Iterable[str]) -> None:
-    """Restart a node, and wait until it is back with the same id and the version of the `finished` nodes."""
+    """Restart a node, and wait until it is back with its old ID and the `finished` nodes' version."""
     before = views[name]
     if request.lock is not None:
         await request.lock.keep()
     if (await look_at(request.fleet, [name])).all[name].me.slots:
-        message = f"{name} serves slots again, after a failover: it is not restarted."
+        message = f"{name} was not restarted because it owns slots again after a failover."
         raise Refused.of("serves-again", message, node=name, hint="find out why its primary failed")
     [node] = (node for node in request.topology.nodes if node.name == name)
-    # The command continues if this run is killed: with these descriptors, no other run gives the node slots.
+    # The command outlives a killed run. These descriptors keep other runs from giving the node slots.
     if status := await request.restart(node, request.lock.descriptors() if request.lock is not None else ()):
-        # The command of a service manager fails if the server exits at its start.
+        # A service manager's command fails if the server exits at startup.
         away = await _why_away(request.fleet, before)
-        message = f"the command for {name} ended with exit status {status}."
-        problem = node_problem("restart-failed", message, name, hint="look at what it has printed")
+        message = f"the command for {name} failed with exit status {status}."
+        problem = node_problem("restart-failed", message, name, hint="check the command's output")
         raise NodeFailed(problem.with_remarks(_needed_to_start(before, away[0]) if away else ""))
     await _until_back(request, before)
     after = (await look_at(request.fleet, [name])).all[name]
@@ -289,26 +289,26 @@ async def _restart(request: Request, name: str, views: Views, finished: Iterable
 
 
 def _doubts(before: View, after: View, finished: Iterable[View]) -> Iterator[Problem]:
-    """Yield why no other node may be restarted after this one, which is back."""
+    """Yield the reasons not to restart any more nodes, now that this one is back."""
     name = before.name
     if after.id != before.id:
-        message = f"{name} has come back as another node, with a new id: it has lost its cluster-config-file."
-        hint = f"write 'retire: [\"{before.id}\"]' into the topology and run '{REBALANCE}'; "
-        hint += "see that the data folder of each node survives a restart"
+        message = f"{name} lost its cluster-config-file and came back as a new node with a new ID."
+        hint = f"add 'retire: [\"{before.id}\"]' to the topology and run '{REBALANCE}'; "
+        hint += "make sure that every node's data directory survives a restart"
         yield node_problem("restarted-empty", message, name, hint=hint)
     if after.me.slots:
-        message = f"{name} has served slots while it restarted: keys that it had not saved are lost."
-        hint = "find out who moves slots or starts failovers beside this run, before you go on"
+        message = f"{name} owned slots while it restarted, so any keys that it had not saved are lost."
+        hint = "before you continue, find out what else is moving slots or starting failovers"
         yield node_problem("restarted-serving", message, name, hint=hint)
     versions = {(view.kind, view.version) for view in finished}
     if versions and (after.kind, after.version) not in versions:
-        message = f"{name} has restarted with {after.kind} {after.version}, unlike the nodes before it."
-        hint = "install the same version there, then go on"
+        message = f"{name} restarted with {after.kind} {after.version}, unlike the nodes restarted before it."
+        hint = "install the same version on this node before you continue"
         yield node_problem("restarted-other-version", message, name, hint=hint)
 
 
 async def _until_back(request: Request, before: View) -> None:
-    """Wait until a server is another process and has loaded its data, as long as that makes progress."""
+    """Wait until a server is a new process and has loaded its data, for as long as it makes progress."""
     deadline, reported = Deadline(request.seconds, bounded=False), set()
     while (away := await _why_away(request.fleet, before)) is not None:
         problem, loaded = away
@@ -318,7 +318,7 @@ async def _until_back(request: Request, before: View) -> None:
         if waits_for not in reported:
             reported.add(waits_for)
             request.report(Note(f"waiting until {before.name} {waits_for}"))
-        # Another problem than before is progress; a server that dies again and again makes none.
+        # A new kind of problem counts as progress, but a server that keeps crashing does not.
         deadline.progress(loaded, of=problem.code)
         if deadline.over or not (problem.kind is Kind.SAME_PROCESS or problem.cause in Cause.MAY_PASS):
             raise NodeFailed(problem)
@@ -326,7 +326,7 @@ async def _until_back(request: Request, before: View) -> None:
 
 
 async def _why_away(fleet: Asker, before: View) -> tuple[Problem, int] | None:
-    """Return why a server is not back, and how many bytes it has loaded; None when it is."""
+    """Return why a server is not back yet and how many bytes it has loaded, or None once it is back."""
     name = before.name
     try:
         server, data = await fleet.ask(name, ("INFO", "server"), PERSISTENCE)
@@ -338,7 +338,7 @@ async def _why_away(fleet: Asker, before: View) -> tuple[Problem, int] | None:
     fields = parse_fields(text(server)) | parse_fields(text(data))
     if fields.get("run_id", before.run_id) == before.run_id:
         message = f"{name} has not restarted: it is still the same process."
-        hint = "look at what the command has printed"
+        hint = "check the command's output"
         return node_problem("not-restarted", message, name, hint=hint, kind=Kind.SAME_PROCESS), 0
     if fields.get("loading") == "1":
         return loading(name), number(fields.get("loading_loaded_bytes", ""))
@@ -346,6 +346,6 @@ async def _why_away(fleet: Asker, before: View) -> tuple[Problem, int] | None:
 
 
 def _needed_to_start(before: View, away: Problem) -> str:
-    """Return the setting that a newer version needs, if the server seems not to have started."""
-    # A proxy, or a name that disappears with the server, gives any of these causes.
+    """Return the setting that a newer version needs, if the server seems to have failed to start."""
+    # A proxy, or a hostname that disappears with the server, can produce any of these causes.
     return after_upgrade(before) if away.cause in Cause.UNREACHED else ""

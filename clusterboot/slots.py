@@ -19,7 +19,7 @@ _RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class Slots:
-    """A set of hash slots, kept as sorted, disjoint, inclusive ranges that do not touch."""
+    """A set of hash slots, stored as sorted, inclusive ranges that neither overlap nor touch."""
 
     ranges: tuple[tuple[int, int], ...] = ()
 
@@ -36,15 +36,15 @@ class Slots:
 
     @classmethod
     def from_numbers(cls, numbers: Iterable[int]) -> Slots:
-        """Return the set of these single slots."""
+        """Return the set of these slot numbers."""
         return cls.of((number, number) for number in numbers)
 
     @classmethod
     def parse(cls, text: str) -> Slots:
-        """Return the set for a text as in "0-100,200"; the empty text is the empty set.
+        """Parse text such as "0-100,200". Empty text gives the empty set.
 
-        Raises ValueError with a sentence for the user when a part is not a range of slots, runs backwards, or
-        goes past 16383, or when a slot is named twice.
+        Raises ValueError with a message for the user if a part is not a slot range, is reversed or goes past
+        16383, or if a slot is listed twice.
         """
         ranges: list[tuple[int, int]] = []
         for part in filter(None, (piece.strip() for piece in text.split(","))):
@@ -54,13 +54,13 @@ class Slots:
             low = int(match[1])
             high = int(match[2] or match[1])
             if high >= COUNT:
-                raise ValueError(f"slot {high} does not exist; slots go from 0 to {COUNT - 1}")
+                raise ValueError(f"slot {high} does not exist; slots range from 0 to {COUNT - 1}")
             if low > high:
-                raise ValueError(f"the range {part} runs backwards")
+                raise ValueError(f"the range {part} is reversed")
             ranges.append((low, high))
         slots = cls.of(ranges)
         if len(slots) != sum(high - low + 1 for low, high in ranges):
-            raise ValueError(f"{text!r} names a slot twice")
+            raise ValueError(f"{text!r} lists a slot twice")
         return slots
 
     def __len__(self) -> int:
@@ -82,14 +82,14 @@ class Slots:
 
     @property
     def short(self) -> str:
-        """The ranges for people: where there are many, the first ones and how many slots there are."""
+        """The ranges for display. If there are many, only the first few are shown, with the slot count."""
         if len(self.ranges) <= _MAX_RANGES:
             return str(self)
         return f"{Slots(self.ranges[: _MAX_RANGES - 1])},… ({len(self)} in {len(self.ranges)} ranges)"
 
     @property
     def named(self) -> str:
-        """The same with their noun, for a sentence: "slot 5", "slots 0-4,7"."""
+        """`short` with its noun, for use in a sentence: "slot 5", "slots 0-4,7"."""
         return f"slot{'' if len(self) == 1 else 's'} {self.short}"
 
     def __or__(self, other: Slots) -> Slots:
@@ -99,7 +99,7 @@ class Slots:
         shared: list[tuple[int, int]] = []
         reached = -1
         for low, high in sorted((*self.ranges, *other.ranges)):
-            if low <= reached:  # ranges of one set never overlap, so these are of both sets
+            if low <= reached:  # ranges within one set never overlap, so these slots are in both sets
                 shared.append((low, min(high, reached)))
             reached = max(reached, high)
         return Slots(tuple(shared))
@@ -117,7 +117,7 @@ class Slots:
         """Return the lowest `count` slots of this set, and the rest."""
         count = max(0, count)
         for index, (low, high) in enumerate(self.ranges):
-            if count <= high - low:  # the cut is in this range, or in front of it
+            if count <= high - low:  # the cut is in this range, or just before it
                 part = ((low, low + count - 1),) if count else ()
                 rest = ((low + count, high), *self.ranges[index + 1 :])
                 return Slots(self.ranges[:index] + part), Slots(rest)
@@ -135,14 +135,14 @@ def union(sets: Iterable[Slots]) -> Slots:
 
 
 def split(slots: Slots, weights: Sequence[float]) -> list[Slots]:
-    """Split `slots` in order into one part per weight, as near to the weights as whole slots allow.
+    """Split `slots` in order into one part per weight, matching the weights as closely as whole slots allow.
 
-    Cuts are at the rounded cumulative share: with equal weights parts differ by at most one. Weights must not
-    be negative and at least one must be positive.
+    Each cut is at the rounded cumulative share, so parts of equal weight differ by at most one slot. Weights
+    must not be negative, and at least one must be positive.
     """
     size = len(slots)
     shares = list(accumulate(weights))
-    # Not divided by sum(), which rounds differently from Python 3.12 on.
+    # Do not divide by sum(), which rounds differently since Python 3.12.
     cuts = [round(size * share / shares[-1]) for share in shares]
     parts: list[Slots] = []
     for before, cut in pairwise((0, *cuts)):
@@ -152,7 +152,7 @@ def split(slots: Slots, weights: Sequence[float]) -> list[Slots]:
 
 
 def divide(wants: Mapping[str, Slots | float]) -> dict[str, Slots]:
-    """Return the slots of each name: those that it wants, or a share of all others by its weight."""
+    """Return the slots for each name: either its explicit slots, or a weighted share of the rest."""
     explicit = {name: want for name, want in wants.items() if isinstance(want, Slots)}
     weights = {name: want for name, want in wants.items() if not isinstance(want, Slots)}
     shares = split(union(explicit.values()).complement(), [*weights.values()])
@@ -165,14 +165,14 @@ def slot_of(key: str) -> int:
 
 
 def slots_of(keys: Sequence[bytes]) -> list[int]:
-    """Return the slot of each key; twice as fast if none has a hash tag."""
+    """Return the slot of each key. This is twice as fast if no key has a hash tag."""
     if b"{" in b"".join(keys):
         return [*map(slot_of_bytes, keys)]
     return [crc_hqx(key, 0) % COUNT for key in keys]
 
 
 def slot_of_bytes(data: bytes) -> int:
-    """Return the slot of a key: of the part between the first { and the next }, unless that is empty."""
+    """Return a key's slot. Only the part between the first { and the next } is hashed, unless it is empty."""
     start = data.find(b"{")
     if start >= 0 and (end := data.find(b"}", start + 1)) > start + 1:
         data = data[start + 1 : end]

@@ -1,4 +1,4 @@
-"""Numbers and names in sentences, and JSON that CI runners do not take for commands. Pure."""
+"""Formats numbers and names for sentences, and keeps CI runners from reading JSON as commands. Pure."""
 
 from __future__ import annotations
 
@@ -31,30 +31,30 @@ def megabytes(size: float) -> str:
 
 
 def beginning(text: str, length: int) -> str:
-    """Return `text`; if it is too long, its first `length` characters and how many more there are."""
+    """Return `text` cut to `length` characters, with a note on how many were left out, if any."""
     more = len(text) - length
     return f"{text[:length]}… ({more:,} more characters)" if more > 0 else text
 
 
 def defused(json: str) -> str:
-    """Return the same JSON without "##[" and "##name[", which CI runners obey anywhere in a line."""
+    """Return equivalent JSON without "##[" and "##name[", which CI runners obey anywhere in a line."""
     return re.sub(r"(##\w*)\[", r"\1\\u005b", json)
 
 
 def join_words(words: Sequence[str]) -> str:
-    """Return all `words` as "a, b and c": for commands, which must name every node."""
+    """Return all `words` as "a, b and c". Use this for commands, which must name every node."""
     return " and ".join(filter(None, (", ".join(words[:-1]), *words[-1:])))
 
 
 def shortened(words: Sequence[str]) -> str:
-    """Return `words` as "a, b and c", or the first ones and "7 more" where there are many."""
+    """Return `words` as "a, b and c" or, if there are many, the first few followed by "and 7 more"."""
     if len(words) > MAX_NAMES_SHOWN:
         return f"{', '.join(words[:MAX_NAMES_SHOWN])} and {len(words) - MAX_NAMES_SHOWN} more"
     return join_words(words)
 
 
 def agree(words: str, subjects: Sized) -> str:
-    """Return `words` (singular verbs, "it" and "its") in the form for `subjects`: "it has" or "they have"."""
+    """Make `words` (singular verbs, "it" and "its") agree with `subjects`: "it has" or "they have"."""
     if len(subjects) == 1:
         return words
     return " ".join(_PLURALS.get(word, word.removesuffix("s")) for word in words.split())
@@ -66,5 +66,5 @@ def clause(subjects: Sequence[str], verb: str) -> str:
 
 
 def it_or_them(objects: Sized) -> str:
-    """Return the pronoun for `objects` where something is done to them: "stop it", "stop them"."""
+    """Return the object pronoun for `objects`, as in "stop it" or "stop them"."""
     return "it" if len(objects) == 1 else "them"
