@@ -1,1 +1,1 @@
-"""Is the cluster Ready, and if not, why? The verdict, and one sentence for each cause. Pure."""
+"""Decides whether the cluster is Ready and, if it is not, reports one problem for each cause. Pure."""

@@ -1,9 +1,10 @@
-"""Missing connections on the cluster bus, by what both sides say. Pure.
+"""Finds missing links (gaps) on the cluster bus by comparing what both ends report. Pure.
 
-A node that MEETs another, or hears of it by gossip, connects to its bus port and lists it as `handshake`
-until it answers. So a lasting handshake, a link that is down, `fail?` and `fail` all mean that this node
-cannot reach that bus port. Where only the way back is blocked, the sender lists its peer and the peer does
-not list the sender (cluster_legacy.c, clusterProcessPacket and clusterNodeCronHandleReconnect).
+When a node MEETs a peer or learns of it through gossip, it connects to the peer's bus port and lists the peer
+as `handshake` until the peer answers. So a persistent handshake, a link that is down, `fail?` and `fail` all
+mean that the node cannot reach that bus port. If only the return path is blocked, the sender lists the peer
+but the peer does not list the sender (cluster_legacy.c, clusterProcessPacket and
+clusterNodeCronHandleReconnect).
 """
 
 from __future__ import annotations
@@ -26,21 +27,21 @@ GapKind = Literal["handshake", "noaddr", "fail", "fail?", "down", "one-sided", "
 Outcome = Literal["open", "refused", "silent", "unreachable"]
 
 Handshakes = Mapping[str, set[Endpoint]]
-"""Client addresses with which nodes had a handshake, by node."""
+"""For each node, the client addresses that it has had a handshake with."""
 
-# The cause of missing links. Gossip about nodes, roles and slots uses the same links.
+# A cause of missing links. It also explains stale roles and slots, because gossip uses the same links.
 bus_problem = partial(
     not_ready,
     replaces=frozenset({"state-fail", "not-seen", "roles-disagree"}),
     lasting=Lasting.NETWORK,
 )
-# Gaps kept for one node: with more missing peers, the node itself is cut off.
+# Maximum gaps kept per node. A node that cannot reach even more peers is itself cut off.
 _MAX_GAPS = 50
 _ONE = ord("1")
 
 
 class Gap(NamedTuple):
-    """`node` cannot reach the bus port of `peer`, at the address and port `at`; `kind` is how that shows."""
+    """`node` cannot reach the bus port of `peer` at the endpoint `at`. `kind` is the symptom."""
 
     node: str
     peer: str
@@ -50,20 +51,26 @@ class Gap(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """What was asked beyond the views; without what could not be found out in time.
+    """The results of queries beyond the views. Anything that could not be found out in time is omitted.
 
-    `ports`: the outcome of a connection from here to a bus port. `links`: by node and address, whether its
-    connection there stands (CLUSTER LINKS, since Redis 7). `closed`: pairs of which the first sees the second
-    by now, so that their gap was transient. `tls`: whether a node's bus speaks TLS. `replication`: INFO
-    replication of out-of-sync replicas and of their primaries. `masteruser`: the user as which such a replica
-    logs in. Of these primaries, `denied`: the error with which they refuse replicas now; `sync_delay`:
-    repl-diskless-sync-delay in seconds; `syncs`: full syncs asked of them meanwhile; `unsaved`: those that
-    could not save their data, and whether they try again now. `forgot`: nodes that have carried out a CLUSTER
-    FORGET (since Redis 7); `met`: the same for CLUSTER MEET.
-    `buffers`: two readings of each of these primaries. `rejecting`: those that reject connections now.
-    `dropped`: pairs of which the first listed the second by id and no longer does.
-    `handshakes`: the client addresses with which a node had a handshake, also earlier in this run.
-    `rerun` ends hints: how the user continues once the cause is corrected.
+    `rerun`: the last part of a hint, which tells the user how to continue after fixing the cause.
+    `ports`: the outcome of connecting from this machine to each bus port.
+    `links`: for each node and address, whether the link is established (CLUSTER LINKS, since Redis 7).
+    `closed`: (node, peer) pairs whose gap was temporary, because the node has seen the peer since.
+    `tls`: whether each node uses TLS on the bus.
+    `replication`: INFO replication of out-of-sync replicas and their primaries.
+    `masteruser`: the user that each of those replicas logs in as.
+    `met`, `forgot`: nodes that have run CLUSTER MEET or CLUSTER FORGET (known since Redis 7).
+    `dropped`: (node, peer) pairs where the node listed the peer by ID and no longer does.
+    `handshakes`: the client addresses that each node has had a handshake with at any time in this run.
+
+    These fields describe the primaries of out-of-sync replicas:
+    `denied`: the error with which each primary is currently rejecting replicas.
+    `sync_delay`: its repl-diskless-sync-delay, in seconds.
+    `syncs`: how many full syncs were requested from it while the evidence was collected.
+    `unsaved`: the primaries that could not save their data, and whether each is retrying now.
+    `buffers`: two readings from each primary.
+    `rejecting`: the primaries that are currently rejecting connections.
     """
 
     rerun: str = "then run the same command again"
@@ -86,19 +93,19 @@ class Evidence:
 
 
 class BusView:
-    """What all views together say about the bus: which nodes see and list which others, and every gap.
+    """The state of the bus according to all views: which nodes see and list which peers, and every gap.
 
-    `capped`: some node misses so many peers that gaps are left out.
+    `capped` is set if gaps were omitted because some node has too many of them.
     """
 
     def __init__(self, topology: Topology, views: Views, met: Iterable[tuple[str, str]] = ()) -> None:
-        """Take the views; `met` are the pairs for which a MEET was accepted, (sender, receiver)."""
+        """Take the views and `met`, the (sender, receiver) pairs for which a MEET was accepted."""
         self.nodes = {node.name: node for node in topology.nodes}
         self.views = views
         self.met = frozenset(met)
         self.names = [name for name in self.nodes if name in views]
         self._bit = {name: 1 << index for index, name in enumerate(self.names)}
-        # One bit per node, as in steps.groups.
+        # One bit per node, as in `steps.connected_groups`.
         self._sees = dict.fromkeys(self.names, 0)
         self._lists = dict.fromkeys(self.names, 0)
         self._seen = 0
@@ -119,7 +126,7 @@ class BusView:
         return bool(self._seen & self._bit[node])
 
     def unlisted(self) -> list[tuple[str, str]]:
-        """Return pairs of which the first does not list the second, which sees the first; not all if many."""
+        """Return (node, peer) pairs where the peer sees the node but is not listed by it, up to a limit."""
         pairs: list[tuple[str, str]] = []
         all_nodes = (1 << len(self.names)) - 1
         for name in self.names:
@@ -133,18 +140,18 @@ class BusView:
         return pairs
 
     def groups(self) -> list[list[str]]:
-        """Return the groups of nodes that see each other, in the order of the topology."""
+        """Return the groups of nodes that see each other, in topology order."""
         sees = list(self._sees.values())
         return [list(names_in(mask, self.names)) for mask in mutual_groups(sees, sees)]
 
     def endpoint(self, name: str) -> Endpoint:
-        """Return the address and bus port at which others should reach a node."""
+        """Return the address and bus port at which a node's peers should reach it."""
         host, port, bus_port = meeting_point(self.nodes[name], self.views[name])
         return Endpoint(host, bus_port or port + BUS_OFFSET)
 
     @cached_property
     def at(self) -> Mapping[Endpoint, list[str]]:
-        """The nodes by the client address at which others should reach them."""
+        """The nodes, grouped by the client address at which their peers should reach them."""
         return grouped(
             (self.endpoint(name)._replace(port=self.views[name].me.port), name) for name in self.names
         )
@@ -154,7 +161,7 @@ class BusView:
         for name in self.names:
             for address in listed_addresses(self.nodes[name], self.views[name]):
                 by_address.setdefault(address, name)
-        # Equal lines share one `Peer`: most of N² lines need one look-up; a mask is made of a row at once.
+        # Equal lines share one `Peer`, so most of the N² lines need one lookup. Each row becomes one mask.
         place = {name: len(self.names) - 1 - index for index, name in enumerate(self.names)}
         seen_lines: dict[int, int] = {}
         for name in self.names:
@@ -185,7 +192,7 @@ class BusView:
             self._add_handshakes(name, other_lines, by_address)
 
     def _add_handshakes(self, name: str, lines: Iterable[Peer], by_address: Mapping[Endpoint, str]) -> None:
-        """Add the handshakes with addresses of nodes that `name` does not list under their id yet."""
+        """Add a gap for each handshake with the address of a node that `name` does not list by ID yet."""
         for line in lines:
             peer = by_address.get(Endpoint(line.ip, line.port), name)
             new = line.handshake and line.id not in self.views.names and peer != name
@@ -196,7 +203,7 @@ class BusView:
         tried = {gap.node for gap in self.gaps.values()}
         active = sum(self._bit[name] for name, mask in self._sees.items() if mask)
         for name in self.names:
-            # A node that sees others learns the rest by gossip; one that does not reach a peer takes none.
+            # A node that sees any peer learns the rest by gossip. One that cannot reach a peer accepts none.
             if self._sees[name] or name in tried:
                 continue
             for other in names_in(active & ~self._lists[name] & ~self._bit[name], self.names):
@@ -207,7 +214,7 @@ class BusView:
         return self.dialled(name, line) if line.ip else self.endpoint(other)
 
     def dialled(self, name: str, line: Peer) -> Endpoint:
-        """Return where `name` looks for the node of `line`, which may have an address for clients instead."""
+        """Return the bus endpoint that `name` dials for `line`, which may show a client address instead."""
         other = self.views.names.get(line.id)
         if other in self.nodes and self.views[other].shows_client_address(self.views[name].ip):
             return self.endpoint(other)
@@ -223,5 +230,5 @@ def _kind(line: Peer) -> GapKind:
 
 
 def by_peer(gaps: Iterable[Gap]) -> Mapping[str, list[Gap]]:
-    """Return the gaps by the node that cannot be reached."""
+    """Group the gaps by the node that cannot be reached."""
     return grouped((gap.peer, gap) for gap in gaps)

@@ -1,7 +1,7 @@
-"""TLS on the cluster bus that is switched on for some nodes only, or while they run. Pure.
+"""Problems caused by enabling TLS on the cluster bus on only some nodes, or without a restart. Pure.
 
-A server opens its bus port once, when it starts (clusterInit). Unless that port is configured, the server
-derives the port that it announces from the current value of tls-cluster (deriveAnnouncedPorts).
+A server opens its bus port once, at startup (clusterInit). Unless that port is configured explicitly, the
+server derives the port that it announces from the current value of tls-cluster (deriveAnnouncedPorts).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def _derives_port(view: View) -> bool:
 
 
 def _bus_ends(view: View) -> tuple[Endpoint, Endpoint] | None:
-    """Return the bus address that a node announces, and the one for the other value of tls-cluster."""
+    """Return the bus address that a node announces, and the address it would use with tls-cluster flipped."""
     tls = bus_has_tls(view)
     announced, other = default_bus_port(view, tls=tls), default_bus_port(view, tls=not tls)
     if not (_derives_port(view) and announced and other):
@@ -34,7 +34,7 @@ def _bus_ends(view: View) -> tuple[Endpoint, Endpoint] | None:
 
 
 def possible_bus_ends(bus: BusView) -> Iterator[Endpoint]:
-    """Yield both addresses at which the bus may listen, for the nodes that other nodes miss."""
+    """Yield both addresses at which the bus may be listening, for each node that a peer cannot reach."""
     for name in dict.fromkeys(gap.peer for gap in bus.gaps.values()):
         yield from _bus_ends(bus.views[name]) or ()
 
@@ -48,7 +48,7 @@ def old_ports(bus: BusView, evidence: Evidence) -> dict[str, int]:
             continue
         at_announced, at_other = map(evidence.ports.get, ends)
         other = ends[1].port
-        # Its own line in CLUSTER NODES keeps the old port until another CONFIG SET updates that line.
+        # The node's own line in CLUSTER NODES keeps the old port until another CONFIG SET updates it.
         listed = view.me.bus_port == other and at_announced != "open"
         if listed or (at_announced, at_other) == ("refused", "open"):
             ports[name] = other
@@ -56,21 +56,21 @@ def old_ports(bus: BusView, evidence: Evidence) -> dict[str, int]:
 
 
 def still_on_old_port(bus: BusView, ports: Mapping[str, int], evidence: Evidence) -> Problem:
-    """Nodes that listen on these bus `ports`, and announce others."""
+    """Return the problem for nodes that listen on these bus `ports` but announce different ones."""
     names = [*ports]
     views = [bus.views[name] for name in names]
     announced = dict.fromkeys(str(default_bus_port(view, tls=bus_has_tls(view))) for view in views)
     old = dict.fromkeys(map(str, ports.values()))
     message = (
-        f"{shortened(names)} still {agree('listens on its', names)} old bus port ({shortened([*old])}), not "
-        f"on the one that {agree('it announces', names)} ({shortened([*announced])}): tls-cluster was "
+        f"{shortened(names)} still {agree('listens on its', names)} old bus port ({shortened([*old])}) but "
+        f"{agree('announces', names)} a new one ({shortened([*announced])}), because tls-cluster was "
         "changed without a restart."
     )
     hint = (
-        f"announce the old port with the lines below; {evidence.rerun}. Keep {BUS_PORT} out of the "
-        "configuration files, because a restart moves the bus to the new port. To restart instead, first "
-        "write the TLS settings into these files, and stop each server with 'SHUTDOWN SAVE': otherwise it "
-        "loses settings made with CONFIG SET, and unsaved keys"
+        f"announce the old port with the commands below; {evidence.rerun}. Keep {BUS_PORT} out of the "
+        "config files, because a restart moves the bus to the new port. If you prefer to restart, first add "
+        "the TLS settings to the config files and stop each server with 'SHUTDOWN SAVE', or it will lose "
+        "unsaved keys and any settings made with CONFIG SET"
     )
     commands = configure({name: {BUS_PORT: port} for name, port in ports.items()})
     return bus_problem(
@@ -79,26 +79,26 @@ def still_on_old_port(bus: BusView, ports: Mapping[str, int], evidence: Evidence
 
 
 def tls_differs(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
-    """Nodes of which some speak TLS on the bus and some do not."""
+    """Return the problem for a bus on which some nodes use TLS and some do not."""
     names = list(dict.fromkeys(name for gap in gaps for name in (gap.node, gap.peer)))
     with_tls = [name for name in names if evidence.tls[name]]
     without = [name for name in names if not evidence.tls[name]]
     message = (
-        f"{clause(with_tls, 'speaks')} TLS on the cluster bus and {clause(without, 'does')} not, so their "
-        "handshake never completes (CONFIG GET tls-cluster of both)."
+        f"{clause(with_tls, 'uses')} TLS on the cluster bus but {clause(without, 'does')} not, so their "
+        "handshake never completes (CONFIG GET tls-cluster on both)."
     )
     remedy = _switch_together(bus, evidence)
     return bus_problem("bus-tls-differs", message, with_tls[0], without[0], **remedy, lasting=Lasting.SETTING)
 
 
 def _switch_together(bus: BusView, evidence: Evidence) -> Remedy:
-    """Return how all nodes get TLS on the bus while they run."""
+    """Return the remedy that enables TLS on the bus on all nodes, without a restart."""
     views = {name: bus.views[name] for name in bus.names}
     with_tls = [name for name, view in views.items() if evidence.tls.get(name, bus_has_tls(view))]
     without = {name: view for name, view in views.items() if name not in with_tls}
     ports = {name: view.me.bus_port for name, view in without.items() if _derives_port(view)}
     ports |= old_ports(bus, evidence)
-    # Newer servers would keep dialling the plain port of their primary, so they get this at their restart.
+    # Newer servers would keep dialing their primary's plaintext port, so they get this setting on restart.
     replication = [
         name
         for name, view in views.items()
@@ -113,12 +113,12 @@ def _switch_together(bus: BusView, evidence: Evidence) -> Remedy:
     if unprepared := [name for name, view in views.items() if not default_bus_port(view, tls=True)]:
         unless = (
             f"set tls-cert-file, tls-key-file, tls-ca-cert-file and tls-port on {join_words(unprepared)}, "
-            f"with CONFIG SET and in {agree('its', unprepared)} configuration"
+            f"both with CONFIG SET and in {agree('its', unprepared)} config file"
         )
     hint = (
-        "the bus cannot change to TLS one restart at a time: first switch all running nodes with the lines "
-        "below, then write 'tls-cluster yes' and 'tls-replication yes' into all configuration files (but not "
-        f"{BUS_PORT}: a restart moves the bus to tls-port + 10000); {evidence.rerun}. If you do not want TLS "
-        f"on the bus, set 'tls-cluster no' on {join_words(with_tls)} instead"
+        "first switch all running nodes with the commands below, because the bus cannot move to TLS one "
+        "restart at a time. Next, add 'tls-cluster yes' and 'tls-replication yes' to all config files (but "
+        f"not {BUS_PORT}, since a restart moves the bus to tls-port + 10000); {evidence.rerun}. If you do "
+        f"not want TLS on the bus, set 'tls-cluster no' on {join_words(with_tls)} instead"
     )
     return {"unless": unless, "hint": hint, "commands": commands}

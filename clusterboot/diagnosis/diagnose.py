@@ -1,7 +1,7 @@
-"""Why a cluster is not Ready: from the views of both sides and the evidence to a few sentences. Pure.
+"""Explains in a few problems why a cluster is not Ready, using the views and further evidence. Pure.
 
-Many symptoms of one cause become one problem: every other node misses a node that none reaches. What no cause
-explains is shown as the rules of `reasons` say it.
+Symptoms with a common cause become one problem. For example, an unreachable node is reported once, although
+every other node fails to see it. Symptoms without a known cause are reported by the rules in `reasons`.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from clusterboot.wording import shortened
 
 
 def diagnose(bus: BusView, findings: Findings, evidence: Evidence) -> tuple[Problem, ...]:
-    """Return every reason why the cluster is not Ready: causes first, without what follows from them."""
+    """Return every reason why the cluster is not Ready, causes first, omitting their consequences."""
     refused = wrong_address.refused(bus, evidence)
     alone = wrong_address.forgetful(bus)
-    # Others that were told to forget a node may just be between two drops of it.
+    # Other nodes that ran CLUSTER FORGET may list the banned node right now, only to drop it again.
     banning = {name for name in evidence.forgot if evidence.ports.get(bus.endpoint(name), "open") == "open"}
     nodes = {problem.node for problem in findings.causes if problem.node}.union(*alone.values())
     pairs = {frozenset((node, peer)) for peer, names in refused.items() for node in banning.union(names)}
@@ -37,7 +37,7 @@ def diagnose(bus: BusView, findings: Findings, evidence: Evidence) -> tuple[Prob
     ]
     if not causes and evidence.closed.isdisjoint(bus.gaps):
         causes = _apart(bus)
-    # A node that is dropped again and again never ends its first sync.
+    # A node that keeps being dropped never finishes its first sync.
     behind = unsynced(findings, evidence, bus.nodes.values())
     replicas = (problem for problem in behind if problem.node not in refused)
     causes += [*replicas, *old_owners(findings)]
@@ -45,13 +45,13 @@ def diagnose(bus: BusView, findings: Findings, evidence: Evidence) -> tuple[Prob
 
 
 def _apart(bus: BusView) -> list[Problem]:
-    """Groups between which no connection was ever tried: no node has met one of another group."""
+    """Report groups that never tried to connect, because no node has met a node of another group."""
     groups = bus.groups()
     if len(groups) < 2:
         return []
     parts = [shortened(group) for group in groups[:MAX_ALIKE]]
     more = f" | and {len(groups) - MAX_ALIKE} more" if len(groups) > MAX_ALIKE else ""
     first, second = groups[0][0], groups[1][0]
-    message = f"the nodes are {len(groups)} groups that do not know each other: {' | '.join(parts)}{more}."
-    hint = f"run '{UP}': it lets them meet"
+    message = f"the nodes form {len(groups)} groups that do not know each other: {' | '.join(parts)}{more}."
+    hint = f"run '{UP}' to join them"
     return [bus_problem("not-met", message, first, second, hint, commands=(UP,), lasting=Lasting.FOR_UP)]

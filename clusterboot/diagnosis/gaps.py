@@ -1,7 +1,7 @@
-"""What the gaps on the cluster bus come from: a rule for each cause. Pure.
+"""Finds the causes of gaps on the cluster bus, with one rule for each cause. Pure.
 
-A rule gets the gaps that no rule before it has explained, and yields problems, each with the gaps that it
-explains. So the widest cause comes first: a split network, not each of the links that it has cut.
+Each rule receives the gaps that earlier rules left unexplained, and yields problems along with the gaps that
+they explain. The broadest causes come first, so that a network split is reported once rather than per link.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from clusterboot.diagnosis.bus import BusView, Evidence, Gap, by_peer
 from clusterboot.errors import Problem
 from clusterboot.nodes.views import grouped
 
-_MAX_GAPS = 2000  # gaps that are explained one by one
-MAX_ALIKE = 5  # problems of one kind; more become one problem
+_MAX_GAPS = 2000  # maximum number of gaps that are explained individually
+MAX_ALIKE = 5  # maximum number of problems of one kind; the rest are merged into one
 
 Explanation = tuple[Problem, Iterable[Gap]]
 Rule = Callable[[BusView, Sequence[Gap], Evidence], Iterator[Explanation]]
 
 
 def explain_gaps(bus: BusView, gaps: Iterable[Gap], evidence: Evidence) -> list[Problem]:
-    """Return one problem for each cause of `gaps`, the widest cause first."""
+    """Return one problem for each cause of `gaps`, broadest cause first."""
     place = {name: index for index, name in enumerate(bus.names)}
     unexplained = sorted(gaps, key=lambda gap: (place[gap.peer], place[gap.node]))
     problems: list[Problem] = []
@@ -32,12 +32,12 @@ def explain_gaps(bus: BusView, gaps: Iterable[Gap], evidence: Evidence) -> list[
                 problems.append(problem)
                 explained.update(its_gaps)
             unexplained = [gap for gap in unexplained if gap not in explained]
-        del unexplained[_MAX_GAPS:]  # of the others, the first ones show enough
+        del unexplained[_MAX_GAPS:]  # the first of the remaining gaps are enough to show the cause
     return problems
 
 
 def _just_back(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
-    # A link that is only dialled is called connected too.
+    # CLUSTER NODES shows a link as connected even while it is still being dialed.
     standing = (gap for gap in gaps if evidence.links.get(gap.node, {}).get(gap.at))
     if returned := [gap for gap in standing if gap.kind == "fail"]:
         yield blocked.just_back(returned), returned
@@ -51,7 +51,7 @@ def _tls_on_one_side(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> I
 
 
 def _old_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
-    # The problem names all such nodes: links to some of them may work for a moment after a MEET.
+    # The problem names all such nodes, because links to some of them may work briefly after a MEET.
     ports = bus_tls.old_ports(bus, evidence)
     if about := [gap for gap in gaps if gap.peer in ports]:
         yield bus_tls.still_on_old_port(bus, ports, evidence), about
@@ -71,7 +71,7 @@ def _published_ports(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> I
 def _other_source_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     if elsewhere := [gap for gap in gaps if wrong_address.sources(bus, gap, evidence)]:
         peers = {gap.peer for gap in elsewhere}
-        # The hint is for all nodes.
+        # The hint applies to all nodes, so it also covers the unclear gaps.
         unclear = {gap for gap in gaps if wrong_address.unclear(bus, gap, evidence)}
         about = unclear.union(gap for gap in gaps if peers & {gap.node, gap.peer})
         yield wrong_address.from_elsewhere(bus, elsewhere, evidence), about
@@ -92,7 +92,7 @@ def _announced_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
 
 
 def _split(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
-    """Two groups or more of at least two nodes each, with gaps both ways between them."""
+    """Explain gaps in both directions between two or more groups of at least two nodes each."""
     groups = [group for group in bus.groups() if len(group) > 1]
     side = {name: index for index, group in enumerate(groups) for name in group}
     inside = (gap for gap in gaps if gap.node in side and gap.peer in side)
@@ -103,7 +103,7 @@ def _split(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Ex
 
 
 def _cut_off(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
-    """Nodes that see no other and that no other sees: one problem each, or one for three and more."""
+    """Explain nodes that see no peer and that no peer sees. Three or more such nodes share one problem."""
     if len(bus.names) < 3:
         return
     trying, missed = {gap.node for gap in gaps}, {gap.peer for gap in gaps}
@@ -128,7 +128,7 @@ def _both_ways(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterato
     for gap in gaps:
         back = ways.get((gap.peer, gap.node))
         if back is not None and not blocked.stuck([gap, back], evidence):
-            del ways[gap.node, gap.peer]  # `back` has no other one then
+            del ways[gap.node, gap.peer]  # so that `back` does not report the same pair again
             yield blocked.each_other(back, gap, evidence), [gap, back]
 
 
@@ -139,7 +139,7 @@ def _unclear(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[
 
 
 def _unreached(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
-    """One problem for all peers that the same nodes miss in the same way; the rest together."""
+    """Yield one problem per set of peers that the same nodes fail to reach in the same way, up to a limit."""
 
     def way(missed: Sequence[Gap]) -> tuple[str | None, ...]:
         shown = blocked.cannot_reach(bus, missed), blocked.observed(missed, evidence)
@@ -155,7 +155,7 @@ def _unreached(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterato
 
 _RULES: tuple[Rule, ...] = (
     _tls_on_one_side,
-    # Before `_just_back`: a link that a MEET has made ends with the next ping.
+    # Must precede `_just_back`, because a link created by a MEET lasts only until the next ping.
     _old_bus_port,
     _just_back,
     _wrong_bus_port,

@@ -1,4 +1,4 @@
-"""How long it takes until it is certain that the reasons stay, so that nobody waits in vain. Pure."""
+"""How long to wait before concluding that the reasons for not being Ready will persist. Pure."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from math import inf
 
 from clusterboot.errors import Exit, Lasting, Problem
 
-# Seconds without any change; a replica, for instance, tries again every second.
+# Seconds without any change. For comparison, a replica retries every second.
 _SECONDS = {Lasting.NETWORK: 10.0, Lasting.SETTING: 2.0, Lasting.COSTS_KEYS: 0.0}
 
 
 def all_stay_after(reasons: Iterable[Problem], handshake: float = 0.0) -> float:
-    """Return after how many seconds without any change `up` can do nothing more; inf if a reason may pass.
+    """Return the seconds without change after which `up` can do nothing more, or inf if a reason may clear.
 
-    A lost MEET is sent again after the time of a `handshake`.
+    `handshake` is the time after which a lost MEET is sent again.
     """
     return max((_stays_after(reason, handshake) for reason in reasons), default=inf)
 
 
 def one_stays_after(reasons: Sequence[Problem]) -> float:
-    """Return after how many seconds it is certain that a cluster does not become Ready by itself, or inf."""
-    # While a node is away, another one may take over what it has.
+    """Return the seconds after which a cluster will certainly not become Ready on its own, or inf."""
+    # While a node is unreachable, another node may still take over from it.
     away = any(reason.exit is Exit.NODE for reason in reasons)
     for_up = inf if away else _SECONDS[Lasting.SETTING]
     return min(

@@ -1,4 +1,4 @@
-"""Which problems are shown, and in which order: the only module that decides this by their codes. Pure."""
+"""Decides which problems are shown, and in what order. No other module does this by problem code. Pure."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from clusterboot.nodes.views import grouped
 
 
 def in_order(problems: Iterable[Problem]) -> tuple[Problem, ...]:
-    """Return the problems, the most urgent first, without those that a more urgent one replaces.
+    """Return the problems, most urgent first, omitting those that a more urgent problem replaces.
 
-    While keys are in danger, only the problems about that say what to do. While a server is off, no
-    other problem has commands to paste, except for `up`. While something is refused, `up`
-    does nothing: a hint to run it says to correct that first.
+    While keys are in danger, only the problems about that danger give advice. While a server is down, no
+    other problem offers commands to paste, except for `up`. While there is a refusal, `up` does nothing, so
+    a hint to run it tells the user to correct the refusal first.
     """
     by_rank = grouped((_rank(problem), problem) for problem in dict.fromkeys(problems))
     shown: list[Problem] = []
@@ -34,9 +34,9 @@ def in_order(problems: Iterable[Problem]) -> tuple[Problem, ...]:
 
 
 def _keep_holding(problem: Problem) -> Problem:
-    """Return a problem without its advice to let copies begin: a node that is away may have newer data."""
+    """Remove any advice to release held syncs, because an unreachable node may have newer data."""
     releases = problem.kind is Kind.ENDS_HOLD
-    return problem.with_hint("keep the copies held until all nodes answer") if releases else problem
+    return problem.with_hint("keep full syncs on hold until all nodes answer") if releases else problem
 
 
 def _rank(problem: Problem) -> Urgency:
@@ -44,12 +44,12 @@ def _rank(problem: Problem) -> Urgency:
 
 
 def _after(first: Urgency, problem: Problem, *, refused: bool) -> Problem:
-    """Return a problem as it is shown below the first one, whose urgency is `first`."""
+    """Return a problem as it should appear below the first problem, whose urgency is `first`."""
     harmless = _rank(problem) is Urgency.WARNING and not problem.commands
     in_danger = first is Urgency.KEYS_IN_DANGER and not harmless
     too_early = first is Urgency.SERVER_STEP and {*problem.commands} - {UP}
     if (in_danger or too_early) and _rank(problem) is not first:
         return problem.with_hint(None)
     if refused and problem.commands == (UP,):
-        return problem._replace(unless="correct what is named above first")
+        return problem._replace(unless="correct the problems above first")
     return problem

@@ -1,7 +1,7 @@
-"""Replicas that their primary disconnects because it buffers too many writes for them. Pure.
+"""Detects replicas that are disconnected because their primary buffers too many writes for them. Pure.
 
-During a full sync a primary buffers all writes for the replica. At client-output-buffer-limit it closes the
-connection, and the replica asks for another full sync.
+During a full sync, the primary buffers all writes for the replica. When the buffer reaches
+client-output-buffer-limit, the primary closes the connection and the replica requests another full sync.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from clusterboot.nodes.views import number
 LIMIT = "client-output-buffer-limit"
 _COUNTER = "client_output_buffer_limit_disconnections"
 _OF_REPLICAS = re.compile(r"(?:slave|replica) (\d{1,19}) (\d{1,19}) ", re.ASCII)
-# The advice is never 'no limit': a primary that runs out of memory may have the only copy of its keys.
+# Never advise removing the limit, because a primary that runs out of memory may hold the only copy of a key.
 _FACTOR, _LEAST_MEGABYTES = 4, 1024
 
 
 class Buffer(NamedTuple):
-    """What a primary says at one time about the buffers for its replicas.
+    """One reading of a primary's output buffer limit for replicas, and of the related counters.
 
-    `limit` is the larger one of the hard and the soft limit in bytes: 0 for none, None where CONFIG is
-    refused. Since its start it has begun `syncs` full syncs, and closed `disconnections` connections of any
-    kind of client at their limit; None for servers that do not count these.
+    `limit` is the larger of the hard and soft limits in bytes: 0 for no limit, None if CONFIG is refused.
+    `syncs` counts the full syncs since the server started. `disconnections` counts the clients of any kind
+    that it has disconnected at their limit, and is None on servers without that counter.
     """
 
     primary: str
@@ -36,7 +36,7 @@ class Buffer(NamedTuple):
 
     @classmethod
     def of(cls, primary: str, stats: Mapping[str, str], setting: str) -> Self:
-        """Return it from the fields of INFO stats and the value of client-output-buffer-limit."""
+        """Build a reading from the fields of INFO stats and the value of client-output-buffer-limit."""
         limits = _OF_REPLICAS.search(setting)
         return cls(
             primary,
@@ -47,55 +47,55 @@ class Buffer(NamedTuple):
 
 
 def overflowed(before: Buffer, after: Buffer) -> bool:
-    """Whether a sync has started over at the limit between two readings.
+    """Whether a sync hit the limit and started over between two readings.
 
-    The counter alone does not tell: subscribers have such a limit too.
+    The disconnection counter alone is not enough, because subscribers also have such a limit.
     """
     disconnected = (after.disconnections or 0) > (before.disconnections or 0)
     return disconnected and after.syncs > max(1, before.syncs) and after.limit != 0
 
 
 def overflow(replica: str, before: Buffer, after: Buffer) -> Problem | None:
-    """Return the problem of a replica whose syncs have started over at the limit between two readings."""
+    """Return a problem if the replica's sync hit the limit and started over between two readings."""
     if not overflowed(before, after):
         return None
     primary = after.primary
     message = (
-        f"{replica} is not in sync with {primary}: the writes during each full sync exceed the {LIMIT} of "
-        f"{primary}, so the sync starts over (INFO stats: sync_full and {_COUNTER} grow)."
+        f"{replica} is not in sync with {primary}. Writes during each full sync exceed the {LIMIT} on "
+        f"{primary}, so the sync starts over (sync_full and {_COUNTER} are rising in INFO stats)."
     )
-    # Not SETTING: a sync succeeds as soon as clients write less.
+    # Not SETTING, because a sync succeeds as soon as clients write less.
     lasting = Lasting.NETWORK
     return not_ready("replica-out-of-sync", message, replica, primary, **raise_limit(after), lasting=lasting)
 
 
 def raise_limit(buffer: Buffer) -> Remedy:
-    """Return how a primary gets a larger buffer for its replicas."""
+    """Return the remedy that gives a primary a larger buffer for its replicas."""
     primary = buffer.primary
     if buffer.limit is None:
-        return {"hint": f"raise the {LIMIT} for replicas on {primary}, or let clients write less for a while"}
+        return {"hint": f"raise the {LIMIT} for replicas on {primary}, or reduce client writes for a while"}
     hint = (
-        f"if {primary} has {_larger(buffer)} MB of memory to spare, raise its limit, also in its "
-        "configuration file; otherwise let clients write less for a while"
+        f"if {primary} has {_larger(buffer)} MB of memory to spare, raise its limit, both at runtime and in "
+        "its config file; otherwise reduce client writes for a while"
     )
     return {"hint": hint, "commands": (_command(buffer),)}
 
 
 def earlier_overflows(buffer: Buffer, replicas: int) -> str:
-    """Return a remark if the totals of a primary suggest syncs that start over too slowly to be observed."""
-    # Each replica needs one full sync, and one more is nothing unusual.
+    """Return a remark if a primary's counters suggest that syncs start over, but too slowly to observe."""
+    # Each replica needs one full sync, and one extra sync is not unusual.
     if buffer.syncs <= max(1, replicas) + 1 or buffer.disconnections == 0 or buffer.limit == 0:
         return ""
     counted = "" if buffer.disconnections is None else f", {_COUNTER}:{buffer.disconnections}"
     remark = (
-        f"if the sync keeps starting over, the {LIMIT} of {buffer.primary} may be too small (INFO stats: "
+        f"if the sync keeps starting over, the {LIMIT} on {buffer.primary} may be too small (INFO stats: "
         f"sync_full:{buffer.syncs}{counted})"
     )
-    return remark if buffer.limit is None else f"{remark}: with enough memory, run {_command(buffer)}"
+    return remark if buffer.limit is None else f"{remark}. If it has enough memory, run {_command(buffer)}"
 
 
 def _larger(buffer: Buffer) -> int:
-    """Return the megabytes of the next limit to try."""
+    """Return the next limit to try, in megabytes."""
     return max(_LEAST_MEGABYTES, _FACTOR * (buffer.limit or 0) // 2**20)
 
 

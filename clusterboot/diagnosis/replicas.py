@@ -1,4 +1,4 @@
-"""Why a replica is not in sync with its primary. Pure."""
+"""Explains why a replica is not in sync with its primary. Pure."""
 
 from __future__ import annotations
 
@@ -22,61 +22,61 @@ from clusterboot.safety.held_copies import copies_held, stop_with_data
 from clusterboot.topology import Node
 from clusterboot.wording import duration
 
-_LOAD = "load it on {0} as on the other nodes (loadmodule in its configuration), and start {0} again"
-# Seconds for which a server runs that its supervisor starts again whenever a sync has ended it; at most.
+_LOAD = "make {0} load the same modules as the other nodes (loadmodule in its config), and start it again"
+# The maximum uptime, in seconds, of a server that crashes on every sync and is restarted by its supervisor.
 _YOUNG = 10
 
 
 def unsynced(findings: Findings, evidence: Evidence, nodes: Collection[Node]) -> Iterator[Problem]:
-    """Yield a problem for every replica that is out of sync; `nodes` are those of the topology."""
+    """Yield a problem for every replica that is out of sync. `nodes` are the nodes in the topology."""
     views = findings.there
     cloned = {problem.node for problem in findings.causes if problem.urgency is Urgency.CLONE}
     for name, primary in findings.out_of_sync():
         replica = _Replica(views[name], primary, views, evidence, nodes)
         problem = next(chain.from_iterable(rule(replica) for rule in _RULES))
-        # No sync ends while another server has the id of the primary, and none begins while that cannot save.
+        # A sync cannot finish while another server has the primary's ID, or start while it cannot save.
         waits = primary in cloned or (replica.source is not None and not replica.source.writable)
         if problem.passes or not waits:
             yield problem
 
 
 def ended(problem: Problem, views: Views) -> Problem:
-    """Return why nothing listens any more at a node that has answered, where its first sync has ended it."""
+    """Add an explanation to the problem of a node that stopped listening, if its first sync crashed it."""
     name = problem.node or ""
     view = views.get(name)
     down = problem.cause is Cause.NOT_LISTENING
     if not down or view is None or view.me.slots or (view.me.replica and view.in_sync):
         return problem
-    message = f"{problem.message.removesuffix('.')}; most likely it has ended at its first sync"
+    message = f"{problem.message.removesuffix('.')}. Most likely it exited during its first sync"
     if modules := missing_modules(view, views.values()):
-        message += f", since it lacks the {modules}."
+        message += f" because it lacks the {modules}."
         return problem._replace(message=message).with_hint(unless=_LOAD.format(name))
     if not view.me.replica:
         return problem
-    cause = f"correct the cause that the log of {name} gives, such as too little memory"
+    cause = f"fix the cause shown in the log of {name}, such as too little memory"
     return problem._replace(message=f"{message}.").with_hint(unless=f"{cause}, and start {name} again")
 
 
 class _Replica:
-    """A replica that is out of sync, with all that the rules ask of it and of its primary."""
+    """An out-of-sync replica, with everything that the rules need to know about it and its primary."""
 
     def __init__(
         self, view: View, primary: str | None, views: Views, evidence: Evidence, nodes: Collection[Node]
     ) -> None:
         self.view, self.views, self.evidence, self.nodes = view, views, evidence, nodes
         self.name, self.peer, self.primary = view.name, primary, primary or "its primary"
-        self.source = views.get(self.primary)  # the view of its primary
+        self.source = views.get(self.primary)  # its primary's view
         self.info = {**view.info, **evidence.replication.get(view.name, {})}
         self.link = self.info.get("master_link_status", "unknown")  # to its primary: up, down, …
         where = Endpoint(self.info.get("master_host", ""), number(self.info.get("master_port", "")))
-        self.to = str(where) if all(where) else self.primary  # where it looks for its primary
+        self.to = str(where) if all(where) else self.primary  # the address that it dials for its primary
         of_primary = evidence.replication.get(self.primary, {})
-        self.state = sync_state(view, of_primary, views)  # in which its primary lists it
-        # A primary lists only replicas that it has let in: the one that it refuses is another.
+        self.state = sync_state(view, of_primary, views)  # its state according to its primary
+        # A primary lists only the replicas that it accepted, so a listed replica is not the rejected one.
         refused = self.link == "down" and not self.state
         self.denied = evidence.denied.get(self.primary, "") if refused else ""  # the error
-        self.refused = f": its link to {self.to} is down (INFO replication), and {self.primary} has refused"
-        # Whether full syncs begin again and again: several first ones at once, one a replica, are normal.
+        self.refused = f". Its link to {self.to} is down (INFO replication), and {self.primary} has rejected"
+        # Whether full syncs keep restarting. One initial sync per replica is normal, even in parallel.
         replicas = number(of_primary.get("connected_slaves", ""))
         self.again = evidence.syncs.get(self.primary, 0) > max(1, replicas)
         self.buffers = evidence.buffers.get(self.primary)
@@ -102,33 +102,33 @@ def _takes_over(replica: _Replica) -> Iterator[Problem]:
     above = replica.view.knows(replica.view.me.primary or "")
     if above and above.id not in replica.views.names and above.ip and not above.seen:
         message = (
-            f"{replica.name} has lost its primary, {above.address}, and is to take over once most primaries "
-            "list that as fail (CLUSTER NODES)."
+            f"{replica.name} has lost its primary, {above.address}, and should take over once a majority of "
+            "the primaries list that node as fail (CLUSTER NODES)."
         )
         wait = duration(replica.view.node_timeout)
-        hint = f"look again a little later than after {wait} (cluster-node-timeout)"
+        hint = f"check again in a little over {wait} (cluster-node-timeout)"
         replaces = frozenset({"state-fail", "slots-missing"})
         yield replica.problem("replica-waits", message, hint, replaces=replaces)
 
 
 def _is_in_sync_now(replica: _Replica) -> Iterator[Problem]:
     if replica.link == "up" and replica.source:
-        message = f"{replica.name} has just come into sync with {replica.primary} (INFO replication)."
-        yield replica.problem("replica-waits", message, "look again: nothing has to be done for it")
+        message = f"{replica.name} has just finished syncing with {replica.primary} (INFO replication)."
+        yield replica.problem("replica-waits", message, "check again; this replica needs no action")
 
 
 def _has_old_address(replica: _Replica) -> Iterator[Problem]:
     view, source = replica.view, replica.source
     if source is not None and view.me.primary == source.id:
-        # Valkey may list another address for clients.
+        # Valkey may list a different address for clients.
         known = ("", None, source.ip, source.me.ip, source.config.get("cluster-announce-ip"))
         if replica.info.get("master_host") not in known or dials_old_address(view, source):
-            why = f": it still looks for it at {replica.to}, its address before"
-            yield replica.lags(why, f"run '{UP}': it shows {replica.name} the new one", commands=(UP,))
+            why = f" because it still connects to the primary's old address, {replica.to}"
+            yield replica.lags(why, f"run '{UP}' to give {replica.name} the new address", commands=(UP,))
 
 
 def _dials_port_for_other_protocol(replica: _Replica) -> Iterator[Problem]:
-    """A change of tls-replication keeps the port, and Valkey 8.1 ignores a repeated CLUSTER REPLICATE."""
+    """Changing tls-replication leaves the port as is, and Valkey 8.1 ignores a repeated CLUSTER REPLICATE."""
     name, source = replica.name, replica.source
     setting = replica.view.config.get("tls-replication")
     if source is None or setting is None or replica.view.kind != "valkey":
@@ -136,13 +136,13 @@ def _dials_port_for_other_protocol(replica: _Replica) -> Iterator[Problem]:
     tls, dialled = setting == "yes", number(replica.info.get("master_port", ""))
     if port(source, tls=tls) != dialled == port(source, tls=not tls):
         unless = steps(
-            f"write the TLS settings of {name} into its configuration file, with 'tls-replication {setting}'",
+            f"add the TLS settings of {name} to its config file, including 'tls-replication {setting}'",
             stop_with_data([name], replica.views.values()),
             f"start {name} with its data",
         )
         yield replica.because(
             "replica-out-of-sync",
-            f": its tls-replication was changed to {setting} without a restart, so it still connects to "
+            f". Its tls-replication was changed to {setting} without a restart, so it still connects to "
             f"{replica.to}, the port {'without' if tls else 'with'} TLS",
             replica.evidence.rerun.removeprefix("then "),
             unless=unless,
@@ -156,7 +156,7 @@ def _lacks_module(replica: _Replica) -> Iterator[Problem]:
     young = number(replica.info.get("uptime_in_seconds", "")) < _YOUNG + evidence.sync_delay.get(primary, 0)
     syncs = replica.link == "down" and not replica.denied and primary not in evidence.unsaved
     if modules and young and syncs:
-        why = f": it lacks the {modules}, and a sync with data of such a module ends its server"
+        why = f". It lacks the {modules}, and it exits whenever a sync includes data from such a module"
         yield replica.lags(why, None, unless=_LOAD.format(replica.name))
 
 
@@ -164,10 +164,10 @@ def _primary_cannot_save(replica: _Replica) -> Iterator[Problem]:
     primary, unsaved = replica.primary, replica.evidence.unsaved
     if primary in unsaved and replica.link == "down":
         why = (
-            f": {primary} cannot save its data (rdb_last_bgsave_status:err in INFO persistence), so syncs "
-            "fail"
+            f". Syncs fail because {primary} cannot save its data (rdb_last_bgsave_status:err in INFO "
+            "persistence)"
         )
-        hint = f"look at the log of {primary}: most likely its disk is full or it lacks rights"
+        hint = f"check the log of {primary}. Most likely its disk is full or it lacks file permissions"
         yield replica.lags(why, hint, passes=unsaved[primary] and not replica.again)
 
 
@@ -180,14 +180,14 @@ def _syncs_fail(replica: _Replica) -> Iterator[Problem]:
     if not replica.again:
         return
     name, primary = replica.name, replica.primary
-    why = f": full syncs start again and again and do not end (INFO stats of {primary}: sync_full grows)"
-    log = f"look at the log of {name}: most likely its disk is full, or it cannot read what {primary} sends"
+    why = f". Full syncs keep starting over and never finish (sync_full is rising in INFO stats on {primary})"
+    log = f"check the log of {name} (most likely its disk is full, or it cannot read what {primary} sends)"
     problem = replica.lags(why, log)
     buffer = replica.buffers[1] if replica.buffers else None
-    # Without the counter, only the log of the primary tells whether the limit is the cause.
+    # Without the counter, only the primary's log shows whether the limit is the cause.
     if buffer and buffer.disconnections is None and buffer.limit != 0:
         unless = (
-            f"the client-output-buffer-limit of {primary} may be too small; if its log does not mention "
+            f"the client-output-buffer-limit on {primary} may be too small. If its log does not mention "
             f"'output buffer limits', {log}, and stop here"
         )
         problem = problem.with_hint(**raise_limit(buffer))._replace(unless=unless)
@@ -199,24 +199,24 @@ def _may_not_replicate(replica: _Replica) -> Iterator[Problem]:
         user = replica.evidence.masteruser.get(replica.name) or "default"
         yield replica.because(
             "replica-turned-away",
-            f"{replica.refused} commands of replicas with NOPERM (INFO errorstats): most likely "
-            f"{replica.name} logs in as the user {user}, which may not replicate",
-            f"run 'ACL SETUSER {user} +psync +replconf +ping' on {replica.primary}, and on every node that "
-            f"may become a primary; {replica.evidence.rerun}",
+            f"{replica.refused} replication commands with NOPERM (INFO errorstats). Most likely "
+            f"{replica.name} logs in as the user {user}, which is not allowed to replicate",
+            f"run 'ACL SETUSER {user} +psync +replconf +ping' on {replica.primary} and on every node that "
+            f"could become a primary; {replica.evidence.rerun}",
             lasting=Lasting.SETTING,
         )
 
 
 def _cannot_log_in(replica: _Replica) -> Iterator[Problem]:
     if replica.denied:
-        # On all nodes: a primary with an old password could not replicate after a failover.
+        # Set it on all nodes, because a primary with an old password could not replicate after a failover.
         way_out = give_masterauth(replica.views, replica.nodes)
         if replica.evidence.masteruser.get(replica.name):
             way_out = {"hint": f"set masterauth and masteruser on {replica.name}; {replica.evidence.rerun}"}
         yield replica.because(
             "replica-turned-away",
-            f"{replica.refused} logins with {replica.denied} (INFO errorstats): most likely masterauth or "
-            f"masteruser of {replica.name} is not what {replica.primary} wants",
+            f"{replica.refused} logins with {replica.denied} (INFO errorstats). Most likely masterauth or "
+            f"masteruser on {replica.name} does not match what {replica.primary} expects",
             **way_out,
             lasting=Lasting.SETTING,
         )
@@ -224,9 +224,9 @@ def _cannot_log_in(replica: _Replica) -> Iterator[Problem]:
 
 def _syncs_now(replica: _Replica) -> Iterator[Problem]:
     if replica.info.get("master_sync_in_progress") == "1":
-        log = f"if it still waits then, look at the log of {replica.name}"
-        hint = f"wait until it is done: --wait 60 does that; {log}"
-        problem = replica.lags(" yet: a sync is in progress (INFO replication)", hint, passes=True)
+        log = f"If it is still not in sync after that, check the log of {replica.name}"
+        hint = f"wait for the sync to finish, for example with --wait 60. {log}"
+        problem = replica.lags(" yet. A sync is in progress (INFO replication)", hint, passes=True)
         yield problem.with_remarks(replica.overflows)
 
 
@@ -234,26 +234,28 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
     if replica.state != "wait_bgsave":
         return
     name, primary, source = replica.name, replica.primary, replica.source
-    # Without a delay it waits for another save.
-    begins, sooner = "has not begun its sync, as while another save is under way", ""
+    # If there is no delay, the primary is waiting for another save to finish.
+    begins, sooner = "has not started the sync, which happens while another save is running", ""
     if delay := replica.evidence.sync_delay.get(primary, 0):
-        begins = f"begins a sync {delay} s after it is asked for one (repl-diskless-sync-delay)"
-        # A primary that came back with less makes its replica lose the rest.
+        begins = f"delays each sync by {delay} s (repl-diskless-sync-delay)"
+        # If the primary came back with less data, the sync would make the replica lose the difference.
         if source and bytes_ahead(replica.view, source) <= 0:
-            sooner = f"; with CONFIG SET repl-diskless-sync-delay 0 on {primary} it begins at once"
+            sooner = f", or start it immediately with CONFIG SET repl-diskless-sync-delay 0 on {primary}"
     why = (
-        f" yet: {primary} {begins}, and {name} waits for that (state=wait_bgsave in INFO replication of "
-        f"{primary})"
+        f" yet. It is waiting (state=wait_bgsave in INFO replication on {primary}) because {primary} {begins}"
     )
-    log = f"if it still waits then, look at the log of {name}"
-    problem = replica.because("replica-waits", why, f"wait for it: --wait 60 does that{sooner}; {log}")
+    log = f"If it is still waiting after that, check the log of {name}"
+    problem = replica.because(
+        "replica-waits", why, f"wait for the sync, for example with --wait 60{sooner}. {log}"
+    )
     if source is not None and not source.config:
         problem = problem.with_remarks(
-            f"{primary} refuses CONFIG, so a held copy does not show: if you have held it, back up the data "
-            f"folder of {name}, then restart {primary} with 'SHUTDOWN SAVE' and without the extra options"
+            f"{primary} refuses CONFIG, so a held sync cannot be detected. If you put the sync on hold, back "
+            f"up the data directory of {name}, then stop {primary} with 'SHUTDOWN SAVE' and start it without "
+            "the extra options"
         )
     problem = problem.with_remarks(replica.overflows)
-    # A delay of an hour is there on purpose.
+    # A delay as long as an hour is deliberate.
     for held in copies_held(replica.views) if delay > LONG_DELAY else ():
         problem = replica.because(
             "replica-waits", why, **held.remedy, kind=held.kind, lasting=Lasting.SETTING
@@ -263,21 +265,21 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
 
 def _connections_rejected(replica: _Replica) -> Iterator[Problem]:
     if (primary := replica.primary) in replica.evidence.rejecting:
-        why = f"{replica.refused} connections (INFO stats: rejected_connections grows)"
-        hint = f"raise maxclients on {primary}; if it has fewer clients than that, check its protected-mode"
+        why = f"{replica.refused} connections (rejected_connections is rising in INFO stats)"
+        hint = f"raise maxclients on {primary} or, if it is below that limit, check its protected-mode"
         yield replica.lags(why, hint)
 
 
 def _has_no_link(replica: _Replica) -> Iterator[Problem]:
-    never = ", never was up" if replica.info.get("master_link_down_since_seconds") == "-1" else ""
+    never = " and has never been up" if replica.info.get("master_link_down_since_seconds") == "-1" else ""
     yield replica.lags(
-        f": its link to {replica.to} is {replica.link}{never}, and no sync is in progress (INFO replication)",
-        f"look at the log of {replica.name}; check its masterauth and tls-replication, maxclients of "
-        f"{replica.primary}, and the way to {replica.to}",
+        f". Its link to {replica.to} is {replica.link}{never}, and no sync is in progress (INFO replication)",
+        f"check the log of {replica.name}, its masterauth and tls-replication settings, maxclients on "
+        f"{replica.primary}, and the network path to {replica.to}",
     ).with_remarks(replica.overflows)
 
 
-# Why a replica is out of sync: the first rule that applies tells it.
+# The first rule that applies explains why a replica is out of sync.
 _RULES: tuple[Callable[[_Replica], Iterator[Problem]], ...] = (
     _versions_differ,
     _takes_over,
@@ -285,14 +287,14 @@ _RULES: tuple[Callable[[_Replica], Iterator[Problem]], ...] = (
     _has_old_address,
     _dials_port_for_other_protocol,
     _lacks_module,
-    # Before `_syncs_fail`: without save points a primary lets replicas begin, and their syncs fail again and
-    # again because of it.
+    # Must precede `_syncs_fail`. A primary without save points lets syncs start even though it cannot save,
+    # so they keep failing for that reason.
     _primary_cannot_save,
     _buffer_overflows,
     _syncs_fail,
     _may_not_replicate,
     _cannot_log_in,
-    # After those that are refused: such a replica counts as one that syncs until it has read the error.
+    # Must follow the rules for rejected replicas, which report a sync in progress until they read the error.
     _syncs_now,
     _waits_for_sync,
     _connections_rejected,
@@ -301,10 +303,10 @@ _RULES: tuple[Callable[[_Replica], Iterator[Problem]], ...] = (
 
 
 def sync_state(view: View, of_primary: Mapping[str, str], views: Views) -> str:
-    """Return the state in which a primary lists a replica that is out of sync, or an empty text.
+    """Return the state that a primary reports for an out-of-sync replica, or an empty string.
 
-    It may list it at another address, as behind NAT. Then any line that is not online will do, if there is
-    one for each replica that is out of sync.
+    The primary may list the replica at a different address, as happens behind NAT. In that case any line that
+    is not online will do, provided that there is one such line for each out-of-sync replica.
     """
     waiting = []
     for key, line in of_primary.items():

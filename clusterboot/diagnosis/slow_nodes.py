@@ -1,4 +1,4 @@
-"""Which nodes answer far more slowly than the others, and which need more samples to tell. Pure."""
+"""Finds nodes that answer much more slowly than the rest, and nodes that need more samples. Pure."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from clusterboot.errors import Problem, warning
 from clusterboot.nodes.views import grouped
 from clusterboot.wording import milliseconds
 
-# A reply is late if it takes at least this many seconds, and this many times as long as is usual.
+# A reply is late if it takes at least FLOOR seconds and at least RATIO times the usual response time.
 FLOOR, RATIO = 0.05, 10
-# One late reply may be a fork or a lost packet. This many make a node slow.
+# A single late reply may be due to a fork or a lost packet, so it takes this many to call a node slow.
 LATE_REPLIES = 3
-# Sampling more nodes at once would keep clusterboot itself busy.
+# Sampling more nodes in parallel would keep clusterboot itself busy.
 _MAX_SUSPECTS = 16
 
 
 class Timing(NamedTuple):
-    """The seconds that each of the `replies` of a node took, and all questions of the `look` together.
+    """A node's timings in seconds: one for each of its `replies`, and one for all queries of the `look`.
 
-    `slow_command`: its slow log has a command that has just blocked it for at least `FLOOR`.
+    `slow_command` is set if its slow log shows that a command recently blocked it for at least `FLOOR`.
     """
 
     replies: tuple[float, ...]
@@ -32,9 +32,9 @@ class Timing(NamedTuple):
 
     @property
     def response(self) -> float:
-        """Its response time: the third slowest reply, or the fastest if there are fewer.
+        """The node's response time: its third slowest reply, or its fastest if there are fewer than three.
 
-        An average would hide a node that is blocked part of the time: most samples fall between the blocks.
+        An average would hide a node that is blocked part of the time, since most samples miss the stalls.
         """
         return min(sorted(self.replies)[-LATE_REPLIES:])
 
@@ -44,7 +44,7 @@ class Timing(NamedTuple):
 
 
 def usual_times(timings: Mapping[str, Timing]) -> dict[str, float]:
-    """Return for each node the response time to compare it with: the median of its zone, or of all nodes."""
+    """Return each node's baseline response time: the median of its zone, or of all nodes."""
     if not timings:
         return {}
     overall = median_low(timing.response for timing in timings.values())
@@ -54,22 +54,22 @@ def usual_times(timings: Mapping[str, Timing]) -> dict[str, float]:
     def usual(timing: Timing) -> float:
         if timing.zone in medians:
             return medians[timing.zone]
-        # A node that is alone in its zone may just be far away: its fastest reply shows how far.
+        # The only node in a zone may simply be far away. Its fastest reply shows how far.
         return max(overall, min(timing.replies)) if timing.zone and not timing.slow_command else overall
 
     return {name: usual(timing) for name, timing in timings.items()}
 
 
 def late_from(usual: float) -> float:
-    """Return the seconds from which a reply is late."""
+    """Return the threshold, in seconds, at which a reply counts as late."""
     return max(FLOOR, RATIO * usual)
 
 
 def suspects(timings: Mapping[str, Timing]) -> dict[str, float]:
-    """Return the nodes that need more samples after the first, each with the time from which one is late.
+    """Return the nodes that need more than one sample, each with its threshold for a late reply.
 
-    The first sample follows other replies, so it tends to find a node between two blocks. Then the slow log
-    or the time of the look still shows the problem.
+    The first sample directly follows other replies, so it tends to catch a node between two stalls. In that
+    case the slow log or the duration of the look still reveals the problem.
     """
     if len(timings) < 2:
         return {}
@@ -78,8 +78,8 @@ def suspects(timings: Mapping[str, Timing]) -> dict[str, float]:
 
     def suspect(name: str) -> bool:
         timing = timings[name]
-        # The limit rules out distance (even with TLS and login, a look takes fewer than `RATIO` round trips)
-        # and a busy machine, on which all looks take long and differ widely.
+        # The threshold rules out distance (even with TLS and login, a look takes fewer than `RATIO` round
+        # trips) and a busy machine, where all looks are slow and vary widely.
         held_up = timing.look - usual_look >= max(late_from(timing.response), 2 * usual_look)
         return timing.response >= limits[name] or timing.slow_command or held_up
 
@@ -95,7 +95,7 @@ def slow_nodes(timings: Mapping[str, Timing]) -> Iterator[Problem]:
             times = f"{milliseconds(timing.response)} instead of {milliseconds(usual)}"
             yield warning(
                 "node-slow",
-                f"{name} answers far more slowly than the other nodes: {times}.",
+                f"{name} answers much more slowly than the other nodes: {times}.",
                 name,
-                hint=f"look for slow commands with '{call([name], 'SLOWLOG GET')}'",
+                hint=f"check for slow commands with '{call([name], 'SLOWLOG GET')}'",
             )

@@ -1,8 +1,11 @@
-"""The verdict over a cluster: whether it is Ready, and what each node lacks. Pure.
+"""Decides whether a cluster is Ready, and what is wrong with each node. Pure.
 
-Ready means, in one snapshot: every node lists exactly the ids of the topology, each connected and free of
-handshake, noaddr, fail and fail? (up to here, the mesh); all agree on every role, primary and slot; the
-planned slots are covered; cluster_state is ok everywhere; every replica's link to its primary is up.
+Ready means that all of the following hold in one snapshot:
+
+- Every node lists exactly the topology's node IDs, each connected and not flagged handshake, noaddr, fail or
+  fail?. This condition alone is called the mesh.
+- All nodes agree on every role, primary and slot, and the planned slots are covered.
+- cluster_state is ok on every node, and every replica's link to its primary is up.
 """
 
 from __future__ import annotations
@@ -17,16 +20,17 @@ from clusterboot.plan.placement import Placement
 from clusterboot.slots import COUNT, Slots, union
 
 _MAX_LINES_KEPT = 100_000
-# Nodes that cannot be used for these causes serve no client, if no other node sees them either.
+# A node that is unusable for one of these causes serves no clients, provided that no peer sees it either.
 DEAF = Cause.SILENT | Cause.NOT_LISTENING
 
 
 class NodeHealth(NamedTuple):
-    """What one node lacks; empty tuples and True mean that it lacks nothing.
+    """What is wrong with one node. With the default values, nothing is.
 
-    `unseen` are names of nodes that it does not see, `strangers` listed ids outside the topology, `stale`
-    names of nodes that it lists with another role, primary or slots than planned. `handshakes` counts its
-    lines in handshake. `serves` and `in_sync` are what the node says of itself; refusing writes is not ok.
+    `unseen` names the nodes that it does not see. `strangers` holds the IDs that it lists but the topology
+    does not. `stale` names the nodes whose role, primary or slots it lists differently from the plan.
+    `handshakes` counts its lines in handshake state. `serves` and `in_sync` come from the node's own report;
+    `serves` is False if it rejects writes.
     """
 
     unseen: tuple[str, ...] = ()
@@ -38,21 +42,21 @@ class NodeHealth(NamedTuple):
 
     @property
     def meshed(self) -> bool:
-        """Whether it sees exactly the nodes of the topology."""
+        """Whether the node sees exactly the nodes in the topology."""
         return not (self.unseen or self.strangers or self.handshakes)
 
     @property
     def ready(self) -> bool:
-        """Whether it lacks nothing at all."""
+        """Whether nothing at all is wrong with the node."""
         return self.meshed and not self.stale and self.serves and self.in_sync
 
 
 class Verdict(NamedTuple):
-    """Whether the cluster is Ready or a mesh, and what each node lacks.
+    """Whether the cluster is Ready or at least a mesh, and what is wrong with each node.
 
-    `reasons` say why it is not Ready, once `diagnosis.reasons` has found them. `links` counts the links seen,
-    out of `total` = N(N-1); `covered` are the slots that some node owns, `served` those for which clients get
-    answers (`served_slots`).
+    `reasons` explain why it is not Ready, and are filled in by `diagnosis.reasons`. `links` counts the links
+    seen, out of `total` = N(N-1). `covered` holds the slots that have an owner, and `served` the slots for
+    which clients get replies (`served_slots`).
     """
 
     ready: bool
@@ -66,28 +70,28 @@ class Verdict(NamedTuple):
 
     @property
     def complete(self) -> int:
-        """How many nodes lack nothing."""
+        """The number of nodes with nothing wrong."""
         return sum(health.ready for health in self.nodes.values())
 
 
 def lost_slots(views: Views) -> Slots:
-    """Return the slots of nodes that failed, by what the others say, and that no other node serves."""
+    """Return the slots whose owners are flagged as failed by their peers, and that no other node serves."""
     served = union(peer.slots for peer in views.lines if "fail" not in peer.flags)
     return union(peer.slots for peer in views.lines if "fail" in peer.flags) - served
 
 
 def served_slots(views: Views, nodes: Mapping[str, NodeHealth], away: Mapping[str, bool]) -> Slots | None:
-    """Return the slots for which clients get answers, or None where that is not certain.
+    """Return the slots for which clients get replies, or None if that is uncertain.
 
-    It is not if a node without a view may serve, or if those with one do not see each other. `away` has the
-    ids of nodes that clusterboot cannot use, and whether they are DEAF.
+    It is uncertain if a node without a view may be serving clients, or if the nodes with views do not see
+    each other. `away` maps the ID of each node that clusterboot cannot use to whether the cause is in `DEAF`.
     """
     served = union(view.me.slots for view in views.values() if view.state_ok)
     if not views or (served and any(name in views for health in nodes.values() for name in health.unseen)):
         return None
     for view in views.values():
         if view.lacks_replicas or is_full(view) or not (view.writable or view.me.replica):
-            return None  # only reads get answers
+            return None  # only reads succeed
     for peer in views.lines:
         dead = "fail" in peer.flags or (away.get(peer.id) and not peer.seen)
         if peer.slots and peer.id not in views.names and not dead:
@@ -98,7 +102,7 @@ def served_slots(views: Views, nodes: Mapping[str, NodeHealth], away: Mapping[st
 
 
 def answers(served: Slots | None) -> str:
-    """Return ", all slots served" or how many are not, for a head line; empty where that cannot be told."""
+    """Return ", all slots served" or the number not served, for a headline. Empty if that is unknown."""
     if served is None:
         return ""
     missing = COUNT - len(served)
@@ -107,7 +111,7 @@ def answers(served: Slots | None) -> str:
 
 
 class _Line(NamedTuple):
-    """What a `Peer` says, compared with the target; `name` is None for an id outside the topology."""
+    """A `Peer` compared with the target. `name` is None for an ID that is not in the topology."""
 
     peer: Peer
     name: str | None
@@ -119,8 +123,8 @@ class _Line(NamedTuple):
 class Judge:
     """Compares views with a target, and caches the result for each `Peer`.
 
-    Equal lines share one `Peer` (see `parsing.parse_nodes`): in a mesh of N nodes about N peers are compared,
-    and N² lines only looked up.
+    Equal lines share one `Peer` (see `parsing.parse_nodes`). In a mesh of N nodes, only about N peers are
+    compared, and the N² lines are merely looked up.
     """
 
     def __init__(
@@ -131,21 +135,21 @@ class Judge:
         mesh_only: bool = False,
         gone: frozenset[str] = frozenset(),
     ) -> None:
-        """Take the target, every node's id by name, and whether only the mesh is wanted.
+        """Take the target, every node's ID by name, and whether only the mesh is required.
 
-        Lines about the ids in `gone`, members that are only to be forgotten, say nothing about Ready.
+        Lines about the IDs in `gone` (members that are waiting to be forgotten) do not affect Ready.
         """
         self.target = target
         self.ids = dict(ids)
         self.names = {node_id: name for name, node_id in ids.items()}
         self.mesh_only = mesh_only
         self._gone = gone
-        # By id() of the peer, which stays unique because the line keeps the peer alive.
+        # Keyed by the peer's id(), which stays unique because the line keeps the peer alive.
         self._lines: dict[int, _Line] = {}
         self._latest: dict[str, tuple[tuple[Peer, ...], NodeHealth]] = {}
 
     def node(self, view: View) -> NodeHealth:
-        """Return what one node lacks, by its own view alone."""
+        """Return what is wrong with one node, based only on its own view."""
         peers, health = self._latest.get(view.name, ((), None))
         if health is None or peers is not view.peers:
             health = self._compare(view)
@@ -158,7 +162,7 @@ class Judge:
     def _compare(self, view: View) -> NodeHealth:
         lines = self._lines
         if len(lines) > _MAX_LINES_KEPT:
-            # Bounds the memory where lines change in every reply.
+            # Limits memory use when lines change with every reply.
             lines.clear()
         odd: list[_Line] = []
         peers = view.peers
@@ -177,7 +181,7 @@ class Judge:
         unknown = [line.peer for line in odd if line.name is None]
         return NodeHealth(
             unseen=tuple(name for name in self.ids if name not in seen),
-            # Sorted, since the order in which a server lists nodes means nothing.
+            # Sorted, because servers list nodes in arbitrary order.
             strangers=tuple(sorted(peer.id for peer in unknown if not peer.handshake)),
             stale=tuple(name for name in self.ids if name in stale) if stale else (),
             handshakes=sum(peer.handshake for peer in unknown),
@@ -196,7 +200,7 @@ class Judge:
         return _Line(peer, name, peer.seen, agrees, fine=peer.seen and agrees)
 
     def verdict(self, views: Views, away: Collection[str] = ()) -> Verdict:
-        """Return the verdict over `views`, without reasons; `away` are nodes that did not answer."""
+        """Return the verdict on `views`, without reasons. `away` holds the nodes that did not answer."""
         nodes = {name: self.node(view) for name, view in views.items() if name in self.ids}
         others = len(self.ids) - 1
         links = sum(others - len(h.unseen) + (me in h.unseen) for me, h in nodes.items())

@@ -1,12 +1,14 @@
-"""Nodes that others look for in the wrong place or refuse, which is no firewall. Pure.
+"""Gaps that no firewall causes: peers dial a node at the wrong address, or they reject it. Pure.
 
-A node that hears of another by MEET looks for it where the packets come from, unless the other one announces
-an address (cluster_legacy.c, nodeIp2String), and at the bus port that it announces (clusterBuildMessageHdr).
+A node that learns of a peer through MEET dials the source address of the peer's packets, unless the peer
+announces an address (cluster_legacy.c, nodeIp2String). It uses the bus port that the peer announces
+(clusterBuildMessageHdr).
 
-CLUSTER FORGET bans an id for 60 s on the node that gets it: gossip about it is ignored (cluster_legacy.c,
-clusterBlacklistExists). A MEET still brings it in, but Valkey and Redis since 7.2 send bans in every ping,
-and receivers drop the node again (clusterProcessPingExtensions). So a banned node is either not listed by a
-node that it sees, or listed and dropped again; nothing else ever removes a known id.
+CLUSTER FORGET bans an ID for 60 s on the node that receives the command, which ignores gossip about that ID
+(cluster_legacy.c, clusterBlacklistExists). A MEET still adds the banned node. However, Valkey and Redis 7.2
+and later send their bans in every ping, and receivers drop the node again (clusterProcessPingExtensions). So
+a banned node is either not listed by a peer that it sees, or listed and then dropped. Nothing else ever
+removes a known ID.
 """
 
 from __future__ import annotations
@@ -32,15 +34,15 @@ _COUNTS = (
     *("cluster_stats_messages_meet_sent", "cluster_stats_messages_meet_received"),
     *("cluster_current_epoch", "cluster_my_epoch"),
 )
-_OWN_ADDRESSES = "let each node announce its address, also in its configuration file"
+_OWN_ADDRESSES = "make each node announce its address, both at runtime and in its config file"
 
 
 def sources(bus: BusView, gap: Gap, evidence: Evidence) -> set[str]:
-    """Return from which other addresses the peer of a gap dials the node, which looks for it there.
+    """Return the unexpected source addresses that a gap's peer connects from, and that the node dials back.
 
-    They show as handshakes at the peer's port, and at no address of any other node. On one host the source is
-    the address that is dialled, or 127.0.0.1: that is a handshake of the node with itself, or after a MEET
-    the peer is listed there by its id.
+    They show up as handshakes on the peer's port, at an address that belongs to no other node. When both
+    nodes share a host, the source is the dialed address or 127.0.0.1. The node then has a handshake with
+    itself or, after a MEET, lists the peer's ID at that address.
     """
     peer, place = bus.views[gap.peer], bus.endpoint(gap.peer).host
     if not _silent(bus, gap.peer):
@@ -53,35 +55,35 @@ def sources(bus: BusView, gap: Gap, evidence: Evidence) -> set[str]:
 
 
 def _silent(bus: BusView, name: str) -> bool:
-    """Whether a node announces no address, so that the others take the one that its packets come from."""
+    """Whether a node announces no address, so that its peers use the source address of its packets."""
     return bus.views[name].config.get(IP) == "" and bus.nodes[name].announce is None
 
 
 def from_elsewhere(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
-    """Nodes that dial from another address than they are known by."""
+    """Return the problem for nodes that connect from an address other than the one they are known by."""
     names = list(dict.fromkeys(gap.peer for gap in gaps))
     nodes = list(dict.fromkeys(gap.node for gap in gaps))
     hosts = sorted({host for gap in gaps for host in sources(bus, gap, evidence)})
     peers = it_or_them(names)
     return bus_problem(
         "announce-ip-missing",
-        f"{shortened(names)} {agree('connects', names)} to {shortened(nodes)} from {shortened(hosts)}, where "
-        f"{agree('it', nodes)} then {agree('looks', nodes)} for {peers} in vain (CLUSTER NODES): "
-        f"{IP} is not set.",
+        f"{shortened(names)} {agree('connects', names)} to {shortened(nodes)} from {shortened(hosts)}. "
+        f"Because {IP} is not set, {agree('it', nodes)} then {agree('fails', nodes)} to find {peers} at that "
+        "address (CLUSTER NODES).",
         names[0],
         nodes[0],
         f"{_OWN_ADDRESSES}; {evidence.rerun}",
         commands=_set_own_addresses(bus),
-        # A handshake is one of the node with itself, or with the address where nobody is.
+        # Any handshake is with the node itself, or with an address where nothing is listening.
         replaces=frozenset({"state-fail", "not-seen", "roles-disagree", "handshake"}),
         lasting=Lasting.SETTING,
     )
 
 
 def unclear(bus: BusView, gap: Gap, evidence: Evidence) -> bool:
-    """Return whether a gap may come from such an address or from a firewall.
+    """Return whether a gap could be caused by either an unexpected source address or a firewall.
 
-    The node has dropped its handshake with the peer, and with it the address where it looked for the peer.
+    The node has dropped its handshake with the peer, so the address that it dialed is no longer visible.
     """
     tried = Endpoint(gap.at.host, bus.views[gap.peer].me.port) in evidence.handshakes.get(gap.node, ())
     open_here = evidence.ports.get(gap.at) == "open"
@@ -89,43 +91,43 @@ def unclear(bus: BusView, gap: Gap, evidence: Evidence) -> bool:
 
 
 def perhaps_from_elsewhere(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
-    """Nodes that do not find a peer: its packets come from another address, or a firewall is there."""
+    """Return the problem for nodes that cannot reach a peer, due to its source address or to a firewall."""
     name, end = gaps[0].peer, gaps[0].at
     nodes = [gap.node for gap in gaps]
     node = nodes[0] if len(nodes) == 1 else None
     message = (
-        f"{cannot_reach(bus, gaps)} {name} on its bus port {end}: {observed(gaps, evidence)}; from here it "
-        f"takes connections: most likely {name} connects to {shortened(nodes)} from another address than "
-        f"{end.host}, or a firewall is between the nodes."
+        f"{cannot_reach(bus, gaps)} {name} on its bus port {end}: {observed(gaps, evidence)}. From this "
+        f"machine, the port accepts connections, so most likely {name} connects to {shortened(nodes)} from "
+        f"an address other than {end.host}, or there is a firewall between the nodes."
     )
-    way = f"if it still says this, let the other nodes through to TCP port {end.port} of {name}"
-    hint = f"{_OWN_ADDRESSES}; {evidence.rerun}; {way}"
+    way = f"If the problem persists, open TCP port {end.port} on {name} to the other nodes"
+    hint = f"{_OWN_ADDRESSES}; {evidence.rerun}. {way}"
     return bus_problem("bus-unreachable", message, name, node, hint, commands=_set_own_addresses(bus))
 
 
 def _set_own_addresses(bus: BusView) -> tuple[str, ...]:
-    """Return the commands that let every node announce the address at which it is met.
+    """Return the commands that make every node announce the address that MEET uses for it.
 
-    All need it: a node that has it stops to find one that has not at the next ping of that one
-    (nodeUpdateAddressIfNeeded).
+    Every node needs the setting. A node that has it loses track of a peer without it as soon as that peer
+    sends its next ping (nodeUpdateAddressIfNeeded).
     """
     return configure({name: {IP: bus.endpoint(name).host} for name in bus.names if _silent(bus, name)})
 
 
 def published(bus: BusView, gap: Gap) -> bool:
-    """Return whether the peer is reached from here at another port than it tells the other nodes."""
+    """Return whether clusterboot reaches the peer on a different port from the one it gives other nodes."""
     node, view = bus.nodes[gap.peer], bus.views[gap.peer]
     own = _tells_own_port(view) and view.me.port != node.port
     return own and node.announce is None and gap.at == bus.endpoint(gap.peer)
 
 
 def _tells_own_port(view: View) -> bool:
-    """Whether the port that a node tells others is its own, and not one that it announces."""
+    """Whether the port that a node gives its peers is the one it listens on, rather than an override."""
     return view.me.port in (number(view.info.get("tcp_port", "")), number(view.config.get("tls-port", "")))
 
 
 def own_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
-    """Nodes behind published ports, as those of containers, that tell the others the ports inside."""
+    """Return the problem for nodes that announce internal ports but sit behind published (container) ones."""
     names = list(dict.fromkeys(gap.peer for gap in gaps))
     ports = {name: bus.nodes[name].port for name in bus.names}
     outside = {
@@ -135,12 +137,12 @@ def own_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     }
     return bus_problem(
         "announce-port-missing",
-        f"{cannot_reach(bus, gaps)} {shortened(names)} at port {bus.views[names[0]].me.port}, which "
-        f"{agree('it', names)} {agree('tells', names)} the others; clusterboot reached "
-        f"{shortened([str(Endpoint(bus.views[name].ip, bus.nodes[name].port)) for name in names])}, as with "
-        f"published ports of containers: {observed(gaps, evidence)}.",
+        f"{cannot_reach(bus, gaps)} {shortened(names)} on port {bus.views[names[0]].me.port}, which "
+        f"{agree('it', names)} {agree('announces', names)}: {observed(gaps, evidence)}. However, clusterboot "
+        f"reached {shortened([str(Endpoint(bus.views[name].ip, bus.nodes[name].port)) for name in names])}, "
+        "which is typical of published container ports.",
         names[0],
-        hint=f"{_OWN_ADDRESSES} (before Redis 7.0 start it again after that); {evidence.rerun}",
+        hint=f"{_OWN_ADDRESSES} (before Redis 7.0, restart the node afterward); {evidence.rerun}",
         unless=PUBLISH,
         commands=configure(outside),
         lasting=Lasting.SETTING,
@@ -148,14 +150,14 @@ def own_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
 
 
 def bus_ends(bus: BusView) -> Iterator[Endpoint]:
-    """Yield where the bus really listens of nodes that announce another port and are missed by others."""
+    """Yield the real bus address of each node that announces a different port and cannot be reached."""
     for name in dict.fromkeys(gap.peer for gap in bus.gaps.values()):
         if (end := _real(bus, name)) is not None:
             yield end
 
 
 def wrong_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> bool:
-    """Return whether the peer of `gaps` has its bus elsewhere than it announces, and not because of NAT."""
+    """Return whether the peer of `gaps` announces the wrong bus port, and NAT does not explain it."""
     name, at = gaps[0].peer, gaps[0].at
     real = _real(bus, name)
     if real is None or real.host != at.host or evidence.ports.get(real) != "open":
@@ -164,9 +166,9 @@ def wrong_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> bool:
 
 
 def _real(bus: BusView, name: str) -> Endpoint | None:
-    """Return where a node with another announced bus port listens; None where that may be right, as with NAT.
+    """Return the real bus address of a node that announces a different port, or None if that may be intended.
 
-    Then the client port is another one too, or the topology has the same announcement.
+    It may be intended, as with NAT, if the client port also differs or the topology has an `announce` for it.
     """
     view = bus.views[name]
     announced = number(view.config.get(BUS_PORT, ""))
@@ -177,36 +179,36 @@ def _real(bus: BusView, name: str) -> Endpoint | None:
 
 
 def _taken(bus: BusView, name: str) -> Iterable[Endpoint]:
-    """Return what else listens: client ports, and the bus ports of other nodes."""
+    """Return the endpoints that are in use for something else: client ports and other nodes' bus ports."""
     clients = [Endpoint(view.ip, bus.nodes[other].port) for other, view in bus.views.items()]
     return (*clients, *(bus.endpoint(other) for other in bus.names if other != name))
 
 
 def other_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
-    """A node whose bus port is not the one that it announces."""
+    """Return the problem for a node that announces a bus port that it does not listen on."""
     name, at = gaps[0].peer, gaps[0].at
     view = bus.views[name]
     real = _real(bus, name)
     assert real is not None, "wrong_port has found it"
-    remove = f"take {BUS_PORT} out of the configuration of {name}"
+    remove = f"remove {BUS_PORT} from the config file of {name}"
     remedy: Remedy = {
         "unless": remove,
-        "hint": f"let {name} announce its own; {evidence.rerun}",
+        "hint": f"make {name} announce its real bus port; {evidence.rerun}",
         "commands": (call([name], f"CONFIG SET {BUS_PORT} 0"),),
     }
     if view.kind == "redis" and view.version.major < 7:
-        # It takes its own announced port only when it starts (clusterInit).
+        # These versions apply their own announced port only at startup (clusterInit).
         restart = f"run 'SHUTDOWN SAVE' on {name}, and start it again"
         remedy = {"unless": steps(remove, restart), "hint": evidence.rerun.removeprefix("then ")}
     message = (
         f"{cannot_reach(bus, gaps)} {name} at {at}, the bus port that it announces ({BUS_PORT} {at.port}): "
-        f"its bus is at port {real.port}; {observed(gaps, evidence)}."
+        f"{observed(gaps, evidence)}. Its real bus port is {real.port}."
     )
     return bus_problem("announced-bus-port", message, name, **remedy, lasting=Lasting.SETTING)
 
 
 def refused(bus: BusView, evidence: Evidence) -> dict[str, list[str]]:
-    """Return the nodes that are refused, each with the nodes that refuse it, in the order of the topology."""
+    """Return each banned node with the nodes that reject it, in topology order."""
     banned = (pair for pair in bus.unlisted() if _banned(bus, evidence, *pair))
     refusing = grouped((peer, node) for node, peer in (*banned, *evidence.dropped))
     return {
@@ -215,12 +217,12 @@ def refused(bus: BusView, evidence: Evidence) -> dict[str, list[str]]:
 
 
 def _banned(bus: BusView, evidence: Evidence, node: str, peer: str) -> bool:
-    """Whether `node`, which does not list `peer`, most likely has it banned; `peer` sees `node`."""
+    """Whether `node`, which `peer` sees but which does not list `peer`, has most likely banned it."""
     if (node, peer) in evidence.closed or evidence.ports.get(bus.endpoint(peer), "open") != "open":
         return False
     gap = bus.gaps.get((node, peer))
     if gap is not None and gap.kind == "handshake":
-        # A ban ends a handshake at once; one that is still there has another reason not to end.
+        # A ban aborts a handshake immediately, so a handshake that persists has a different cause.
         links = evidence.links.get(node)
         if links is None or gap.at in links:
             return False
@@ -230,38 +232,40 @@ def _banned(bus: BusView, evidence: Evidence, node: str, peer: str) -> bool:
 
 
 def forgotten(bus: BusView, evidence: Evidence, peer: str, nodes: Sequence[str]) -> Problem:
-    """Return the problem that `nodes` refuse `peer`, with what shows it."""
+    """Return the problem for a `peer` that `nodes` reject, including the evidence."""
     again = [node for node in nodes if (node, peer) in evidence.dropped]
     if again == list(nodes):
         lists, drops = agree("lists", nodes), agree("drops", nodes)
-        how = f"{shortened(nodes)} {lists} {peer} and {drops} it again (CLUSTER NODES)"
+        how = f"{shortened(nodes)} {lists} {peer} and then {drops} it again (CLUSTER NODES)"
     else:
         seen, does = it_or_them(nodes), agree("does", nodes)
-        how = f"{shortened(nodes)} {does} not list {peer}, which sees {seen} (CLUSTER NODES of both)"
+        how = (
+            f"{shortened(nodes)} {does} not list {peer}, although {peer} sees {seen} (CLUSTER NODES on both)"
+        )
     end = bus.endpoint(peer)
     if evidence.ports.get(end) == "open":
-        how += f"; from here its bus port {end} takes connections"
-    # Counts of FORGET have no date: only a node that is dropped again is certainly refused.
-    news = "" if again else ", or gossip about it is still under way"
+        how += f". From this machine, its bus port {end} accepts connections"
+    # The FORGET counter has no timestamp, so a ban is certain only if the node is dropped again.
+    news = "" if again else ". Alternatively, gossip about it may still be spreading"
     told = list(nodes)
     if not evidence.forgot.issuperset(nodes):
         told = [name for name in bus.names if name in evidence.forgot]
     cause = f"{shortened(told)} {agree('was', told)} told to forget a node (INFO commandstats)"
-    message = f"{how}; {cause}: most likely {peer}, which is then refused for 60 s{news}."
+    message = f"{how}. {cause}, most likely {peer}, and a forgotten node is rejected for 60 s{news}."
     if remedy := _replica_takes_over(bus, peer):
         return bus_problem("forgotten", message, nodes[0], peer, **remedy, lasting=Lasting.MAY_PASS)
-    way = f"if it still says this, let TCP port {end.port} of {peer} through for {join_words(nodes)}"
-    # Clients do not miss a node without slots, so slots that nobody serves come first.
+    way = f"If the problem persists, open TCP port {end.port} on {peer} to {join_words(nodes)}"
+    # A node without slots does not matter to clients, so unserved slots are reported first.
     served = len(bus.views.served) in (0, COUNT) or bus.views[peer].me.slots
     urgency = Urgency.CAUSE if served else Urgency.SYMPTOM
-    remedy = {"unless": "wait a minute", "hint": f"run '{UP}'; {way}", "commands": (UP,)}
+    remedy = {"unless": "wait a minute", "hint": f"run '{UP}'. {way}", "commands": (UP,)}
     return bus_problem(
         "forgotten", message, nodes[0], peer, **remedy, lasting=Lasting.MAY_PASS, urgency=urgency
     )
 
 
 def _replica_takes_over(bus: BusView, name: str) -> Remedy | None:
-    """Return how the slots of a forgotten primary are served at once, if all nodes know a replica of it."""
+    """Return the remedy that promotes a forgotten primary's replica, if all nodes know such a replica."""
     primary, views = bus.views[name], bus.views.values()
     for replica in views if primary.me.slots else ():
         if (
@@ -269,21 +273,21 @@ def _replica_takes_over(bus: BusView, name: str) -> Remedy | None:
             and replica.in_sync
             and all(view.knows(replica.id) for view in views)
         ):
-            # Clients may still write to the forgotten node, which then copies its successor.
-            what = f"promote {replica.name}, which all nodes still know, so that its slots are served now"
+            # Clients may still be writing to the forgotten node, which will then sync from its successor.
+            what = f"promote {replica.name}, which all nodes still know, to get the slots served right away"
             return promote([replica.name], not_held([replica]), what)
     return None
 
 
 def forgetful(bus: BusView) -> dict[str, list[str]]:
-    """Return the nodes that know no other, though others list them as members, by what has happened there.
+    """Return the nodes that know no peers but are still listed as members, grouped by the cause.
 
-    CLUSTER RESET SOFT keeps the id and the epochs (clusterReset). The highest one that a node has heard of is
-    its own, unless other members have told it theirs. A node that has known others since its start has sent
-    them a PING; one that was to meet others has counted a MEET. A run that has sent MEETs has corrected this.
+    CLUSTER RESET SOFT keeps the ID and the epochs (clusterReset). The highest epoch that a node knows is its
+    own, unless other members have sent it theirs. A node that has known any peer since startup has sent a
+    PING, and a node that took part in a MEET has counted it. If this run has sent MEETs, they fixed this.
     """
     views = [bus.views[name] for name in bus.names]
-    # The others make new links to it when its own end: they list it all the time.
+    # Peers reconnect when such a node's links close, so they never stop listing it.
     listed_ids = {peer.id for view in views if len(view.peers) > 1 for peer in view.peers}
     alone: dict[str, list[str]] = {}
     for view in views:
@@ -291,17 +295,17 @@ def forgetful(bus: BusView) -> dict[str, list[str]]:
             continue
         sent, heard, met, met_by, epoch, own = (number(view.cluster.get(field, "")) for field in _COUNTS)
         if heard and not (sent or met or met_by):
-            alone.setdefault("nodes.conf had no other node at the start", []).append(view.name)
+            alone.setdefault("nodes.conf listed no other node at startup", []).append(view.name)
         elif epoch > own:
-            alone.setdefault("somebody has run CLUSTER RESET there", []).append(view.name)
+            alone.setdefault("CLUSTER RESET was run", []).append(view.name)
     return alone
 
 
 def left_alone(names: Sequence[str], how: str) -> Problem:
-    """Return the problem that nodes do not know their cluster any more."""
+    """Return the problem for nodes that no longer know their cluster."""
     message = (
-        f"{shortened(names)} {agree('knows', names)} no other node any more, and the others still list "
-        f"{it_or_them(names)} (CLUSTER NODES): {how}."
+        f"{shortened(names)} no longer {agree('knows', names)} any other node, because {how}. The other "
+        f"nodes still list {it_or_them(names)} (CLUSTER NODES)."
     )
-    hint = f"run '{UP}': it joins {join_words(names)} to the others again"
+    hint = f"run '{UP}' to rejoin {join_words(names)} to the cluster"
     return bus_problem("node-reset", message, names[0], hint=hint, commands=(UP,), lasting=Lasting.FOR_UP)
