@@ -1,1 +1,1 @@
-"""Where does everything go, and by which steps? Roles, replicas and slots, and the way there. Pure."""
+"""Decides where roles, replicas and slots go, and which steps get them there. Pure."""

@@ -1,8 +1,8 @@
-"""Which slots move so that each primary has its share of what they contain: keys, memory or load. Pure.
+"""Chooses slots to move so that each primary gets its share of keys, memory or load. Pure.
 
-A slot cannot be split, and a single slot may hold more than a whole share. The excess of a primary leaves it
-in runs of neighbouring slots, because clients read all ranges. Only where that is not enough, big slots are
-placed first, and others make room for them. No slot moves twice.
+A slot cannot be split, and a single slot may hold more than a whole share. A primary's excess moves in runs
+of adjacent slots, because clients have to read every slot range. Only if that is not enough are big slots
+placed first, with other slots making room for them. No slot moves twice.
 """
 
 from __future__ import annotations
@@ -19,27 +19,27 @@ from clusterboot.plan.steps import Failover, MoveSlots, Step
 from clusterboot.slots import COUNT, Slots
 from clusterboot.topology.model import Balance
 
-# Percent of its share by which a primary may be off: moves begin beyond the first number, and end within the
-# second. Each measurement differs by a percent or two, and that of load by more.
+# How far a primary may deviate from its share, in percent. Moves start above _BEGIN and stop within _END.
+# Measurements vary by a percent or two, and load measurements by more.
 _BEGIN: Mapping[str, int] = {"keys": 10, "memory": 10, "load": 20}
 _END = 5
-# What all slots count for beside their contents, as a part of the whole.
+# The weight of the slots themselves, regardless of their contents, as a fraction of the total.
 _EMPTY = 0.01
-# The least contents of a slot that is reported as too big: any primary has room for less.
+# The minimum size at which a slot is reported as too big. Any primary has room for a smaller slot.
 _WORTH_TELLING: Mapping[str, int] = {"keys": 1000, "memory": 1_000_000, "load": 0}
-# Load leaves a primary in about this many runs, those with little data first.
+# Load is moved off a primary in about this many runs of slots, starting with those that hold little data.
 _RUNS = 16
-# Where slots are as big as shares, or a primary leaves, a second round may improve the result.
+# A further round may improve the result if slots are as big as shares, or if a primary is retiring.
 _MAX_ROUNDS = 5
 
-# How much each primary that stays is to have, relative to the others.
+# How much each remaining primary should hold, relative to the other primaries.
 _Weights = Mapping[str, float]
 
 
 class Contents(NamedTuple):
-    """What slots contain, by slot, for those that contain anything: keys, bytes (estimated), µs of CPU time.
+    """The contents of each nonempty slot: keys, estimated bytes, and µs of CPU time.
 
-    `by` says which of them is balanced.
+    `by` selects the measure to balance.
     """
 
     by: Balance
@@ -49,16 +49,16 @@ class Contents(NamedTuple):
 
     @property
     def sizes(self) -> Mapping[int, int]:
-        """What is balanced, by slot."""
+        """The measure being balanced, by slot."""
         return self.memory if self.by == "memory" else self.load if self.by == "load" else self.keys
 
     def of(self, slots: Iterable[int]) -> int:
-        """Return how much of what is balanced `slots` have."""
+        """Return the total of the balanced measure in `slots`."""
         return sum(self.sizes.get(slot, 0) for slot in slots)
 
 
 class Balanced(NamedTuple):
-    """How much each primary has of what is balanced, `before` and `after` the moves, by name."""
+    """Each primary's total of the balanced measure, by name, `before` and `after` the moves."""
 
     by: Balance
     before: Mapping[str, int]
@@ -66,7 +66,7 @@ class Balanced(NamedTuple):
 
 
 def balanced(owned: Mapping[str, Slots], steps: Iterable[Step], contents: Contents) -> Balanced:
-    """Return what `steps` change: a replica that takes over has what its primary had."""
+    """Return the totals before and after `steps`. A replica that takes over inherits its primary's total."""
     before = {name: contents.of(slots) for name, slots in owned.items()}
     after = Counter(before)
     for step in steps:
@@ -81,10 +81,10 @@ def balanced(owned: Mapping[str, Slots], steps: Iterable[Step], contents: Conten
 def moves_by_contents(
     owned: Mapping[str, Slots], weights: _Weights, contents: Contents
 ) -> tuple[MoveSlots, ...]:
-    """Return the moves after which each primary has its share, as near as slots allow.
+    """Return the moves that bring each primary as close to its share as whole slots allow.
 
-    `owned` has the slots of every primary, also of those that leave or have none; `weights` has the shares of
-    those that stay.
+    `owned` holds every primary's slots, including primaries that are retiring or empty. `weights` holds the
+    shares of the primaries that remain.
     """
     owner_of = {slot: name for name, slots in owned.items() for slot in slots}
     before = [owner_of.get(slot, "") for slot in range(COUNT)]
@@ -93,7 +93,7 @@ def moves_by_contents(
         best = _Round(owners, [*owned], weights, contents, big_first=False)
         if best.fullest > 1 + tolerance:
             big_first = _Round(owners, [*owned], weights, contents, big_first=True)
-            # That moves more, so it has to be clearly better.
+            # Placing big slots first moves more data, so it has to be clearly better.
             if big_first.fullest + tolerance < best.fullest:
                 best = big_first
         if best.owner == owners:
@@ -104,24 +104,24 @@ def moves_by_contents(
 
 
 def load_word(view: View) -> str:
-    """Return the value of `cluster-slot-stats-enabled` with which a server counts load; empty: it cannot."""
+    """Return the `cluster-slot-stats-enabled` value that makes a server track load, or "" if it cannot."""
     if view.kind == "valkey":
         return "yes" if view.version >= (8, 0) else ""
     return "cpu" if view.version >= (8, 6) else "yes" if view.version >= (8, 2) else ""
 
 
 def load_not_counted(view: View) -> Problem:
-    """Return the refusal to balance load that a node does not count."""
-    why = "came with Redis 8.2 and Valkey 8.0"
+    """Return the refusal to balance by load when a node does not track it."""
+    why = "at least Redis 8.2 or Valkey 8.0"
     if load_word(view):
-        why = "takes the right to CLUSTER SLOT-STATS and to CONFIG SET cluster-slot-stats-enabled"
-    message = f"{view.name} does not count the load of its slots, which {why}."
-    hint = "set 'balance: memory' in the topology file: it works on all servers"
+        why = "permission to run CLUSTER SLOT-STATS and CONFIG SET cluster-slot-stats-enabled"
+    message = f"{view.name} does not track load per slot, which requires {why}."
+    hint = "set 'balance: memory' in the topology file, which works on all servers"
     return refusal("load-not-counted", message, view.name, hint=hint)
 
 
 def oversized(weights: Iterable[float], contents: Contents) -> list[int]:
-    """Return the slots that alone have more than is near the share of any primary, the biggest first."""
+    """Return the slots that alone exceed every primary's share plus the tolerance, biggest first."""
     sizes, parts = contents.sizes, [*weights]
     most = (1 + _END / 100) * sum(sizes.values()) * max(parts) / sum(parts)
     most = max(most, _WORTH_TELLING[contents.by])
@@ -129,9 +129,9 @@ def oversized(weights: Iterable[float], contents: Contents) -> list[int]:
 
 
 class _Round:
-    """One round, in which each primary gives or takes.
+    """One round of balancing, in which each primary either gives or receives slots.
 
-    `owner` says who has each slot then, and `fullest` how many times its share the fullest primary has.
+    `owner` holds each slot's resulting owner. `fullest` is the fullest primary's total divided by its share.
     """
 
     def __init__(
@@ -139,7 +139,7 @@ class _Round:
     ) -> None:
         self._weights = weights
         sizes, whole = contents.sizes, sum(contents.sizes.values())
-        # Empty slots are spread too: clients may fill them.
+        # Empty slots are also distributed, because clients may fill them later.
         self._sizes = [sizes.get(slot, 0) + whole * _EMPTY / COUNT for slot in range(COUNT)]
         self._share = sum(self._sizes) / sum(weights.values())  # for a weight of 1
         self._data = contents.memory if contents.by == "load" else contents.sizes
@@ -149,29 +149,29 @@ class _Round:
             self._place_big()
         self._have = self._count(names)
         self._goal = self._goals()
-        # Primaries that leave end with no slots, and all others have some.
+        # Retiring primaries must end up with no slots, and every other primary with some.
         forced = {*self.owner} != weights.keys()
         if forced or any(self._off(name) > _BEGIN[contents.by] for name in names):
             unchanged, misplaced = [*self.owner], self._misplaced()
             self._slack = min(self._goal[name] for name in weights) * _END / 400
             self._balance()
             if not forced and misplaced - self._misplaced() < 4 * self._slack:
-                self.owner = unchanged  # what is measured differs by as much
+                self.owner = unchanged  # the gain is within the measurement noise
         have = self._count(names)
         self.fullest = max(have[name] / weight for name, weight in weights.items()) / self._share
 
     def _count(self, names: Iterable[str]) -> dict[str, float]:
-        """Return how much each primary has."""
+        """Return each primary's current total."""
         have = dict.fromkeys(names, 0.0)
         for name, size in zip(self.owner, self._sizes, strict=True):
             have[name] += size
         return have
 
     def _goals(self) -> dict[str, float]:
-        """Return what each primary is to have.
+        """Return the total that each primary should end up with.
 
-        A primary that has a slot with more than any share keeps that slot alone (`_alone`); the others share
-        the rest.
+        A primary that owns a slot bigger than any share keeps only that slot (`_alone`). The other primaries
+        share the rest.
         """
         self._alone: set[str] = set()
         sharing, whole = dict(self._weights), sum(self._sizes)
@@ -188,7 +188,7 @@ class _Round:
         return goals | {name: whole * weight / total for name, weight in sharing.items()}
 
     def _off(self, name: str) -> float:
-        """Return by how many percent a primary is off its share."""
+        """Return how far a primary is from its share, in percent."""
         low, high = sorted((self._have[name], self._goal[name]))
         return 100 * (high / low - 1) if low else 100 * bool(high)
 
@@ -196,7 +196,7 @@ class _Round:
         return sum(abs(self._have[name] - goal) for name, goal in self._goal.items())
 
     def _place_big(self) -> None:
-        """Find a place for each slot that others cannot make up for, the biggest first."""
+        """Place each slot that is too big for other slots to compensate for, biggest first."""
         least = self._share * min(self._weights.values()) * _END / 100
         most = {name: self._share * weight * (1 + _END / 100) for name, weight in self._weights.items()}
         placed = dict.fromkeys(self._weights, 0.0)
@@ -224,7 +224,7 @@ class _Round:
             self.owner[slot] = taker
 
     def _give(self, giver: str, amount: float, takes: dict[str, float]) -> list[int]:
-        """Let `amount` leave a primary, as far as its slots fit elsewhere; returns those that it keeps."""
+        """Move `amount` off a primary, as far as its slots fit elsewhere. Return the slots that it keeps."""
         left = [slot for slot, name in enumerate(self.owner) if name == giver]
         end, piece = self._have[giver] - amount, amount / self._runs
         enough = 0 if giver in self._alone else self._slack
@@ -243,10 +243,10 @@ class _Round:
         return left
 
     def _best_run(self, left: Sequence[int], least: float, most: float, taker: str) -> Sequence[int]:
-        """Return neighbours among the slots `left` of a primary that contain from `least` to `most`.
+        """Return a run of adjacent slots from `left` whose total is between `least` and `most`.
 
-        Of several such runs it is the one with the least data for its size, then with the fewest new ranges.
-        If there is none, it is the biggest run below `most`.
+        Prefer the run with the least data for its size, then the run that creates the fewest new ranges. If
+        no run qualifies, return the biggest run below `most`.
         """
         sums = [0.0, *accumulate(self._sizes[slot] for slot in left)]
         data = [0, *accumulate(self._data.get(slot, 0) for slot in left)]
@@ -272,7 +272,7 @@ class _Round:
         return beside.count(self.owner[low]) - beside.count(taker)
 
     def _clear(self, left: Iterable[int]) -> None:
-        """Let the last slots of a primary leave; small ones go to the owner of the slot before."""
+        """Move a retiring primary's last slots. Small slots go to the owner of the preceding slot."""
         for slot in left:
             size, taker = self._sizes[slot], self.owner[slot - 1]
             if taker not in self._weights or size > self._slack:

@@ -1,9 +1,9 @@
-"""What to do with slots that are half moved: opened by a run that was killed, or by redis-cli. Pure.
+"""Decides how to finish open slots, which a killed run or redis-cli left in the middle of a move. Pure.
 
-A primary's own line shows its open slots: MIGRATING at the source, IMPORTING at the target. Where a source or
-target failed over, Redis loses its marks: what counts is which primary serves the slot, and which other one
-has keys of it. Clients find keys at the owner and at the target to which it redirects them: what any other
-primary has is left over.
+A primary's own line marks its open slots: MIGRATING on the source and IMPORTING on the target. Redis loses
+these marks when the source or target fails over, so the deciding facts are which primary owns the slot and
+which other primary has keys in it. Clients find keys on the owner and on the target that it redirects them
+to. Keys on any other primary are leftovers.
 """
 
 from __future__ import annotations
@@ -25,57 +25,59 @@ from clusterboot.wording import agree, it_or_them, join_words
 
 
 def _unowned(owner: str, others: Sequence[str], owner_id: str, slots: Slots) -> Problem:
-    """No node serves the slots, and `others`, which do not answer, may have keys; else `owner` gets them."""
+    """Refuse unowned slots whose keys may be on unreachable `others`. Failing that, `owner` gets them."""
     return refusal(
         "open-slot-unclear",
-        f"{_are(slots)} half moved, and no node serves {it_or_them(slots)}: "
-        f"{join_words(others)} may have the keys, and {agree('does', others)} not answer.",
+        f"{_are(slots)} open from an unfinished move, and no node serves {it_or_them(slots)}. "
+        f"{join_words(others)} may have the keys but {agree('does', others)} not answer.",
         owner,
         others[0],
         "run the same command again",
         unless=steps(
             f"if {join_words(others)} still {agree('has its', others)} data, list {it_or_them(others)} under "
-            f"'nodes', stop here and run '{STATUS}': it says how to start {it_or_them(others)} safely",
-            f"send {owner} 'CLUSTER BUMPEPOCH'",
-            f"send {owner} 'CLUSTER SETSLOT n NODE {owner_id}' for each of these slots",
+            f"'nodes', run '{STATUS}' to see how to start {it_or_them(others)} safely, and stop here",
+            f"run 'CLUSTER BUMPEPOCH' on {owner}",
+            f"run 'CLUSTER SETSLOT n NODE {owner_id}' on {owner} for each of these slots",
         ),
     )
 
 
 def _unclear(owner: str, others: Sequence[str], owner_id: str, slots: Slots) -> Problem:
-    """`others` have keys of the slots too, and it is not clear whose keys count."""
+    """Refuse slots in which `others` also have keys, when it is unclear whose keys are the valid ones."""
     slot = slots.ranges[0][0]
     return refusal(
         "open-slot-unclear",
-        f"{_are(slots)} half moved from {owner}, and which keys count is not clear: {join_words(others)} "
-        f"{agree('holds', others)} some too.",
+        f"{_are(slots)} open from an unfinished move off {owner}. It is unclear which keys are valid, "
+        f"because {join_words(others)} also {agree('holds', others)} some.",
         owner,
         others[0],
         "run the same command again",
         unless=steps(
-            f"send {owner} 'CLUSTER SETSLOT {slot} STABLE'",
-            f"in a redis-cli on {join_words(others)}, send 'CLUSTER SETSLOT {slot} IMPORTING {owner_id}'",
-            f"list the keys there with 'CLUSTER GETKEYSINSLOT {slot} 1000'",
-            f"send 'MIGRATE HOST PORT KEY 0 5000' for each key, with the host and port of {owner}",
-            f"if that says BUSYKEY, {owner} has the key too: note the other value if it may count, and "
-            "delete it, with 'ASKING' before 'GET' and 'DEL'",
+            f"run 'CLUSTER SETSLOT {slot} STABLE' on {owner}",
+            f"connect to {join_words(others)} with redis-cli and run "
+            f"'CLUSTER SETSLOT {slot} IMPORTING {owner_id}'",
+            f"in the same session, list the keys with 'CLUSTER GETKEYSINSLOT {slot} 1000'",
+            f"in the same session, run 'MIGRATE HOST PORT KEY 0 5000' for each key, with the host and port "
+            f"of {owner}",
+            f"if the reply is BUSYKEY, {owner} also has the key. In the same session, note the value if you "
+            "may need it, then delete the key. Run 'ASKING' before both 'GET' and 'DEL'",
         ),
     )
 
 
 def _unreachable(owner: str, others: Sequence[str], owner_id: str, slots: Slots) -> Problem:
-    """The node `others[0]` has received keys, and is not a member any more."""
+    """Refuse slots whose target, `others[0]`, has received keys and is no longer a member."""
     return refusal(
         "open-slot-lost",
-        f"{_are(slots)} half moved from {owner} to the node {others[0]}, which is not there any more: keys "
-        "that it has got are nowhere else.",
+        f"{_are(slots)} open from an unfinished move from {owner} to node {others[0]}, which is gone. Any "
+        "keys that were already moved exist only on that node.",
         owner,
         others[0],
         "run the same command again",
         unless=steps(
             "start that node again with its data",
-            f"only if its data is lost, send {owner} 'CLUSTER SETSLOT n STABLE' for each of these slots, "
-            "which gives up the keys",
+            f"only if its data is lost, run 'CLUSTER SETSLOT n STABLE' on {owner} for each of these slots. "
+            "This gives up the moved keys",
         ),
     )
 
@@ -85,11 +87,11 @@ def _are(slots: Slots) -> str:
 
 
 Keys = Mapping[str, Mapping[int, int]]
-"""The number of keys by node and slot, for slots that have keys."""
+"""Key counts by node and slot, for nonempty slots only."""
 
 
 class Tell(NamedTuple):
-    """Tell `node` that `owner` serves `slots`: it still lists another owner, or has an old mark."""
+    """Tell `node` that `owner` owns `slots`, because it still lists another owner or has a stale mark."""
 
     node: str
     owner: str
@@ -97,14 +99,14 @@ class Tell(NamedTuple):
 
 
 class Clear(NamedTuple):
-    """Remove the marks of `slots` from `node`: nothing has moved, or everything has."""
+    """Remove the marks for `slots` from `node`, because either no keys or all keys have moved."""
 
     node: str
     slots: Slots
 
 
 class Leftover(NamedTuple):
-    """Keys of `slots` at `node`, where no client finds them: those at `places` count, the owner first."""
+    """Keys in `slots` on `node` that clients cannot reach. The valid keys are on `places`, owner first."""
 
     node: str
     places: tuple[str, ...]
@@ -112,10 +114,10 @@ class Leftover(NamedTuple):
 
 
 class Settlement(NamedTuple):
-    """The steps that finish all open slots, in this order; with `problems`, nothing may be changed.
+    """The steps that finish all open slots, in field order. If there are `problems`, nothing may be changed.
 
-    `gives` are slots that no node serves, for the node that has their keys. `moves` are slots whose keys are
-    to follow those that the target has already.
+    `gives` assigns unowned slots to the node that has their keys. `moves` sends a slot's remaining keys to
+    the target that already has some of them.
     """
 
     gives: tuple[AddSlots, ...] = ()
@@ -127,15 +129,15 @@ class Settlement(NamedTuple):
 
 
 def open_slots(views: Views) -> Slots:
-    """Return the slots with a mark at any primary."""
+    """Return the slots that are marked on any primary."""
     return union(view.me.marked for view in views.primaries)
 
 
 def stale_marks(views: Views) -> dict[str, Slots]:
-    """Return the slots with a mark at a replica whose primary has none, by the name of the replica.
+    """Return, by replica name, the slots that are marked on a replica but not on its primary.
 
-    Valkey 8 replicates SETSLOT, so replicas have the marks of their primary. A replica that was away when the
-    move ended keeps them, as does a primary that comes back as a replica: no sync removes them.
+    Valkey 8 replicates SETSLOT, so replicas carry their primary's marks. A replica that was unreachable when
+    the move finished keeps them, and so does a primary that comes back as a replica. No sync removes them.
     """
     primaries = {view.id: view for view in views.primaries}
     return {
@@ -147,7 +149,7 @@ def stale_marks(views: Views) -> dict[str, Slots]:
 
 
 def lasting_marks(before: Views, after: Views) -> dict[str, Slots]:
-    """Return the `stale_marks` that two looks share: those of a move under way change."""
+    """Return the `stale_marks` found in both looks. The marks of a move in progress change between looks."""
     later = stale_marks(after)
     earlier = stale_marks(before).items()
     return {name: shared for name, slots in earlier if (shared := slots & later.get(name, NONE))}
@@ -159,9 +161,9 @@ def half_moved(views: Views) -> Slots:
 
 
 def disputed_slots(views: Views) -> Slots:
-    """Return the slots for which a primary lists another owner than the primary that serves them."""
+    """Return the slots for which some primary lists an owner other than the primary that serves them."""
     owned = _owned(views)
-    # Equal lines share one object, so N² lines are about N comparisons.
+    # Equal lines share one object, so N² lines take only about N comparisons.
     lines = {id(peer): peer for view in views.primaries for peer in view.peers if not peer.replica}
     return union(
         (peer.slots - owned.get(peer.id, NONE)) | (owned.get(peer.id, NONE) - peer.slots)
@@ -170,7 +172,7 @@ def disputed_slots(views: Views) -> Slots:
 
 
 def keys_without_slots(views: Views) -> tuple[str, ...]:
-    """Return the primaries that have keys and no slots: no client finds the keys there."""
+    """Return the primaries that have keys but no slots. Clients cannot reach those keys."""
     return tuple(view.name for view in views.primaries if view.keys and not view.me.slots)
 
 
@@ -180,12 +182,12 @@ def lone_nodes_with_keys(views: Views) -> frozenset[str]:
 
 
 def needs_settling(views: Views) -> bool:
-    """Return whether there is anything for `settle`."""
+    """Return whether `settle` has anything to do."""
     return bool(keys_without_slots(views) or half_moved(views) or disputed_slots(views) or disputes(views))
 
 
 def move_state(views: Views) -> tuple[object, ...]:
-    """Return everything that changes while slots move, to compare two looks."""
+    """Return all state that changes while slots move, for comparing two looks."""
     return (
         *((view.name, view.me.migrating, view.me.importing) for view in views.primaries),
         *sorted((owner, str(slots)) for owner, slots in _owned(views).items()),
@@ -195,8 +197,8 @@ def move_state(views: Views) -> tuple[object, ...]:
 def has_opened(before: Views, after: Views) -> bool:
     """Whether a slot was opened between two looks.
 
-    Closed slots do not count: a node may only now have heard of that. Nor do other ends: Valkey 8 replaces an
-    end that has failed over (clusterUpdateSlotsConfigWith).
+    Closed slots do not count, because a node may only just have learned of the closing. A change of source or
+    target does not count either, because Valkey 8 updates it after a failover (clusterUpdateSlotsConfigWith).
     """
 
     def open_ends(views: Views) -> set[tuple[str, int, bool]]:
@@ -211,12 +213,12 @@ def has_opened(before: Views, after: Views) -> bool:
 
 
 def settle(views: Views, keys: Keys) -> Settlement:
-    """Return what finishes all open and disputed slots, and what is left over; `keys` of all primaries."""
+    """Return the steps for open and disputed slots and for leftover keys. `keys` covers all primaries."""
     return _Settling(views, keys).settlement()
 
 
 def _owned(views: Views) -> dict[str, Slots]:
-    """Return the slots that each primary serves, by id: where two claim a slot, the higher epoch has it."""
+    """Return each primary's slots by node ID. If two primaries claim a slot, the higher epoch wins."""
     taken = Slots()
     owned: dict[str, Slots] = {}
     for view in sorted(views.primaries, key=lambda view: -view.me.epoch):
@@ -226,7 +228,7 @@ def _owned(views: Views) -> dict[str, Slots]:
 
 
 class _Settling:
-    """Decides slot by slot, and collects the slots of each step and problem."""
+    """Decides slot by slot, and collects the slots that belong to each step and problem."""
 
     def __init__(self, views: Views, keys: Keys) -> None:
         self._views = views
@@ -234,21 +236,21 @@ class _Settling:
         self._names = views.names
         self._owners = {slot: self._names[id_] for id_, slots in _owned(views).items() for slot in slots}
         self._strangers = [peer for peer in views.lines if peer.id not in self._names and peer.slots]
-        # Both by node and slot: the id of the other end.
+        # Both map a node and a slot to the ID of the node at the other end of the move.
         self._migrating = {view.name: dict(view.me.migrating) for view in views.primaries}
         self._importing = {view.name: dict(view.me.importing) for view in views.primaries}
-        # By what is made of them: the class of a step or the function of a problem, and its other arguments.
+        # Slots keyed by what to build from them: a step class or problem function, plus its other arguments.
         self._decided: defaultdict[tuple[Any, ...], list[int]] = defaultdict(list)
 
     def settlement(self) -> Settlement:
-        """Decide on every slot that is open or disputed, or has keys elsewhere than at its owner."""
+        """Decide on every slot that is open or disputed, or that has keys on a node other than its owner."""
         views, opened = self._views, open_slots(self._views)
         places = ((name, slot) for name, counts in self._keys.items() for slot in counts)
         elsewhere = Slots.from_numbers(slot for name, slot in places if self._owners.get(slot) != name)
         undecided = opened | disputed_slots(views) | elsewhere
         for name, stale in stale_marks(views).items():
             if marked := stale - undecided:
-                # A primary without marks accepts a STABLE too, and passes it on.
+                # A primary accepts STABLE even if it has no mark, and propagates it to its replicas.
                 self._decided[Clear, self._names[views[name].me.primary or ""]] += marked
         for slot in undecided:
             self._settle(slot, is_open=slot in opened)
@@ -265,7 +267,7 @@ class _Settling:
     def _settle(self, slot: int, *, is_open: bool) -> None:
         owner = self._owners.get(slot)
         if owner is None:
-            # Taken from its owner by DELSLOTS, or by a SETSLOT NODE that did not reach its target.
+            # The owner lost the slot through DELSLOTS, or through a SETSLOT NODE that the target never got.
             owner = self._heir(slot)
             if away := self._away(slot):
                 if is_open:
@@ -276,28 +278,28 @@ class _Settling:
         if is_open:
             self._decide(slot, owner)
             return
-        # A node that still claims the slot deletes its keys when it hears of the owner.
+        # A node that still claims the slot deletes its keys when it learns of the real owner.
         holders = [name for name in self._holders(slot, owner) if not self._lists(name, slot, name)]
         promoted = [name for name in holders if was_promoted(self._views[name])]
         if promoted and was_promoted(self._views[owner]):
-            # Both ends of a move may have failed over, and lost their marks with it.
+            # Both ends of a move may have failed over and lost their marks in the process.
             self._decided[MoveSlots, owner, promoted[0]].append(slot)
             holders.remove(promoted[0])
         self._leave(slot, (owner,), holders)
 
     def _decide(self, slot: int, owner: str) -> None:
-        """Decide on an open slot: its keys go to the one other primary that has some of them already."""
+        """Decide on an open slot. Its keys go to the one other primary that already has some of them."""
         holders = self._holders(slot, owner)
         importers = [name for name, marks in self._importing.items() if slot in marks and name != owner]
         target_id = self._migrating[owner].get(slot)
         marked = self._serving(target_id) if target_id else None
-        # Where the marked target is unknown by now, its replica has taken its place: a node with keys.
+        # If the marked target is no longer known, a node with keys is its replica, which has taken over.
         lost = None if marked else target_id
         # A mark that names a third node is left over from deleting copies (`rebalance.half_moved_slots`).
         taking = [name for name in importers if target_id or self._sender(name, slot) in (None, owner)]
         targets = [name for name in holders if lost or name == marked or name in taking]
         if marked in targets:
-            targets = [marked]  # where clients are sent for keys that the owner does not have
+            targets = [marked]  # clients are redirected there for keys that the owner does not have
         claiming = [name for name in holders if self._lists(name, slot, name)]
         if claiming or len(targets) > 1:
             self._refuse(_unclear, slot, owner, claiming or targets)
@@ -308,7 +310,7 @@ class _Settling:
             self._refuse(_unreachable, slot, owner, [lost])
             return
         if target is None and marked in importers:
-            # No key has moved, but both ends are marked, so the move was wanted. It may be impossible.
+            # No key has moved, but both ends are marked, so the move was intended. It may be impossible.
             possible = not cannot_move(self._views[owner], self._views[marked], "copy")
             target = marked if possible else None
         for name in importers:
@@ -320,24 +322,24 @@ class _Settling:
             self._decided[MoveSlots, owner, target].append(slot)
 
     def _sender(self, importer: str, slot: int) -> str | None:
-        """Return the primary that the mark of an importing node names; None if that is not a primary now."""
+        """Return the source named in an importing node's mark, or None if it is not currently a primary."""
         name = self._names.get(self._importing[importer][slot])
         return None if name is None or self._views[name].me.replica else name
 
     def _away(self, slot: int) -> tuple[str, ...]:
-        """Return the ids of the nodes without a view that may have keys of a slot that no other node serves.
+        """Return the IDs of nodes without a view that may have keys in a slot that no other node serves.
 
-        They are listed as its owner, or a mark names them.
+        Such a node is either listed as the slot's owner or named in a mark.
         """
         owners = [peer.id for peer in self._strangers if slot in peer.slots]
         ends = (marks.get(slot) for marks in chain(self._migrating.values(), self._importing.values()))
         return tuple(dict.fromkeys(end for end in (*owners, *ends) if end and end not in self._names))
 
     def _heir(self, slot: int) -> str:
-        """Return the node that is to serve a slot without an owner.
+        """Return the node that should get an unowned slot.
 
-        That is the source, if it has keys of the slot: then the move continues. Otherwise it is the node with
-        the most keys, and without any keys the node that imports the slot.
+        If the source has keys in the slot, it gets the slot and the move continues. Otherwise the node with
+        the most keys gets it or, if no node has any, the node that is importing it.
         """
         sources = {name for name, marks in self._migrating.items() if slot in marks}
         importers = [name for name, marks in self._importing.items() if slot in marks]
@@ -360,9 +362,9 @@ class _Settling:
         self._decided[problem, owner, tuple(others), self._views[owner].id].append(slot)
 
     def _inform(self, slot: int, owner: str) -> None:
-        """Tell the owner of a slot to nodes that list another one, or that have an old mark as its source.
+        """Announce a slot's owner to nodes that list a different owner or have a stale MIGRATING mark.
 
-        A node that has not met the owner yet would refuse that, and learns it when they meet.
+        A node that has not met the owner yet would reject the command. It learns the owner when they meet.
         """
         node_id = self._views[owner].id
         for name in self._importing:
@@ -371,7 +373,7 @@ class _Settling:
                 self._decided[Tell, name, node_id].append(slot)
 
     def _serving(self, node_id: str) -> str | None:
-        """Return the primary that a node is, or replicates by now; None where it is not known."""
+        """Return the node's name if it is a primary, its primary's name if it is a replica, or None."""
         name = self._names.get(node_id)
         if name is None:
             return None
@@ -379,6 +381,6 @@ class _Settling:
         return self._names.get(me.primary or "") if me.replica else name
 
     def _lists(self, name: str, slot: int, owner: str) -> bool:
-        """Return whether node `name` lists the node `owner` as the one that serves the slot."""
+        """Return whether node `name` lists `owner` as the slot's owner."""
         line = self._views[name].knows(self._views[owner].id)
         return line is not None and slot in line.slots

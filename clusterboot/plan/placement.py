@@ -1,9 +1,9 @@
-"""Primaries, their replicas and their slots, decided from the file: the same file, the same placement. Pure.
+"""Chooses primaries, replicas and slots. The same topology always yields the same placement. Pure.
 
-A pin (what a node already is) never changes. Primaries are spread over zones, then hosts. Replicas go to
-another zone than their primary where possible, else to another host, evenly. Slots in the file go to their
-nodes, and served slots stay; primaries without slots share the others by weight. With mixed versions, no
-replica is older than its primary if possible.
+A pin (the place that a node already has) never changes. Primaries are spread across zones, then across hosts.
+Replicas are distributed evenly, each in a different zone from its primary or, failing that, on a different
+host. Slots assigned in the topology go to their nodes, and served slots stay where they are. Primaries
+without slots share the rest by weight. With mixed versions, no replica is older than its primary if possible.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from clusterboot.slots import NONE, Slots, divide, split, union
 from clusterboot.topology import Node, Role, Topology
 from clusterboot.wording import agree, count, join_words, shortened
 
-# Choices of primaries that are compared for mixed versions; each costs a whole placement.
+# How many choices of primaries are compared for mixed versions. Each choice costs a full placement.
 _MAX_CHOICES = 3
 
 
 class Spot(NamedTuple):
-    """A node's place: its role, the name of its primary if it is a replica, the slots it serves."""
+    """A node's place: its role, its primary's name if it is a replica, and the slots that it owns."""
 
     role: Role
     primary: str | None = None
@@ -34,11 +34,11 @@ class Spot(NamedTuple):
 
 
 Pins = Mapping[str, Spot]
-"""What nodes already are, by their names."""
+"""The places that nodes already have, by node name."""
 
 
 class Placement(NamedTuple):
-    """A spot for every node, by name and in the order of the file, and warnings about them."""
+    """A spot for every node, by name in topology order, and any warnings about the placement."""
 
     spots: Mapping[str, Spot]
     warnings: tuple[Problem, ...] = ()
@@ -50,17 +50,17 @@ class Placement(NamedTuple):
 
     @property
     def slots(self) -> Slots:
-        """All slots that are to be served."""
+        """All slots that the placement assigns."""
         return union(spot.slots for spot in self.spots.values())
 
 
 def place(
     topology: Topology, pins: Pins | None = None, formats: Formats | None = None, elsewhere: Slots = NONE
 ) -> Placement:
-    """Return the placement of a valid topology around `pins`.
+    """Return the placement for a valid topology, keeping `pins` as they are.
 
-    `formats` tell which node can replicate which (`versions.formats`); without them any node can. The slots
-    `elsewhere` are served by nodes without a pin, and are not given out.
+    `formats` determines which node can replicate which (`versions.formats`). Without it, any node can. The
+    slots in `elsewhere` are served by unpinned nodes, and are not assigned.
     """
     pins, formats = pins or {}, formats or {}
     if topology.slots == "none":
@@ -81,10 +81,10 @@ def place(
 
 
 def primary_count(topology: Topology) -> int:
-    """Return how many primaries the file asks for, including those with `slots: none`.
+    """Return how many primaries the topology asks for, including those with `slots: none`.
 
-    That is `primaries`, or those that it names if it has every role, or `nodes // (1 + replicas)`. A node
-    that the file calls a replica never counts.
+    This is `primaries` if it is set, the number of declared primaries if every node has a role, and otherwise
+    `nodes // (1 + replicas)`. A node that is declared as a replica never counts.
     """
     nodes = topology.nodes
     most = sum(spelled_role(node) != "replica" for node in nodes)
@@ -94,20 +94,20 @@ def primary_count(topology: Topology) -> int:
 
 
 def spelled_role(node: Node) -> Role | None:
-    """Return the role that the file gives a node, explicitly or by `replica_of` or `slots`."""
+    """Return the role that the topology gives a node, either explicitly or via `replica_of` or `slots`."""
     if node.replica_of is not None:
         return "replica"
     return "primary" if node.role is None and node.slots is not None else node.role
 
 
 def called_primaries(topology: Topology) -> set[str]:
-    """Return the nodes that the file calls primaries: by their role, their slots or a `replica_of`."""
+    """Return the nodes that the topology declares as primaries, via `role`, `slots` or a `replica_of`."""
     named = {node.name for node in topology.nodes if spelled_role(node) == "primary"}
     return named | {node.replica_of for node in topology.nodes if node.replica_of}
 
 
 def fresh_primaries(topology: Topology, formats: Formats) -> set[str]:
-    """Return the primaries on fresh nodes: those that the file names, then a spread over zones and hosts."""
+    """Return the primaries for fresh nodes: the declared ones, then more spread across zones and hosts."""
     named = called_primaries(topology)
     unnamed = [node for node in topology.nodes if spelled_role(node) is None and node.name not in named]
     taken = [node for node in topology.nodes if node.name in named]
@@ -126,13 +126,13 @@ def fresh_primaries(topology: Topology, formats: Formats) -> set[str]:
 
 
 def _primaries_around(topology: Topology, pins: Pins, fresh: set[str], formats: Formats) -> set[str]:
-    """Return the primaries around `pins`: as on `fresh` nodes where that is possible."""
+    """Return the primaries given `pins`, keeping the choice for `fresh` nodes where possible."""
     chosen = {name for name, spot in pins.items() if spot.role == "primary"}
     followed = {node.replica_of for node in topology.nodes if node.replica_of}
     named = {n.name for n in topology.nodes if n.name in followed or spelled_role(n) is not None}
     succeeded = {node.replica_of for node in topology.nodes if node.name in chosen}
-    # The primaries on fresh nodes come first: an interrupted run continues as planned. A node whose replica
-    # has taken over comes last: a failover is kept even if the old primary is new.
+    # The primaries chosen for fresh nodes come first, so that an interrupted run continues as planned. A node
+    # whose replica has taken over comes last, so that a failover stands even if the old primary is new.
     candidates = sorted(
         (node for node in topology.nodes if node.name in followed or spelled_role(node) != "replica"),
         key=lambda node: (node.name in succeeded, node.name not in named, node.name not in fresh),
@@ -152,7 +152,7 @@ def _primaries_around(topology: Topology, pins: Pins, fresh: set[str], formats: 
 def _choices(
     candidates: Sequence[Node], taken: Sequence[Node], count: int, formats: Formats
 ) -> Iterator[list[str]]:
-    """Yield choices of `count` primaries: by zones and hosts alone, then the oldest, by zones and hosts."""
+    """Yield choices of `count` primaries: first by zone and host alone, then preferring older versions."""
     yield [node.name for node in pick(candidates, taken, count)]
     names = [node.name for node in candidates]
     for share in format_shares(map(formats.get, names), count) if formats else ():
@@ -164,7 +164,7 @@ def _choices(
 
 
 def _replicable(topology: Topology, primaries: set[str], pins: Pins, formats: Formats) -> bool:
-    """Whether every replica that the file leaves open can get one of `primaries` that it can replicate."""
+    """Whether every replica without a fixed primary can be given one of `primaries` that it can replicate."""
     if not formats:
         return True
     given = _given_primaries(topology, primaries, _current_heads(topology, primaries, pins))
@@ -175,10 +175,10 @@ def _replicable(topology: Topology, primaries: set[str], pins: Pins, formats: Fo
 
 
 def _current_heads(topology: Topology, primaries: set[str], pins: Pins) -> dict[str, str]:
-    """Return the primaries of pinned replicas, and of primaries whose replica has taken over."""
+    """Return the current primary of each pinned replica, and of each primary whose replica has taken over."""
     heads = {name: spot.primary or name for name, spot in pins.items() if spot.role == "replica"}
     for node in topology.nodes:
-        # A node that took over from a primary that came back empty is now its primary.
+        # If a primary came back empty, the node that took over from it is now its primary.
         if node.replica_of is not None and node.name in primaries and node.replica_of not in primaries:
             heads.setdefault(node.replica_of, node.name)
     return heads
@@ -187,9 +187,9 @@ def _current_heads(topology: Topology, primaries: set[str], pins: Pins) -> dict[
 def _slots_of(
     topology: Topology, primaries: set[str], pins: Pins, planned: set[str], elsewhere: Slots
 ) -> dict[str, Slots]:
-    """Return the slots of every primary: those that it serves, and its share of the unserved ones.
+    """Return every primary's slots: those that it already owns, plus its share of the unassigned slots.
 
-    Where a primary of fresh nodes (`planned`) is not a primary now, its share goes to others.
+    If one of the `planned` primaries (chosen for fresh nodes) is not a primary, its share goes elsewhere.
     """
     heads = _current_heads(topology, primaries, pins)
     served = {name: spot.slots for name, spot in pins.items() if spot.slots}
@@ -199,7 +199,7 @@ def _slots_of(
     unassigned = NONE
     for name, whole in fresh.items():
         head, share = heads.get(name, name), whole & unserved
-        # A node that took over gets the share, unless it has its own.
+        # A node that took over inherits the share, unless it has a share of its own.
         if head in primaries and (head == name or head not in fresh):
             served[head] = served.get(head, NONE) | share
         else:
@@ -214,7 +214,7 @@ def _slots_of(
 
 
 def _given_primaries(topology: Topology, primaries: set[str], heads: Mapping[str, str]) -> dict[str, str]:
-    """Return the primaries of the replicas that are pinned, or whose primary the file names."""
+    """Return the primary of each replica that is pinned or whose primary the topology names."""
     replicas = [node for node in topology.nodes if node.name not in primaries]
     primary_of = {node.name: heads[node.name] for node in replicas if node.name in heads}
     for node in replicas:
@@ -227,7 +227,7 @@ def _given_primaries(topology: Topology, primaries: set[str], heads: Mapping[str
 def _primary_of_replicas(
     topology: Topology, primaries: set[str], pins: Pins, fresh: Mapping[str, str], formats: Formats
 ) -> dict[str, str]:
-    """Return the primary of every replica; the choice for `fresh` nodes is kept where it still fits."""
+    """Return every replica's primary, keeping the choice for `fresh` nodes where it still fits."""
     nodes = {node.name: node for node in topology.nodes}
     heads = _current_heads(topology, primaries, pins)
     primary_of = _given_primaries(topology, primaries, heads)
@@ -244,39 +244,39 @@ def _primary_of_replicas(
 def _warnings(
     topology: Topology, slots: Mapping[str, Slots], primary_of: Mapping[str, str], formats: Formats
 ) -> Iterator[Problem]:
-    """Yield warnings about a valid but weak placement; `slots` are by primary, `primary_of` by replica."""
+    """Yield warnings about a valid but weak placement. `slots` is by primary, `primary_of` by replica."""
     nodes = {node.name: node for node in topology.nodes}
     primaries = [name for name in nodes if name not in primary_of]
     if len(primaries) < 3:
         yield warning(
             "few-primaries",
-            f"{count(len(primaries), 'primary', 'primaries')}: no majority can agree on a failover "
-            "when one fails.",
-            hint="use at least three primaries where the cluster must survive the loss of one",
+            f"with only {count(len(primaries), 'primary', 'primaries')}, there is no majority to approve a "
+            "failover when a primary fails.",
+            hint="use at least three primaries if the cluster must survive the loss of one",
         )
     idle = [name for name in primaries if not slots.get(name) and nodes[name].slots is None]
     if idle:
         senders = {formats.get(name) for name in primaries if slots.get(name)}
         old = [name for name in idle if not all(reads(sent, formats.get(name)) for sent in senders)]
-        first = f"upgrade {join_words(old)}, which cannot read the data of the others; then " if old else ""
+        first = f"upgrade {join_words(old)}, which cannot read the other nodes' data; then " if old else ""
         yield warning(
             "primary-without-slots",
             f"{shortened(idle)} {'is a primary' if len(idle) == 1 else 'are primaries'} "
-            "without slots: slots that are served stay where they are, and a tiny weight gets none.",
+            "without slots. Plain 'up' never moves slots, and a very small weight rounds down to none.",
             idle[0],
-            hint=f"{first}'{REBALANCE}' moves slots there",
+            hint=f"{first}run '{REBALANCE}' to move slots there",
             kind=Kind.NO_SLOTS,
         )
     zones, hosts = [], []
     for name, replica in nodes.items():
         if primary := nodes.get(primary_of.get(name, "")):
             if replica.zone is not None and replica.zone == primary.zone:
-                zones.append(f"{name} beside {primary.name}")
+                zones.append(f"{name} with {primary.name}")
             elif replica.host == primary.host and not is_loopback(replica.host):
-                hosts.append(f"{name} beside {primary.name}")
+                hosts.append(f"{name} with {primary.name}")
     for place, code, pairs in (("zone", "replica-same-zone", zones), ("host", "replica-same-host", hosts)):
         if pairs:
             share = count(len(pairs), "replica shares", "replicas share")
-            message = f"{share} the {place} of {agree('its', pairs)} primary: {shortened(pairs)}."
-            hint = f"the loss of one {place} can take a primary and its replica at once"
+            message = f"{share} a {place} with {agree('its', pairs)} primary: {shortened(pairs)}."
+            hint = f"losing one {place} can take down both a primary and its replica"
             yield warning(code, message, hint=hint)

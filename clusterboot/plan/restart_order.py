@@ -1,10 +1,10 @@
-"""The order in which the nodes of a cluster that serves are restarted, one after the other. Pure.
+"""Decides the order in which the nodes of a live cluster are restarted, one at a time. Pure.
 
     each shard: its replicas → a failover → the former primary
 
-Where a primary has no replica, its slots first go to the other primaries. The next step always comes from a
-new look, so a run that was killed is no special case. A node is done if it has started since a given time, by
-default if it has the newest version and others do not.
+If a primary has no replica, its slots are first moved to the other primaries. Each step is chosen from a new
+look, so resuming a killed run needs no special handling. A node is done if it has started since a given time
+or, by default, if it runs the newest version and other nodes do not.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from clusterboot.nodes.views import View, Views
 from clusterboot.plan.steps import Failover
 from clusterboot.slots import NONE
 from clusterboot.topology import Node, Role, Topology
-from clusterboot.wording import clause, join_words
+from clusterboot.wording import join_words, shortened
 
 
 class Restart(NamedTuple):
-    """Restart `node`, a replica or a primary without slots; `emptied`: its slots first go to others."""
+    """Restart `node`, a replica or a primary without slots. If `emptied`, move its slots away first."""
 
     node: str
     emptied: bool = False
@@ -38,10 +38,10 @@ Step = Restart | Failover
 def restarted_nodes(
     views: Views, since: float | None, now: float, named: Collection[str] = ()
 ) -> frozenset[str]:
-    """Return the nodes that need no restart: they have the newest version, and have started after `since`.
+    """Return the nodes that need no restart, because they run the newest version and started after `since`.
 
-    If the user has `named` nodes, only these count. Without `since`, no node is done if all have the same
-    version, or if they were named. Both times are seconds since the epoch.
+    If the user has `named` nodes, only those are considered. Without `since`, no node is done if nodes were
+    named or if all run the same version. `since` and `now` are Unix timestamps.
     """
     versions = {name: _version(views[name]) for name in named or views}
     newest = max(versions.values())
@@ -55,30 +55,30 @@ def restarted_nodes(
 
 
 def _version(view: View) -> tuple[bool, tuple[int, ...]]:
-    # Upgrades lead from Redis to Valkey, not back.
+    # Upgrades go from Redis to Valkey, never the other way.
     return view.kind == "valkey", view.version
 
 
 def needs_open_bus(view: View) -> bool:
-    """Return whether this version needs BUS_MODE to be no where the bus has no TLS."""
+    """Return whether this version requires BUS_MODE to be "no" when the bus does not use TLS."""
     return view.kind == "redis" and view.version[:2] >= (8, 12)
 
 
 def after_upgrade(view: View) -> str:
-    """Return what a node needs once its command has installed a newer server; empty if nothing.
+    """Return the setting that a node needs if its restart command installs a newer server, or "" for none.
 
-    Its own value says nothing: versions that know the setting begin with another default.
+    The node's current value is no guide, because earlier versions with this setting have a different default.
     """
     if view.kind == "valkey" or needs_open_bus(view) or view.config.get("tls-cluster") == "yes":
         return ""
-    return f"Redis 8.12 and later start only with '{BUS_MODE} no' in the configuration"
+    return f"Redis 8.12 and later start only with '{BUS_MODE} no' in the config file"
 
 
 def plan(topology: Topology, views: Views, over: Collection[str]) -> tuple[Step, ...]:
-    """Return all missing steps, in order. The nodes that are `over` need none.
+    """Return all remaining steps, in order. The nodes in `over` are already done.
 
-    A shard that is half done comes first. Then come shards without replicas, whose keys go to other
-    primaries: these must not have older versions.
+    A partly finished shard comes first. Shards without replicas come next, because their keys move to other
+    primaries, which must not run older versions.
     """
     places = {node.name: place for place, node in enumerate(topology.nodes)}
     shards: dict[str, list[str]] = {view.name: [] for view in views.primaries}
@@ -107,19 +107,19 @@ def _shard(primary: str, replicas: list[str], views: Views, over: Collection[str
 
 
 def described(step: Step) -> str:
-    """Return a step as text."""
+    """Return a description of a step."""
     if isinstance(step, Failover):
-        return f"{step.node} takes the place of {step.peer}"
-    return f"move all slots away from {step.node}, and restart it" if step.emptied else f"restart {step.node}"
+        return f"{step.node} takes over from {step.peer}"
+    return f"move all slots off {step.node}, then restart it" if step.emptied else f"restart {step.node}"
 
 
 def with_emptied_primary(topology: Topology, views: Views, name: str | None) -> Topology:
-    """Return the topology with all roles as they are, in which the primary `name` has no slots.
+    """Return a topology with the current roles, in which the primary `name` has no slots.
 
-    With None, all primaries have the slots of the file again.
+    If `name` is None, all primaries get the slots from the topology file again.
     """
     replicas = {replica for replica, view in views.items() if view.me.replica}
-    # Slots that the file gives to a node that is a replica now have no place: then all shares are even.
+    # If the topology assigns slots to a node that is currently a replica, distribute all slots evenly.
     as_written = name is None and not any(node.slots and node.name in replicas for node in topology.nodes)
     nodes = []
     for node in topology.nodes:
@@ -127,12 +127,12 @@ def with_emptied_primary(topology: Topology, views: Views, name: str | None) -> 
         primary = views.names.get(views[node.name].me.primary or "")
         slots = NONE if node.name == name else node.slots if as_written and role == "primary" else None
         nodes.append(node._replace(role=role, replica_of=primary, slots=slots))
-    # `primaries` would change roles.
+    # Keeping `primaries` would change roles.
     return topology._replace(nodes=tuple(nodes), primaries=None)
 
 
 def with_current_slots(topology: Topology, views: Views) -> Topology:
-    """Return the topology with all roles and slots as they are."""
+    """Return a topology with the current roles and slots."""
     nodes = (
         node if node.role == "replica" else node._replace(slots=views[node.name].me.slots)
         for node in with_emptied_primary(topology, views, None).nodes
@@ -143,10 +143,10 @@ def with_current_slots(topology: Topology, views: Views) -> Topology:
 def restart_refusals(
     steps: Collection[Step], views: Views, needed: Mapping[str, int], nodes: Iterable[Node] = ()
 ) -> Iterator[Problem]:
-    """Yield what forbids `steps`: keys that clients could not read or write in the meantime.
+    """Yield a refusal wherever `steps` would keep clients from reading or writing keys.
 
-    `needed` has how many replicas each node needs for a write (min-replicas-to-write). `nodes` say where
-    their passwords are.
+    `needed` holds the number of replicas that each node needs to accept writes (min-replicas-to-write).
+    `nodes` specify where their passwords come from.
     """
     primary_ids = {name: view.me.primary or view.id for name, view in views.items()}
     replicas = Counter(view.me.primary for view in views.values() if view.me.replica)
@@ -156,10 +156,10 @@ def restart_refusals(
     if blocked:
         yield refusal(
             "writes-would-stop",
-            f"{clause(blocked, 'takes')} no writes while a replica restarts, because of "
+            f"{shortened(blocked)} would reject writes while a replica restarts, because of "
             "min-replicas-to-write.",
             blocked[0],
-            hint=f"run 'CONFIG SET min-replicas-to-write 0' on {join_words(blocked)} for this time",
+            hint=f"run 'CONFIG SET min-replicas-to-write 0' on {join_words(blocked)} for these restarts only",
         )
     after_failover = {step.peer: step.node for step in steps if isinstance(step, Failover)}
     yield from locked_out(after_failover, views, nodes)
@@ -167,7 +167,7 @@ def restart_refusals(
         if isinstance(step, Restart) and step.emptied and len(views.primaries) == 1:
             yield refusal(
                 "no-replica",
-                f"{step.node} has no replica, and there is no other primary for its slots: clients would get "
+                f"{step.node} has no replica and no other primary can take its slots, so clients would get "
                 "errors while it restarts.",
                 step.node,
                 hint=f"add a replica to the topology and run '{UP}', then run this command again",

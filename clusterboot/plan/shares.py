@@ -1,12 +1,13 @@
-"""The fewest moves after which slots are distributed as the file says. Pure.
+"""Computes the fewest moves that make the slot distribution match the topology. Pure.
 
-A primary wants exactly the slots that the file gives it, or a share of all others by its weight; a primary
-that leaves wants nothing. Within 2 % of its share a primary is left alone, unless others cannot reach theirs
-without it.
+A primary should own either exactly the slots that the topology assigns to it, or a share of the remaining
+slots according to its weight. A retiring primary should own none. A primary within 2% of its share is left
+alone, unless other primaries cannot reach their shares without it.
 
-Givers and takers are matched in order, as by the north-west corner rule for a transport table, and a giver
-parts with its highest slots first, in the order of its takers. So after any part of a plan, in any order, a
-new plan moves the rest to the same takers (except where the tolerance leaves a choice), and no slot twice.
+Sources (givers) and targets (takers) are matched in order, as in the northwest corner rule for transportation
+problems. A source gives up its highest slots first, in the order of its targets. So if any part of a plan has
+run, in any order, a new plan moves the remaining slots to the same targets (except where the tolerance leaves
+a choice), and no slot moves twice.
 """
 
 from __future__ import annotations
@@ -19,43 +20,43 @@ from clusterboot.slots import ALL, COUNT, NONE, Slots, divide, union
 from clusterboot.topology import Node
 
 TOLERANCE = 2
-"""Percent of its share by which a primary may have too many or too few slots."""
+"""How far a primary's slot count may deviate from its share, in percent."""
 
 Wanted = Mapping[str, Slots | float]
-"""What each primary that stays wants, by name in the order of the file: these slots, or a share by weight."""
+"""For each remaining primary, by name in topology order: either its exact slots or its weight."""
 
 
 def wants_of(primaries: Iterable[Node]) -> dict[str, Slots | float]:
-    """Return what the file gives to `primaries`."""
+    """Return the slots or the weight that the topology assigns to each of `primaries`."""
     return {node.name: node.weight if node.slots is None else node.slots for node in primaries}
 
 
 def shares(wants: Wanted) -> dict[str, int]:
-    """Return how many slots each primary is to have, in the order of `wants`.
+    """Return how many slots each primary should own, in the order of `wants`.
 
-    Slots that the file gives to no primary are shared by weight, as on fresh nodes. Raises ValueError if
-    there are such slots and no primary has a weight.
+    Slots that the topology does not assign explicitly are distributed by weight, as on fresh nodes. Raises
+    ValueError if there are such slots and no primary has a weight.
     """
     slots = divide(wants)
     if left := union(slots.values()).complement():
-        raise ValueError(f"nobody wants {len(left)} of the slots")
+        raise ValueError(f"no primary can be given {len(left)} of the slots")
     return {name: len(slots[name]) for name in wants}
 
 
 def moves(owned: Mapping[str, Slots], wants: Wanted, tolerance: int = TOLERANCE) -> tuple[MoveSlots, ...]:
-    """Return the moves to where the slots are wanted: at most one step for two primaries.
+    """Return the moves that produce the wanted distribution, with at most one step per pair of primaries.
 
-    `owned` has the slots of every primary, also of those that leave or have none, in the order of the file,
-    which the steps follow by giver, then by taker. `tolerance` is in percent, and at least one slot unless it
-    is 0: that is how far the slots of fresh nodes may be from their shares.
+    `owned` holds every primary's slots in topology order, including primaries that are retiring or empty. The
+    steps follow that order, by source and then by target. `tolerance` is in percent. Unless it is 0, it
+    allows at least one slot, because that is how far fresh nodes can be from their shares.
 
-    Raises ValueError unless every slot has one owner and `owned` has all of `wants`, and as `shares` does.
+    Raises ValueError unless every slot has one owner and `owned` covers `wants`, and whenever `shares` does.
     """
     if union(owned.values()) != ALL or sum(map(len, owned.values())) != COUNT:
         raise ValueError("every slot must have one owner")
     if unknown := wants.keys() - owned.keys():
-        raise ValueError(f"it is not known what {sorted(unknown)} own")
-    # Slots that the file gives to a primary go there; all others are in the pool, and shared by weight.
+        raise ValueError(f"the slots of {sorted(unknown)} are unknown")
+    # Explicitly assigned slots go to their primary. All other slots are pooled and distributed by weight.
     homes = {name: want for name, want in wants.items() if isinstance(want, Slots)}
     explicit = union(homes.values())
     steps: dict[tuple[str, str], Slots] = {}
@@ -81,7 +82,7 @@ def moves(owned: Mapping[str, Slots], wants: Wanted, tolerance: int = TOLERANCE)
 
 
 def in_order(pairs: Iterable[tuple[str, str]], owned: Iterable[str]) -> list[tuple[str, str]]:
-    """Return pairs of a source and a target, in the order in which `owned` names them."""
+    """Sort (source, target) pairs into the order in which `owned` lists the nodes."""
     rank = {name: index for index, name in enumerate(owned)}
     return sorted(pairs, key=lambda pair: (rank[pair[0]], rank[pair[1]]))
 
@@ -92,15 +93,16 @@ Amount = TypeVar("Amount", int, float)
 def amounts(
     have: Mapping[str, Amount], goal: Mapping[str, Amount], near: Mapping[str, float]
 ) -> tuple[dict[str, Amount], dict[str, Amount]]:
-    """Return how much each giver gives and each taker takes, in the order of `have`; equal in sum.
+    """Return how much each source gives and each target takes, in the order of `have`. The totals are equal.
 
-    Those that are not `near` their goal reach it exactly. Of the others, those furthest from their goals help
-    out, and never go beyond them. A primary that leaves keeps nothing, and one that has nothing gets some.
+    Primaries that are not `near` their goal reach it exactly. The rest make up the difference, starting with
+    those furthest from their goals, and never overshoot. Retiring primaries end up with nothing, and empty
+    primaries always receive something.
     """
     lack = {name: goal[name] - amount for name, amount in have.items()}
     flexible = [name for name in have if have[name] and goal[name] and abs(lack[name]) <= near[name]]
     changes = {**lack, **dict.fromkeys(flexible, 0)}
-    missing = sum(changes.values())  # above 0: givers are missing, below: takers
+    missing = sum(changes.values())  # positive: more sources are needed; negative: more targets
     for name in sorted(flexible, key=lambda name: -abs(lack[name])):  # stable
         if lack[name] * missing < 0:
             changes[name] = max(lack[name], -missing) if missing > 0 else min(lack[name], -missing)

@@ -1,7 +1,7 @@
-"""Spreads primaries and replicas over zones, then over hosts. Pure.
+"""Spreads primaries and replicas across zones, then across hosts. Pure.
 
-Of equally good choices the first in the file wins. Where versions are mixed, a replica only goes to a primary
-that it can replicate, if an even spread allows it.
+Ties go to the node that comes first in the topology. With mixed versions, a replica is assigned only to a
+primary that it can replicate, as long as an even spread allows that.
 """
 
 from __future__ import annotations
@@ -15,17 +15,17 @@ from clusterboot.nodes.versions import Format, Formats, reads
 from clusterboot.nodes.views import grouped
 from clusterboot.topology import Node
 
-# A replica and its primary; None is an empty place.
+# A replica and its primary. None stands for a vacancy.
 _Pair = tuple[Node | None, Node]
 
 
 def pick(candidates: Sequence[Node], taken: Iterable[Node], count: int) -> list[Node]:
-    """Return `count` candidates, each from the zone, then the host, with the fewest so far."""
+    """Pick `count` candidates, each from the zone, and then the host, that has the fewest picks so far."""
     taken = list(taken)
     order = {node.name: index for index, node in enumerate(candidates)}
 
     def in_turns(nodes: Sequence[Node], place: Callable[[Node], object]) -> list[Node]:
-        """Sort `nodes` by how many nodes of their place come before them, then by the file."""
+        """Sort `nodes` by how many nodes from the same place precede them, then by topology order."""
         before = Counter(place(node) for node in taken)
         rank: dict[str, tuple[int, int]] = {}
         for node in nodes:
@@ -37,7 +37,7 @@ def pick(candidates: Sequence[Node], taken: Iterable[Node], count: int) -> list[
 
 
 def closeness(primary: Node, replica: Node | None) -> int:
-    """Return how close a replica is to its primary: 2 for the same zone, 1 for the same host, or both."""
+    """Return how close a replica is to its primary: 2 for the same zone, plus 1 for the same host."""
     if replica is None:
         return 0
     same_zone = primary.zone is not None and primary.zone == replica.zone
@@ -45,14 +45,14 @@ def closeness(primary: Node, replica: Node | None) -> int:
 
 
 def level(counts: Iterable[int], more: int) -> tuple[int, int]:
-    """Return the height to which `counts` rise when `more` are dealt out evenly, and how many get one more.
+    """Add `more` evenly to `counts`, and return the height that they reach and how many get one extra.
 
-    Higher counts stay as they are. There must be at least one count.
+    Counts above that height do not change. There must be at least one count.
     """
     heights = sorted(counts)
     total = more + sum(heights)
     while total // len(heights) < heights[-1]:
-        total -= heights.pop()  # the others do not reach it
+        total -= heights.pop()  # the other counts will not reach this one
     return divmod(total, len(heights))
 
 
@@ -63,12 +63,13 @@ def pair(
     wish: Mapping[str, str],
     formats: Formats | None = None,
 ) -> dict[str, str]:
-    """Return a primary for every replica: evenly first, then as far apart as possible.
+    """Assign a primary to every replica, aiming first for even counts and then for the greatest distance.
 
-    Dealing and then trading between two is exact on fresh nodes, and almost exact around existing replicas
-    (tests/plan/test_placement.py tries all combinations). `have` counts the replicas that each primary has
-    already: only these can make the result uneven. `wish` names primaries to prefer where the counts stay as
-    even. `formats` are given where versions are mixed, and ignored where not every replica can fit.
+    Dealing replicas out and then swapping pairs is optimal on fresh nodes, and nearly optimal with existing
+    replicas (tests/plan/test_placement.py tries all combinations). `have` counts each primary's existing
+    replicas, which are the only thing that can make the result uneven. `wish` names the primaries to prefer
+    if the counts stay just as even. `formats` is given for mixed versions, and is ignored if some replica
+    would be left without a compatible primary.
     """
     if not replicas:
         return {}
@@ -92,22 +93,22 @@ def pair(
 def improved_pairs(
     pairs: Sequence[tuple[Node, Node]], primaries: Sequence[Node], fixed: Mapping[str, int], formats: Formats
 ) -> dict[str, str]:
-    """Return a better primary for each replica of `pairs`, where there is one: evenly, then further apart.
+    """Return the best primary for each replica in `pairs`, balancing counts first and distance second.
 
-    Replicas that need not move stay. `fixed` counts the other replicas of each primary.
+    Replicas stay where they are unless a move helps. `fixed` counts each primary's other replicas.
     """
     count = Counter({node.name: fixed.get(node.name, 0) for node in primaries})
     count.update(primary.name for _, primary in pairs)
     fit = Fit(formats, count, [], 0)
     improved = _leveled(pairs, primaries, count, fit)
-    # Replicas that have to move anyway trade first: the next plan does not reverse a plan that was cut off.
+    # Replicas that must move anyway swap first, so that a new plan does not undo an interrupted one.
     before = {replica.name: primary.name for replica, primary in pairs}
     improved.sort(key=lambda pair: pair[0] is not None and before[pair[0].name] == pair[1].name)
     return _traded(improved, primaries, count, fit)
 
 
 def _leveled(pairs: Iterable[_Pair], primaries: Sequence[Node], count: Counter[str], fit: Fit) -> list[_Pair]:
-    """Return `pairs` once no replica can go to a primary with at least two fewer; `count` is updated."""
+    """Reassign replicas until none can move to a primary with at least two fewer. Updates `count`."""
     improved = [*pairs]
     while improved:
         fullest = max(count[primary.name] for _, primary in improved)
@@ -129,7 +130,7 @@ def _leveled(pairs: Iterable[_Pair], primaries: Sequence[Node], count: Counter[s
 
 
 def _deal(replicas: Sequence[Node], primaries: Sequence[Node], count: Counter[str], fit: Fit) -> list[_Pair]:
-    """Deal `replicas` to the primary with the fewest, each time the replica that is furthest away."""
+    """Deal out `replicas`, always giving the primary with the fewest the replica that is furthest from it."""
     places = grouped(((node.zone, node.host, fit.formats.get(node.name)), node) for node in replicas[::-1])
     order = {node.name: index for index, node in enumerate(replicas)}
     turn = [(count[node.name], index) for index, node in enumerate(primaries)]
@@ -138,7 +139,7 @@ def _deal(replicas: Sequence[Node], primaries: Sequence[Node], count: Counter[st
     while places:
         have, index = heappop(turn)
         primary = primaries[index]
-        # Of equally good places the fullest first, so that choices stay for the last primaries.
+        # Among equally good places, use the fullest first, so that the last primaries still have a choice.
         ranked = sorted(
             places.items(),
             key=lambda place: (closeness(primary, place[1][-1]), -len(place[1]), order[place[1][-1].name]),
@@ -151,17 +152,17 @@ def _deal(replicas: Sequence[Node], primaries: Sequence[Node], count: Counter[st
                 if not nodes:
                     del places[key]
                 break
-        # Without a break this primary takes no more: with any other replica, another one would find no place.
+        # If no replica fit, this primary is done. Giving it any replica would leave another without a place.
     return pairs
 
 
 def _traded(pairs: list[_Pair], primaries: Sequence[Node], count: Counter[str], fit: Fit) -> dict[str, str]:
-    """Return the primary of each replica, after trading between two where that increases the distances.
+    """Return each replica's primary, after swapping pairs of replicas wherever that increases the distance.
 
-    Only the extra replica of a primary is traded for an empty place, so that counts stay even.
+    Only a primary's extra replica can be swapped with a vacancy, so that the counts stay even.
     """
     height = min(count.values(), default=0)
-    # A primary without an extra replica has an empty place to trade with.
+    # A primary without an extra replica has a vacancy to swap with.
     pairs += [(None, node) for node in primaries if count[node.name] == height]
     better = len({(node.zone, node.host) for pair in pairs for node in pair if node is not None}) > 1
     while better:
@@ -192,17 +193,17 @@ def _fits(fit: Fit, primary: Node, replica: Node | None) -> bool:
 
 
 class Fit:
-    """Replicas that are still to be dealt out evenly, each to a primary that it can replicate.
+    """Tracks whether the remaining replicas can be dealt out evenly to primaries that they can replicate.
 
-    `have` counts the replicas that each primary has already. Every primary gets `height` replicas, some one
-    more (see `level`); a primary with more keeps them. Without `formats` any node can replicate any other.
+    `have` counts each primary's existing replicas. Every primary gets `height` replicas, and some get one
+    extra (see `level`). A primary with more keeps them. Without `formats`, any node can replicate any other.
     """
 
     def __init__(self, formats: Formats, have: Mapping[str, int], replicas: list[str], height: int) -> None:
         self.formats = formats
         self._height = height
         self._left = Counter(formats.get(name) for name in replicas)
-        # By the format of primaries: how many replicas they must get, and how many they can take.
+        # For each primary format: how many replicas those primaries must get, and how many they can accept.
         self._need: Counter[Format] = Counter()
         self._room: Counter[Format] = Counter()
         for name, count in have.items():
@@ -211,7 +212,7 @@ class Fit:
 
     @property
     def possible(self) -> bool:
-        """Whether a way exists: Hall's condition for the replicas, and for the places to be filled."""
+        """Whether an assignment exists, by Hall's condition for both the replicas and the places to fill."""
         return not self.formats or (
             _covered(self._left, self._room, lambda reader, sent: reads(sent, reader))
             and _covered(self._need, self._left, reads)
@@ -222,7 +223,7 @@ class Fit:
         return not self.formats or reads(self.formats.get(primary), self.formats.get(replica))
 
     def give(self, primary: str, replica: str, have: int) -> bool:
-        """Give `primary`, which has `have` replicas, one more, if all others can still find a place."""
+        """Assign `replica` to `primary`, which has `have` replicas, if the rest can still be placed."""
         if not self.formats:
             return True
         if have > self._height or not self.follows(primary, replica):
@@ -244,7 +245,7 @@ class Fit:
 def _covered(
     wanted: Counter[Format], offered: Counter[Format], fits: Callable[[Format, Format], bool]
 ) -> bool:
-    """Whether every choice of the formats in use finds enough: few, since a cluster has few versions."""
+    """Whether enough is offered for every subset of the wanted formats. A cluster has only a few formats."""
     used = [number for number, count in wanted.items() if count]
     return all(
         sum(wanted[number] for number in some)
@@ -255,10 +256,10 @@ def _covered(
 
 
 def format_shares(candidates: Iterable[Format], count: int) -> Iterator[dict[Format, int]]:
-    """Yield how many primaries of each format to try, where `count` of `candidates` become primaries.
+    """Yield how many primaries of each format to try when choosing `count` primaries from `candidates`.
 
-    The oldest come first, since an older replica could swap places with its primary. That leaves a choice
-    only between formats of which neither reads the other, and for unknown formats.
+    The oldest formats come first, since an older replica could simply swap places with its primary. That
+    leaves a choice only between formats that cannot read each other, and for unknown formats.
     """
     available = Counter(candidates)
     known = sorted(number for number in available if number is not None)
@@ -275,7 +276,7 @@ def format_shares(candidates: Iterable[Format], count: int) -> Iterator[dict[For
 
 
 def _splits(count: int, most: Sequence[int]) -> Iterator[tuple[int, ...]]:
-    """Yield every way to write `count` as a sum of numbers up to `most`."""
+    """Yield every way to write `count` as a sum whose terms do not exceed the limits in `most`."""
     if not most:
         if not count:
             yield ()

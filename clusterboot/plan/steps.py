@@ -1,11 +1,11 @@
-"""The plan: the missing steps, as a tuple of frozen steps. Pure.
+"""Defines the steps, and plans the missing ones as an immutable tuple. Pure.
 
-An interrupted run is continued by planning again (test_steps.py replays every prefix). N groups of nodes that
-know each other need N − 1 MEETs: gossip spreads knowledge inside a group, and the receiver of a MEET accepts
-its sender.
+An interrupted run is resumed by planning again (tests/plan/test_steps.py replays every prefix). Joining N
+groups of nodes takes N − 1 MEETs, because gossip spreads membership within a group and the receiver of a MEET
+accepts its sender.
 
-`loop/act` has the command for each kind of step except MoveSlots, which takes many; `render/words` has the
-names. Type checks or a test fail where a kind has none.
+`loop/act` has the command for each kind of step except MoveSlots, which needs many commands. `render/words`
+has the display names. Type checks or a test fail if a kind is missing from either.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from clusterboot.topology import Topology
 
 
 class SetEpoch(NamedTuple):
-    """Give `node` its config epoch: primaries with equal epochs would have to change them later."""
+    """Set the config epoch of `node`. Primaries with equal epochs would have to change them later."""
 
     node: str
     epoch: int
@@ -31,7 +31,7 @@ class SetEpoch(NamedTuple):
 
 
 class AddSlots(NamedTuple):
-    """Let `node` serve `slots`, which no node serves yet."""
+    """Assign the unassigned `slots` to `node`."""
 
     node: str
     slots: Slots
@@ -39,7 +39,7 @@ class AddSlots(NamedTuple):
 
 
 class DropSlots(NamedTuple):
-    """Let `node`, which no other node knows, give up `slots`: `peer` has their keys too, and keeps them."""
+    """Remove `slots` from `node`, which no other node knows. `peer` also has their keys, and keeps them."""
 
     node: str
     peer: str
@@ -48,9 +48,9 @@ class DropSlots(NamedTuple):
 
 
 class Meet(NamedTuple):
-    """Let `node` meet `peer` at `host`:`port`; `bus_port` is None for the default, port + 10000.
+    """Make `node` meet `peer` at `host`:`port`. `bus_port` is None for the default, port + 10000.
 
-    `host` is numeric when the plan was made from views, and what the file says otherwise.
+    `host` is numeric if the plan was made from views. Otherwise it is the host given in the topology.
     """
 
     node: str
@@ -62,7 +62,7 @@ class Meet(NamedTuple):
 
 
 class Replicate(NamedTuple):
-    """Let `node` replicate `primary` (a node name)."""
+    """Make `node` replicate `primary` (a node name)."""
 
     node: str
     primary: str
@@ -70,7 +70,7 @@ class Replicate(NamedTuple):
 
 
 class Failover(NamedTuple):
-    """Let `node`, a replica in sync, take the place of its primary `peer`."""
+    """Promote `node`, a replica that is in sync, in place of its primary `peer`."""
 
     node: str
     peer: str
@@ -78,7 +78,7 @@ class Failover(NamedTuple):
 
 
 class Detach(NamedTuple):
-    """Let `node`, a replica in sync with `peer`, delete its keys and become a primary: `CLUSTER <by>`."""
+    """Turn `node`, a replica in sync with `peer`, into an empty primary by running `CLUSTER <by>`."""
 
     node: str
     peer: str
@@ -87,20 +87,20 @@ class Detach(NamedTuple):
 
     @property
     def stays_member(self) -> bool:
-        """Whether the node keeps its links; otherwise it has to join again."""
+        """Whether the node keeps its links. If not, it has to rejoin the cluster."""
         return self.by == "REPLICATE NO ONE"
 
     @property
     def changes_id(self) -> bool:
-        """Whether the node gets a new id, so that all members have to forget the old one."""
+        """Whether the node gets a new ID, in which case all members have to forget the old one."""
         return self.by == "RESET HARD"
 
 
 def detaching(replica: str, primary: str, views: Views) -> Detach:
-    """Return the step that makes a replica an empty primary, with the mildest command that works.
+    """Return the step that turns a replica into an empty primary, using the least disruptive command.
 
-    Since Redis 7.2 nodes have shard ids, and RESET SOFT keeps that of the former primary. CLUSTER SHARDS
-    would then list one shard with two primaries, and only the slots of one of them.
+    Since Redis 7.2, nodes have shard IDs, and RESET SOFT keeps the former primary's shard ID. CLUSTER SHARDS
+    would then list one shard with two primaries, and show the slots of only one of them.
     """
     if views[replica].kind == "valkey" and views[replica].version >= (9, 1):
         return Detach(replica, primary, "REPLICATE NO ONE")
@@ -117,11 +117,11 @@ class BumpEpoch(NamedTuple):
 
 
 class TakeOver(NamedTuple):
-    """Let the replica `node` take the place of `peer`, a primary that is gone (its name, else its address).
+    """Promote the replica `node` in place of the lost primary `peer` (its name or, failing that, address).
 
-    It does so by the `votes` of the other primaries, or by its own decision where they are no majority. It
-    has `keys` in the slots of `peer`, and has heard nothing from it for `silence` seconds (None: not since
-    its own start).
+    If `votes` is set, the other primaries elect it. If they do not form a majority, it promotes itself. It
+    holds `keys` keys in the slots of `peer`, and last heard from `peer` `silence` seconds ago (None if not
+    since it started).
     """
 
     node: str
@@ -133,7 +133,7 @@ class TakeOver(NamedTuple):
 
 
 class MoveSlots(NamedTuple):
-    """Move `slots` and their keys from `node`, which serves them, to the primary `peer`."""
+    """Move `slots` and their keys from their owner `node` to the primary `peer`."""
 
     node: str
     peer: str
@@ -142,7 +142,7 @@ class MoveSlots(NamedTuple):
 
 
 class Forget(NamedTuple):
-    """Let `node` forget the member `peer` (its name, or its id where it has none), which has the id `id`."""
+    """Make `node` forget the member with the ID `id`. `peer` is that member's name or, failing that, ID."""
 
     node: str
     peer: str
@@ -151,7 +151,7 @@ class Forget(NamedTuple):
 
 
 class Reset(NamedTuple):
-    """Make `node`, which all members have forgotten, a standalone node; `id` is its id as a member."""
+    """Make `node` standalone after all members have forgotten it. `id` is the ID that it had as a member."""
 
     node: str
     id: str
@@ -160,17 +160,18 @@ class Reset(NamedTuple):
 
 _OnSlots = SetEpoch | BumpEpoch | AddSlots | DropSlots
 OneCommand = _OnSlots | Meet | Replicate | Failover | Detach | TakeOver | Forget | Reset
-"""A step that is one command."""
+"""A step that consists of a single command."""
 
 Step = OneCommand | MoveSlots
 
 
 def connected_groups(views: Views, *, connected: bool = True) -> list[list[str]]:
-    """Return the groups of nodes that know each other, in the order of `views`, members likewise.
+    """Return the groups of nodes that know each other. Groups and their members follow the order of `views`.
 
-    Two nodes are in one group when each lists the other's id: packets of unknown nodes are ignored
-    (cluster_legacy.c, clusterProcessPacket). Handshakes have random ids, so they never count. `connected`
-    also requires a link one way: nodes that all restarted at new addresses need a MEET.
+    Two nodes are in the same group only if each lists the other's ID, because packets from unknown nodes are
+    ignored (cluster_legacy.c, clusterProcessPacket). Handshakes have random IDs, so they never count. With
+    `connected`, a link in at least one direction is also required, because nodes that all restarted at new
+    addresses need a MEET.
     """
     bit = {view.id: 1 << index for index, view in enumerate(views.values())}
     lists, linked = [], []
@@ -187,9 +188,9 @@ def connected_groups(views: Views, *, connected: bool = True) -> list[list[str]]
 
 
 def mutual_groups(lists: Sequence[int], linked: Sequence[int]) -> list[int]:
-    """Return the groups of nodes that list each other, each as a mask, by lowest member.
+    """Return the groups of nodes that list each other, as bit masks ordered by their lowest member.
 
-    Mask i has the nodes that node i lists, or to which it is `linked`; one link is enough for a pair.
+    `lists[i]` holds the nodes that node i lists, `linked[i]` those it has a link to. A pair needs one link.
     """
     unseen = (1 << len(lists)) - 1
     groups: list[int] = []
@@ -217,11 +218,11 @@ def names_in(mask: int, names: Sequence[str]) -> Iterator[str]:
 def _bits(mask: int) -> Iterator[int]:
     while mask:
         yield (mask & -mask).bit_length() - 1
-        mask &= mask - 1  # without its lowest bit
+        mask &= mask - 1  # clear the lowest set bit
 
 
 class Plan(NamedTuple):
-    """The missing steps in the order in which they are sent, and how many groups there are."""
+    """The missing steps in the order in which they are sent, and the number of separate groups."""
 
     steps: tuple[Step, ...]
     groups: int
@@ -233,10 +234,10 @@ class Plan(NamedTuple):
 
 
 def plan(topology: Topology, target: Placement, views: Views | None = None) -> Plan:
-    """Return the steps that bring `views` to `target`; without views, those for fresh nodes.
+    """Return the steps that lead from `views` to `target`. Without views, return the steps for fresh nodes.
 
-    `views` must have every node of the topology. Steps come in the order epochs, slots, MEET, REPLICATE,
-    which is planned whether or not its node knows the primary yet.
+    `views` must include every node in the topology. The order is epochs, slots, MEET, REPLICATE. A REPLICATE
+    is planned whether or not its node knows the primary yet.
     """
     groups = [[node.name] for node in topology.nodes] if views is None else connected_groups(views)
     meets = _meets(topology, groups, views)
@@ -245,7 +246,7 @@ def plan(topology: Topology, target: Placement, views: Views | None = None) -> P
     slots = [
         AddSlots(name, missing)
         for name, spot in target.spots.items()
-        # A replica that is to be a primary gets its slots by a failover.
+        # A replica that should become a primary gets its slots through a failover.
         if not (views and views[name].me.replica)
         and (missing := spot.slots - (views[name].me.slots if views else NONE))
     ]
@@ -253,7 +254,7 @@ def plan(topology: Topology, target: Placement, views: Views | None = None) -> P
         Replicate(name, primary)
         for name, primary in target.primary_of.items()
         if views is None
-        # All replicas of a primary that is gone follow the one that takes over.
+        # All replicas of a lost primary switch to the replica that takes over.
         or (views[name].me.primary or name) not in (views[primary].id, views[primary].me.primary)
         or dials_old_address(views[name], views[primary])
     ]
@@ -269,7 +270,7 @@ def _meets(topology: Topology, groups: Sequence[Sequence[str]], views: Views | N
         return Meet(name, peer, *meeting_point(nodes[peer], views[peer] if views else None))
 
     if topology.strategy == "chain":
-        # Each group meets the next: the last node of one meets the first of the other, in file order.
+        # Each group's last node meets the next group's first node, in topology order.
         return tuple(meet(left[-1], right[0]) for left, right in pairwise(groups))
     preferred = topology.hub or topology.nodes[0].name
     largest = max(groups, key=lambda members: (len(members), preferred in members))
@@ -278,13 +279,13 @@ def _meets(topology: Topology, groups: Sequence[Sequence[str]], views: Views | N
 
 
 def _epochs(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
-    """Return a different epoch for each node of a cluster that is to serve: replicas below all primaries.
+    """Return a distinct epoch for each node of a cluster with slots, with replicas below all primaries.
 
-    Every node is a primary until its REPLICATE, and of primaries with equal epochs one moves past all others.
-    Valkey from 8.1 on ignores what a replica says while its primary's epoch is lower than its former own;
-    some nodes then listed it as a primary forever (measured: one run in six of 150 nodes).
-    SET-CONFIG-EPOCH needs epoch 0 and no known node. A node without slots that joins serving nodes keeps 0:
-    it must never outrank them.
+    Every node is a primary until its REPLICATE, and when primaries have equal epochs, one of them jumps past
+    all other nodes. Valkey 8.1 and later ignore a replica's messages while its primary's epoch is lower than
+    the replica's own former epoch. Some nodes then list it as a primary forever (measured in one of six runs
+    with 150 nodes). SET-CONFIG-EPOCH works only on a node that has epoch 0 and knows no other node. A node
+    without slots that joins a live cluster keeps epoch 0, because it must never outrank the existing nodes.
     """
     views = views or Views()
     serving = any(view.state_ok and view.me.slots for view in views.values())
@@ -305,10 +306,10 @@ def _epochs(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
 
 
 def _outranking_epochs(views: Views) -> dict[str, int]:
-    """Return epochs above all others for nodes that are alone and have keys, and no epoch yet.
+    """Return epochs above all existing ones for nodes that have keys, know no peers and have no epoch yet.
 
-    If others still list an owner of its slots with a higher epoch, such as a lost node, such a node would
-    lose its slots and keys to that owner.
+    Otherwise such a node would lose its slots and keys if other nodes still list an owner with a higher epoch
+    for those slots, such as a lost node.
     """
     owners = [name for name, view in views.items() if view.me.slots]
     alone = [name for name in owners if len(owners) > 1 and views[name].keys and len(views[name].peers) == 1]
