@@ -1,5 +1,5 @@
-"""Connections to the nodes: names, TLS, sending commands, what an error reply or a failed connection means.
+"""Talks to the nodes: resolves names, sets up TLS, sends commands, and explains errors and failures.
 
-Commands create a `client.Fleet`, which other rooms use as an `ask.Asker`. `connection` subclasses redis-py,
-and is the only module that uses private names of it.
+Commands create a `client.Fleet`, which other rooms use as an `ask.Asker`. `connection` subclasses redis-py's
+connection class, and is the only module that uses redis-py's private names.
 """

@@ -1,4 +1,4 @@
-"""How every room asks nodes: the protocol of the connections, and the commands that many rooms send."""
+"""The interface through which every room queries nodes, and the commands that many rooms send."""
 
 from __future__ import annotations
 
@@ -19,24 +19,24 @@ GREETING: tuple[Command, ...] = (("INFO",), CLUSTER_INFO)  # the first commands 
 CLUSTER_LINKS: Command = ("CLUSTER", "LINKS")  # since Redis 7.0
 REPLICATION: Command = ("INFO", "replication")
 PERSISTENCE: Command = ("INFO", "persistence")  # shows that Valkey is loading its data
-# These two show the most important fields of INFO where it is renamed or forbidden.
+# These two provide the most important INFO fields when INFO is renamed or forbidden.
 ROLE: Command = ("ROLE",)
 DBSIZE: Command = ("DBSIZE",)
-# A node that refuses all writes, because it cannot save its data, refuses this too (processCommand).
+# A node that rejects all writes because it cannot save its data also rejects PING (processCommand).
 PING: Command = ("PING",)
 
-# Seconds between two looks: usually, and while clients are held up.
+# Seconds between two looks: normally, and while clients are blocked.
 PAUSE, SHORT_PAUSE = 0.05, 0.005
-# Seconds that a node has for a reply.
+# Seconds to wait for a node's reply.
 ANSWER_SECONDS = 5.0
 
 T = TypeVar("T")
 
 
 class Asker(Protocol):
-    """The part of `client.Fleet` that looking and acting need.
+    """The part of `client.Fleet` that is needed to query and change nodes.
 
-    `lines` caches the parsed lines of CLUSTER NODES: equal ones share one object (`parsing.parse_nodes`).
+    `lines` caches parsed CLUSTER NODES lines, so that equal lines share one object (`parsing.parse_nodes`).
     """
 
     lines: dict[tuple[str, ...], Any]
@@ -44,10 +44,10 @@ class Asker(Protocol):
     async def ask(
         self, name: str, *commands: Command, timeout: float = ..., at_once: int | None = ...
     ) -> list[Reply]:
-        """Send commands to a node and return their replies; NodeFailed when it does not answer."""
+        """Send commands to a node and return the replies. Raises NodeFailed if it does not answer."""
 
     async def spread(self, name: str, *commands: Command, timeout: float = ...) -> list[Reply]:
-        """Like `ask`, over several connections at once: for commands that make their client wait."""
+        """Like `ask`, but over several connections in parallel, for commands that block their client."""
 
     def descriptors(self) -> list[int]:
         """Return the file descriptors of the open connections."""
@@ -56,19 +56,19 @@ class Asker(Protocol):
         """Return the numeric address at which the node answered."""
 
     def add(self, node: Node) -> None:
-        """Add a node under its name, unless there is one of this name."""
+        """Add a node, unless its name is already known."""
 
     def apart(self) -> AbstractContextManager[Asker]:
-        """Yield the same nodes over connections of their own, which are closed at the end of the block."""
+        """Yield an asker with separate connections to the same nodes, and close them when the block ends."""
 
     def raw(self, name: str) -> AbstractAsyncContextManager[RawConnection]:
-        """Yield another connection to a node, for bytes; it is closed at the end of the block."""
+        """Yield a separate connection to a node for raw bytes, and close it when the block ends."""
 
 
 async def together(fleet: Asker, name: str, *commands: Command) -> list[Reply]:
-    """Send commands to a node in one transaction, so that no command of another client runs in between.
+    """Send commands to a node in one transaction, so that no other client's command runs in between.
 
-    If its user may not run MULTI, or its memory is too full to queue them, they run one after the other.
+    If the user cannot run MULTI or the node has no memory to queue them, they run without a transaction.
     """
     _, *replies, results = await fleet.ask(name, ("MULTI",), *commands, ("EXEC",))
     if any(isinstance(reply, Rejected) and reply.startswith("OOM") for reply in replies):
@@ -79,21 +79,21 @@ async def together(fleet: Asker, name: str, *commands: Command) -> list[Reply]:
 
 
 def now() -> float:
-    """Return the time of the event loop in seconds, in which all deadlines are given."""
+    """Return the event loop's time in seconds. All deadlines use this clock."""
     return asyncio.get_running_loop().time()
 
 
 def text(reply: Reply) -> str:
-    """Return a reply that is text, else an empty one."""
+    """Return the reply if it is a string, otherwise an empty string."""
     return reply if isinstance(reply, str) else ""
 
 
 async def ask_or_raise(
     fleet: Asker, name: str, *commands: Command, timeout: float = ANSWER_SECONDS, spread: bool = False
 ) -> list[Reply]:
-    """Send commands to a node and return their replies; NodeFailed when it refuses one or does not answer.
+    """Send commands to a node and return the replies. Raises NodeFailed on an error reply or no reply.
 
-    `spread` is for commands that make their client wait.
+    Set `spread` for commands that block their client.
     """
     replies = await (fleet.spread if spread else fleet.ask)(name, *commands, timeout=timeout)
     raise_errors(name, *replies)
@@ -103,7 +103,7 @@ async def ask_or_raise(
 async def ask_all(
     names: Iterable[str], ask: Callable[[str], Awaitable[T]]
 ) -> tuple[dict[str, T], dict[str, Problem]]:
-    """Call `ask` for all nodes at once; return the answers, and the problems of nodes for which it failed."""
+    """Call `ask` for all nodes concurrently. Return the results, and the problems of nodes that failed."""
 
     async def attempt(name: str) -> T | Problem:
         try:
@@ -118,9 +118,9 @@ async def ask_all(
 
 
 async def until(look: Callable[[], Awaitable[T]], seconds: float = inf, pause: float = PAUSE) -> T:
-    """Call `look` until it finds no more reason to wait; after `seconds`, return the last reason.
+    """Call `look` until it returns no reason to wait. After `seconds`, give up and return the last reason.
 
-    A look that takes long, because nodes are busy, is followed by a longer pause.
+    If a look is slow because the nodes are busy, the pause after it is longer.
     """
     end = now() + seconds
     while True:
@@ -132,9 +132,9 @@ async def until(look: Callable[[], Awaitable[T]], seconds: float = inf, pause: f
 
 
 async def finish(tasks: Iterable[asyncio.Task[None]], seconds: float) -> asyncio.CancelledError | None:
-    """Wait until all tasks have ended, even when cancelled; after `seconds` cancel the tasks.
+    """Wait for all tasks to finish, even if this coroutine is canceled. Cancel the tasks after `seconds`.
 
-    Returns the last cancellation that came in the meantime: the caller raises it.
+    Returns the last cancellation received while waiting, which the caller must raise.
     """
     end, cancelled = now() + seconds, None
     while running := [task for task in tasks if not task.done()]:

@@ -1,6 +1,6 @@
-"""The connections to all nodes of a topology: connect, send commands, explain failures.
+"""Manages the connections to all nodes in a topology: connects, sends commands, and explains failures.
 
-No command is sent a second time after a failure: the loop first looks at the nodes, and then decides.
+A failed command is never resent. The main loop first checks the nodes and then decides what to do.
 """
 
 from __future__ import annotations
@@ -33,18 +33,18 @@ from clusterboot.wire.traffic import OnExchange, Record
 CONNECT_SECONDS = 3.0
 _MIN_IDLE_SECONDS = 1.0
 _PROBE_SECONDS = 0.3
-# Max seconds to wait for the answer to a greeting: nodes nearby have answered by then.
+# Maximum seconds to wait for the reply to a greeting. Nearby nodes answer within this time.
 _GREETING_SECONDS = 0.05
-# Over how many connections `spread` sends.
+# The number of connections that `spread` uses.
 _SPREAD = 16
-# Max raw connections to a node, and files that they write to.
+# The maximum number of raw connections to a node, plus the files that they write to.
 _RAW_FILES = 6
 # Open files besides the connections: streams, event loop, records, probes of bus ports, name servers.
 _OTHER_FILES = 100
 
 
 def allow_open_files(connections: int) -> None:
-    """Raise the soft limit on open files as far as needed; NodeFailed if the hard limit is too low."""
+    """Raise the soft limit on open files as far as needed. Raises NodeFailed if the hard limit is too low."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     needed = connections + _OTHER_FILES
     if soft == resource.RLIM_INFINITY or soft >= needed:
@@ -53,13 +53,13 @@ def allow_open_files(connections: int) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
     except (ValueError, OSError) as refused:
         most = soft if hard == resource.RLIM_INFINITY else hard
-        message = f"{connections} nodes need {needed} open files at once, and this process may have no more "
-        hint = f"raise the limit first, with 'ulimit -n {needed}' or LimitNOFILE= of a service"
-        raise NodeFailed.of("too-few-open-files", f"{message}than {most}.", hint=hint) from refused
+        message = f"{connections} nodes need {needed} open files, but this process is limited "
+        hint = f"raise the limit first, with 'ulimit -n {needed}' or, for a service, LimitNOFILE="
+        raise NodeFailed.of("too-few-open-files", f"{message}to {most}.", hint=hint) from refused
 
 
 class _Link:
-    """The connection to one node; never used by two tasks at once."""
+    """The connection to one node. Only one task uses it at a time."""
 
     def __init__(self, node: Node) -> None:
         self.node = node
@@ -76,7 +76,7 @@ class _Link:
         return self.connection is not None and not self.connection.ended
 
     def sibling(self) -> _Link:
-        """Return one more link to the same server."""
+        """Return another link to the same server."""
         link = _Link(self.node)
         link.ip, link.answered = self.ip, self.answered
         return link
@@ -88,7 +88,7 @@ class _Link:
 
 
 class Fleet:
-    """The connections to all nodes of a topology: one for each, which is kept open, and more for `spread`."""
+    """The connections to all nodes in a topology: one persistent connection each, plus more for `spread`."""
 
     def __init__(
         self,
@@ -97,15 +97,15 @@ class Fleet:
         deadline: float | None = None,
         tap: OnExchange | None = None,
     ) -> None:
-        """Take the topology and a function that returns a node's user name and password.
+        """Take the topology and a function that returns a node's username and password.
 
-        Nodes that have not answered yet have time until `deadline` (loop time), so that even a run shorter
-        than CONNECT_SECONDS can name them at its end. `tap` is called with each command and its reply. Raises
-        UsageError when a file under `tls` cannot be used, NodeFailed when the limit on open files is too low.
+        A node must give its first reply by `deadline` (loop time), so that even a run shorter than
+        CONNECT_SECONDS can name the nodes that did not answer. `tap` is called with each command and its
+        reply. Raises UsageError if a `tls` file cannot be used, NodeFailed if the open file limit is too low.
         """
         allow_open_files(len(topology.reached))
         self._tls = topology.tls
-        # All connections share one context: reading the certificates takes longer than a handshake.
+        # All connections share one context, because reading the certificates takes longer than a handshake.
         self.tls_context = None if topology.tls is None else tls_context(topology.tls)
         self._credential = credential
         self._deadline = deadline
@@ -116,9 +116,9 @@ class Fleet:
         self.lines: dict[tuple[str, ...], Any] = {}
 
     def add(self, node: Node) -> None:
-        """Add a node that is not in the topology; `credential` is called with it too.
+        """Add a node that is not in the topology. `credential` is also called for it.
 
-        Does nothing if its name is known. Raises NodeFailed when the limit on open files is too low.
+        Does nothing if the name is already known. Raises NodeFailed if the open file limit is too low.
         """
         if node.name not in self._links:
             allow_open_files(len(self._links) + 1)
@@ -126,7 +126,7 @@ class Fleet:
 
     @contextmanager
     def apart(self) -> Iterator[Fleet]:
-        """Yield the same nodes over connections of their own, which are closed at the end of the block."""
+        """Yield a fleet with separate connections to the same nodes, and close them when the block ends."""
         fleet = copy(self)
         fleet._links = {name: link.sibling() for name, link in self._links.items()}
         fleet._parallel, fleet._greetings = {}, {}
@@ -137,7 +137,7 @@ class Fleet:
 
     @asynccontextmanager
     async def raw(self, name: str) -> AsyncIterator[RawConnection]:
-        """Yield another connection to a node, for bytes; it is closed at the end of the block."""
+        """Yield a separate connection to a node for raw bytes, and close it when the block ends."""
         allow_open_files(len(self._links) * (1 + _RAW_FILES))
         link = self._links[name].sibling()
         record = None if self._tap is None else Record(self._tap, name, (), now)
@@ -156,49 +156,48 @@ class Fleet:
         return [link.connection.descriptor for link in links if link.connection and link.connected]
 
     def ip(self, name: str) -> str:
-        """Return the numeric address at which the node answered; empty before that."""
+        """Return the numeric address at which the node answered, or "" if it has not answered yet."""
         return self._links[name].ip
 
     async def greet(self, *commands: Command) -> None:
-        """Send `commands` to all nodes; the first `ask` with the same commands returns the replies.
+        """Send `commands` to all nodes in advance. The first `ask` for the same commands gets the replies.
 
-        So nodes work on the answers while this process imports the modules that it needs for them.
+        This lets the nodes prepare their replies while this process imports the modules that handle them.
         """
         for name in self._links:
             task = asyncio.ensure_future(self._ask(self._links[name], commands, ANSWER_SECONDS, None))
-            task.add_done_callback(lambda done: done.cancelled() or done.exception())  # `ask` finds out
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())  # `ask` handles errors
             self._greetings[name, commands] = task
         await asyncio.wait(self._greetings.values(), timeout=_GREETING_SECONDS)
 
     async def ask(
         self, name: str, *commands: Command, timeout: float = ANSWER_SECONDS, at_once: int | None = None
     ) -> list[Reply]:
-        """Send `commands` to a node in one pipeline and return one reply for each.
+        """Send `commands` to a node in one pipeline and return one reply per command.
 
-        With `at_once` they are sent in packets of that size, at most two of which are under way, so that
-        other clients have their turn in between. An error reply then stops the sending, and the commands that
-        were not sent have no reply. `timeout` is for each reply, in seconds: reading thousands of them on a
+        With `at_once`, commands are sent in batches of that size with at most two in flight, so that other
+        clients get a turn in between. In that mode an error reply stops the sending, and unsent commands get
+        no reply. `timeout` is in seconds and applies to each reply, because reading thousands of replies on a
         busy machine takes longer.
 
-        Connects first if there is no connection, which may take CONNECT_SECONDS more. A `Login` in a command
-        becomes AUTH with the credentials of the node that it names. Error replies are `Rejected` values.
-        Raises NodeFailed when the node cannot be reached, does not accept the credentials or does not answer
-        in time; the next `ask` then connects again.
+        Connects first if necessary, which may add up to CONNECT_SECONDS. A `Login` in a command becomes AUTH
+        with the named node's credentials. Error replies are `Rejected` values. Raises NodeFailed if the node
+        is unreachable, rejects the credentials or does not answer in time. The next `ask` then reconnects.
         """
         if (greeting := self._greetings.pop((name, commands), None)) is not None:
             early = greeting.done()
             await asyncio.wait([greeting], timeout=_GREETING_SECONDS)
             if early or not greeting.done() or greeting.exception() is None:
                 return await greeting
-            # It has failed just now: its time may have run out while modules were imported.
+            # The greeting failed just now, possibly by timing out while modules were being imported.
         return await self._ask(self._links[name], commands, timeout, at_once)
 
     async def spread(self, name: str, *commands: Command, timeout: float = ANSWER_SECONDS) -> list[Reply]:
-        """Like `ask`, over several connections at once: for commands that make their client wait.
+        """Like `ask`, but over several connections in parallel, for commands that block their client.
 
-        Valkey answers some commands only when its replicas have acknowledged them. Replicas acknowledge all
-        commands that arrive together at once, and later ones each after 40 ms, when TCP acknowledges the
-        answer before. So all packets are written in one go.
+        Valkey replies to some commands only after its replicas have acknowledged them. Replicas acknowledge
+        commands that arrive together immediately, but each later command waits 40 ms for TCP to acknowledge
+        the previous reply. All packets are therefore written in one go.
         """
         if name not in self._parallel:
             allow_open_files(len(self._links) + _SPREAD * (len(self._parallel) + 1))
@@ -208,7 +207,7 @@ class Fleet:
         async with self._links[name].spreading:
             pings = [self._ask(link, (("PING",),), timeout, None) for link in links if not link.connected]
             if await asyncio.gather(*pings, return_exceptions=True) != [["PONG"]] * len(pings):
-                return await self.ask(name, *commands, timeout=timeout)  # it takes no more connections
+                return await self.ask(name, *commands, timeout=timeout)  # it accepts no more connections
             pairs = [*zip(links, parts, strict=True)]
             for write in [link.connection.writes(part) for link, part in pairs if link.connection]:
                 write()
@@ -257,7 +256,7 @@ class Fleet:
             return replies
 
     async def close(self) -> None:
-        """Drop every connection; never waits and never raises."""
+        """Drop every connection. Never waits and never raises."""
         for greeting in self._greetings.values():
             greeting.cancel()
         self._drop()
@@ -268,7 +267,7 @@ class Fleet:
 
     @asynccontextmanager
     async def _dropped_on_failure(self, link: _Link, record: Record | None = None) -> AsyncIterator[None]:
-        """Drop the connection when anything fails; raise NodeFailed for failures of redis-py and network."""
+        """Drop the connection on any failure, and turn redis-py and network errors into NodeFailed."""
         try:
             try:
                 yield
@@ -281,9 +280,9 @@ class Fleet:
             raise
 
     async def _connect(self, link: _Link, record: Record | None) -> None:
-        """Try the addresses of the node's host in turn, within CONNECT_SECONDS for all of them.
+        """Try each address of the node's host in turn, within a total of CONNECT_SECONDS.
 
-        The address that answered last comes first: by now the name may stand for several servers.
+        The address that answered last is tried first, since the name may now resolve to several servers.
         """
         node = link.node
         username, password = self._credential(node)
@@ -313,29 +312,29 @@ class Fleet:
                 return
             except NodeFailed as failed:
                 problems[ip] = failed.problems[0]
-            left -= min(now() - start, share)  # a pause must not use up the time of the other addresses
+            left -= min(now() - start, share)  # a pause must not use up the other addresses' time
         raise NodeFailed(failures.of_all(node, problems))
 
     async def _open(self, connection: Connection, link: _Link, share: float, seconds: float) -> None:
-        """Connect within `share` seconds; a failure names `seconds`, the time for all addresses."""
+        """Connect within `share` seconds. A failure reports `seconds`, the total for all addresses."""
         node = link.node
         try:
             async with timeout_without_pauses(share, self._latest(link)):
                 await connection.connect()  # type: ignore[no-untyped-call]  # redis-py has no type here
         except TimeoutError as slow:
-            # The kernel accepts connections for a stopped process too.
+            # The kernel accepts connections even for a stopped process.
             if connection.accepted:
                 raise NodeFailed(failures.silent(node, seconds)) from slow
             if connection.handshake_begun:
                 raise NodeFailed(failures.silent_in_handshake(node, link.ip)) from slow
             raise NodeFailed(failures.unreachable(node, link.ip, seconds)) from slow
         except ResponseError as refused:
-            # Without its cause: a server without AUTH repeats the password in its error reply.
+            # Drop the cause, because a server without AUTH echoes the password in its error reply.
             reply = Rejected(hide((link.secret,), str(refused)), command="AUTH")
             raise NodeFailed(failures.refused_login(reply, node, link.secret)) from None
 
     def _filled(self, command: Command, secrets: set[str]) -> Command:
-        """Return a command with every `Login` filled in; the passwords are added to `secrets`."""
+        """Return a command with every `Login` filled in, and add the passwords to `secrets`."""
         if Login not in map(type, command):
             return command
         words: list[str] = []
@@ -352,7 +351,7 @@ class Fleet:
     def _tls_arguments(self, node: Node) -> dict[str, Any]:
         if self.tls_context is None or self._tls is None:
             return {}
-        # The connection goes to a numeric address; the certificate is checked against the name.
+        # The connection goes to a numeric address, but the certificate is checked against the name.
         return {"ssl": self.tls_context, "server_hostname": self._tls.server_name or node.host}
 
     async def _explain(self, error: Exception, link: _Link) -> Problem:
@@ -370,20 +369,20 @@ class Fleet:
         return min(seconds, max(0.05, self._latest(link) - now()))
 
     def _latest(self, link: _Link) -> float:
-        """Return the loop time by which a node has to answer: the deadline applies until its first answer."""
+        """Return the loop time by which a node must answer. The deadline applies only to its first reply."""
         return inf if link.answered or self._deadline is None else self._deadline
 
 
 async def _drop_idle(link: _Link) -> None:
-    """Drop the connection if the server has closed it because it was idle, so that the next one replaces it.
+    """Drop a connection that the server closed for being idle, so that the caller reconnects.
 
-    Servers do that after `timeout` seconds, at least one. A connection that was closed sooner is an error, so
-    that the run knows that this node was gone. If nothing listens there any more, `_explain` says so.
+    Servers close idle connections after `timeout` seconds, which is at least 1. An earlier close is an error,
+    so that the run learns that the node went down. If nothing is listening, `_explain` reports that.
     """
     if now() - link.asked_at < _MIN_IDLE_SECONDS:
         return
     if link.connected:
-        # A busy event loop takes two rounds to notice that the connection is closed.
+        # A busy event loop needs two iterations to notice that the connection is closed.
         await asyncio.sleep(0)
         await asyncio.sleep(0)
     ended = link.connection is not None and link.connection.ended

@@ -1,8 +1,8 @@
-"""One connection to a node: redis-py connects and authenticates; `ReplyReader` reads replies.
+"""A single connection to a node. redis-py connects and authenticates, and `ReplyReader` reads the replies.
 
-A subclass of AbstractConnection opens the stream. The only private names of redis-py that it uses are
-`_connect`, `_host_error`, `_reader` and `_writer`. redis-py's parsers cannot be used: they drop codes such as
-NOAUTH from error replies, close the connection on LOADING, and trust every length.
+A subclass of AbstractConnection opens the stream. The only private redis-py names that it uses are
+`_connect`, `_host_error`, `_reader` and `_writer`. redis-py's parsers are unsuitable because they strip codes
+such as NOAUTH from error replies, close the connection on LOADING, and trust every declared length.
 """
 
 from __future__ import annotations
@@ -25,31 +25,31 @@ from clusterboot.wire.node_commands import name_of
 from clusterboot.wire.replies import Command, Filtered, Rejected, Reply, explain, hide, too_long
 from clusterboot.wire.traffic import Record
 
-# For all replies to one request: CLUSTER LINKS of 2,000 nodes is 1 MB of 52,000 elements.
+# Limits for all replies to one request. CLUSTER LINKS for 2,000 nodes is 1 MB with 52,000 elements.
 MAX_BYTES = 8 * 2**20
 MAX_ELEMENTS = 60_000
 MAX_DEPTH = 8
-# Max bytes of a line, and how many are read at once.
+# The maximum line length and the size of each read, in bytes.
 _MAX_LINE, _CHUNK = 2**16, 2**16
-# Bytes that are not UTF-8 become lone surrogates, and are sent as the same bytes again: keys are binary.
-# render/words and render/json escape them.
+# Keys are binary, so bytes that are not valid UTF-8 become lone surrogates and are sent back unchanged.
+# `render/words` and `render/json` escape them.
 BYTES_KEPT = "surrogateescape"
 _LINES = re.compile(r"([:+][^\r\n]*\r\n)+")
 
 
 class TooLong(ValueError):
-    """A reply in RESP2 that exceeds MAX_BYTES or MAX_ELEMENTS; the text says by which."""
+    """A RESP2 reply exceeds MAX_BYTES or MAX_ELEMENTS. The message says which limit."""
 
 
 class Connection(AbstractConnection):
-    """A connection that never retries and never waits for its end; `connect` opens it, with AUTH."""
+    """A connection that never retries and closes without waiting. `connect` opens it and sends AUTH."""
 
     def __init__(
         self, ip: str, port: int, username: str | None, password: str | None, tls: dict[str, Any]
     ) -> None:
         """Take a numeric address or the path of a Unix socket, and the TLS arguments of `open_connection`."""
         super().__init__(
-            # Without a user name the old form of AUTH is sent, which servers before 6 understand too.
+            # Without a username, the old form of AUTH is sent, which servers before Redis 6 also understand.
             username=username if password else None,
             password=password,
             protocol=2,
@@ -57,7 +57,7 @@ class Connection(AbstractConnection):
             socket_connect_timeout=None,
             encoding_errors=BYTES_KEPT,
         )
-        # No CLIENT SETINFO, which a node might refuse. redis-py 7 replaced the two by driver_info.
+        # Skip CLIENT SETINFO, which a node might reject. In redis-py 7, driver_info replaces the other two.
         self.driver_info = self.lib_name = self.lib_version = None
         self.user = (username if password else None) or "default"
         self._ip, self._port, self._tls = ip, port, tls
@@ -67,7 +67,7 @@ class Connection(AbstractConnection):
         if is_socket(self._ip):
             self.streams = await asyncio.open_unix_connection(self._ip)
         elif self._tls:
-            # In two steps, so that the caller knows which of them has run out of time.
+            # Connect in two steps, so that the caller knows which step timed out.
             tcp = await _connected_socket(self._ip, self._port)
             self.handshake_begun = True
             self.streams = await asyncio.open_connection(sock=tcp, ssl_handshake_timeout=inf, **self._tls)
@@ -81,30 +81,30 @@ class Connection(AbstractConnection):
         return f"{self._ip}:{self._port}"
 
     def repr_pieces(self) -> list[tuple[str, Any]]:
-        """Return what redis-py shows of a connection."""
+        """Return the fields that redis-py shows in a connection's repr."""
         return [("host", self._ip), ("port", self._port)]
 
     async def send(self, commands: Iterable[Command]) -> None:
-        """Send `commands` in one go; each brings one reply, to be read with `receive`."""
+        """Send `commands` in one go. Each produces one reply, which `receive` reads."""
         self.writes(commands)()
         assert self._writer is not None, "connect comes first"
         await self._writer.drain()
 
     def writes(self, commands: Iterable[Command]) -> Callable[[], None]:
-        """Return a function that sends `commands`, with nothing left to do but to write them."""
+        """Encode `commands` in advance, and return a function that only has to write them."""
         self._replies.reset_bounds()
         assert self._writer is not None, "connect comes first"
         return partial(self._writer.write, b"".join(map(_packed, commands)))
 
     async def receive(self, most: int = 1, wanted: str = "") -> list[Reply]:
-        """Wait for the next reply, and return it with those that have arrived too, at most `most` together.
+        """Wait for the next reply, and return it with any others that have arrived, up to `most` in total.
 
-        `wanted` is for the first one. Errors as in `ReplyReader.read`.
+        `wanted` applies to the first reply. Raises the same errors as `ReplyReader.read`.
         """
         return [await self._replies.read(wanted), *self._replies.arrived(most - 1)]
 
     async def read_response(self, *_: Any, **__: Any) -> Any:
-        """Return the next reply for redis-py, which reads the one to AUTH; an error reply is raised."""
+        """Return the next reply, or raise it if it is an error. redis-py calls this for the AUTH reply."""
         [reply] = await self.receive()
         if isinstance(reply, Rejected):
             raise ResponseError(reply)
@@ -122,39 +122,39 @@ class Connection(AbstractConnection):
         return int(self._writer.get_extra_info("socket").fileno())
 
     def abort(self) -> None:
-        """Close the connection at once, without waiting for a node that may be gone."""
+        """Close the connection immediately, without waiting for a node that may be gone."""
         if self._writer is not None:
             self._writer.transport.abort()
             self._writer = self._reader = None
 
     async def disconnect(self, *_: Any, **__: Any) -> None:
-        """Do the same as `abort`; redis-py calls this after errors, and its own method would wait."""
+        """Same as `abort`. redis-py calls this after errors, and its own implementation would wait."""
         self.abort()
 
 
 class ReplyReader:
-    """Reads the RESP2 replies of one connection. It trusts no node: size, elements and depth are bounded."""
+    """Reads one connection's RESP2 replies. Nodes are not trusted, so size, elements and depth are capped."""
 
     def __init__(self, stream: asyncio.StreamReader) -> None:
         self._stream = stream
-        # What was received, one character for each byte, and where the next reply begins in it.
+        # The received data, one character per byte, and the offset at which the next reply starts.
         self._data, self._at = "", 0
         self.reset_bounds()
 
     def reset_bounds(self) -> None:
-        """Start to count the replies to the next request."""
+        """Reset the limits for the replies to the next request."""
         self._bytes, self._elements = MAX_BYTES, MAX_ELEMENTS
 
     async def read(self, wanted: str = "", depth: int = 1) -> Reply:
-        """Return the next reply; error replies are `Rejected` values.
+        """Return the next reply. Error replies are `Rejected` values.
 
-        The text of a bulk reply has all its bytes (`BYTES_KEPT`), so that it can be sent back. With `wanted`
-        it has only the lines that contain this text, and may be of any length.
+        A bulk reply keeps all its bytes (`BYTES_KEPT`), so that it can be sent back. If `wanted` is given,
+        only the lines that contain it are kept, and the reply may be of any length.
 
-        Raises TooLong, another ValueError when it is not RESP2, ConnectionResetError when the stream ends.
+        Raises TooLong, another ValueError for invalid RESP2, or ConnectionResetError if the stream ends.
         """
         if depth > MAX_DEPTH:
-            raise ValueError("a reply that is nested too deeply")
+            raise ValueError("reply is nested too deeply")
         line = await self._line()
         kind, content = line[:1], line[1:]
         if kind == "+":
@@ -164,12 +164,12 @@ class ReplyReader:
         if kind == ":":
             return int(content)
         if kind not in ("$", "*"):
-            raise ValueError("not a reply in RESP2")
+            raise ValueError("not a valid RESP2 reply")
         length = int(content)
         if length == -1:
             return None
         if length < 0:
-            raise ValueError(f"a reply of length {length}")
+            raise ValueError(f"invalid reply length {length}")
         if kind == "*":
             return await self._list(length, depth)
         if wanted:
@@ -190,7 +190,7 @@ class ReplyReader:
     def arrived(self, most: int) -> list[Reply]:
         """Return the next replies, up to `most`, that have arrived in full and are neither errors nor lists.
 
-        Nearly all replies are like that, and awaiting each of thousands would take most of the time.
+        Nearly all replies qualify, and awaiting thousands of them one by one would dominate the run time.
         """
         data, at = self._data, self._at
         replies: list[Reply] = []
@@ -213,12 +213,12 @@ class ReplyReader:
     async def _line(self) -> str:
         while (end := self._data.find("\r\n", self._at)) < 0:
             if len(self._data) - self._at > _MAX_LINE:
-                raise ValueError("a line that is too long")
+                raise ValueError("line is too long")
             await self._receive()
         return self._consume(end + 2 - self._at)[:-2]
 
     async def _lines_with(self, wanted: str, length: int) -> str:
-        """Return the lines of a bulk reply that contain `wanted`; only these count towards MAX_BYTES."""
+        """Return the lines of a bulk reply that contain `wanted`. Only those count toward MAX_BYTES."""
         matches, tail = [], ""
         while length:
             part = await self._exactly(min(length, _CHUNK))
@@ -242,7 +242,7 @@ class ReplyReader:
     async def _receive(self) -> None:
         data = await self._stream.read(_CHUNK)
         if not data:
-            raise ConnectionResetError("the stream ended within a reply")
+            raise ConnectionResetError("the stream ended in the middle of a reply")
         self._data, self._at = self._data[self._at :] + data.decode("latin-1"), 0
 
     def _consume(self, length: int) -> str:
@@ -252,13 +252,13 @@ class ReplyReader:
         taken = self._data[self._at : self._at + length]
         self._at += length
         if self._at == len(self._data):
-            # Otherwise each connection would keep the last reply of its node.
+            # Otherwise each connection would keep its last reply in memory.
             self._data, self._at = "", 0
         return taken
 
 
 async def _connected_socket(ip: str, port: int) -> socket.socket:
-    # asyncio sets TCP_NODELAY only if the protocol is named.
+    # asyncio sets TCP_NODELAY only if the protocol is given explicitly.
     tcp = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, proto=socket.IPPROTO_TCP)
     try:
         tcp.setblocking(False)
@@ -270,7 +270,7 @@ async def _connected_socket(ip: str, port: int) -> socket.socket:
 
 
 def _packed(command: Command) -> bytes:
-    """Return a command as RESP; redis-py's own packing takes several times as long, and moves send many."""
+    """Encode a command as RESP. redis-py's encoder is several times slower, and moves send many commands."""
     text = "".join([f"${len(word)}\r\n{word}\r\n" for word in command])
     if text.isascii():
         return f"*{len(command)}\r\n{text}".encode()
@@ -279,7 +279,7 @@ def _packed(command: Command) -> bytes:
 
 
 def _text(data: str, errors: str = BYTES_KEPT) -> str:
-    """Return the text that these bytes are, which come as one character each."""
+    """Decode UTF-8 data that is stored as one character per byte."""
     return data if data.isascii() else data.encode("latin-1").decode(errors=errors)
 
 
@@ -294,11 +294,11 @@ async def exchange(
     *,
     sent: bool = False,
 ) -> list[Reply]:
-    """Send commands to `node` and return their replies; `heard` is called when some have come.
+    """Send commands to `node` and return the replies. `heard` is called whenever replies arrive.
 
-    With `at_once` they are sent in packets of that size, at most two of which are under way; an error reply
-    then stops the sending. `secrets` are hidden in error replies. `record` gets every command and reply.
-    `sent`: the commands have been sent already.
+    With `at_once`, commands are sent in batches of that size with at most two in flight, and an error reply
+    stops the sending. `secrets` are hidden in error replies. `record` receives every command and reply.
+    `sent` means that the commands have already been sent.
     """
     size = at_once or max(1, len(commands))
     packets = deque(commands[start : start + size] for start in range(0, len(commands), size))
@@ -333,7 +333,7 @@ async def exchange(
 
 
 def _explain(error: Exception, node: str, command: Command, replies: list[Reply]) -> Problem | None:
-    """Return why there is no reply to `command`, if the node or the reply reader has said so."""
+    """Return why `command` got no reply, if the node or the reply reader gave a reason."""
     if replies and isinstance(replies[0], Rejected):
         # The server gave the reason and hung up: too many clients, or protected mode.
         return explain(replies[0], node)

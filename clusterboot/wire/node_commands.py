@@ -1,6 +1,6 @@
-"""A table of the commands that are sent: what may be shown of them, and which rights they need. Pure.
+"""A table of the commands sent to nodes: what may be logged, and which ACL permissions they need. Pure.
 
-Of a command without a row only the name and sizes are shown, and it needs only its own ACL rule.
+For a command without a row, only its name and sizes are shown, and it needs only its own ACL rule.
 """
 
 from __future__ import annotations
@@ -8,21 +8,21 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 
-# Servers refuse keys of two slots in one command.
+# Servers reject a command whose keys are in two different slots.
 _KEY = "{no-such-key}"
 _TWO_KEYS = f"{_KEY} {{nor-this-one}}"
 
 
 class Row(NamedTuple):
-    """One command.
+    """The properties of one command.
 
-    `shown` says what --verbose and --log may show: "all" if neither command nor reply has data of users,
-    "command" if only the reply has some, else only name and sizes.
+    `shown` is what --verbose and --log may show: "all" if neither the command nor its reply contains user
+    data, "command" if only the reply does, and otherwise "size" (only the name and sizes).
 
-    `probe` has arguments with which the command changes nothing, whatever the state of the server. The server
-    checks their number and the permission first, and then refuses them or finds nothing.
+    `probe` holds arguments that make the command change nothing, whatever the server's state. The server
+    checks the argument count and the permission first, and then rejects the arguments or finds nothing.
 
-    `rules` has the ACL rules that allow the command, unless that is its own rule alone.
+    `rules` holds the ACL rules that allow the command. It is empty if the command's own rule is enough.
     """
 
     shown: Literal["all", "command", "size"] = "size"
@@ -32,7 +32,7 @@ class Row(NamedTuple):
 
 _UNLISTED = Row()
 _ALL, _READ = Row("all"), ("+@read",)
-# Commands with equal rows share one.
+# Commands with the same properties share a row.
 _TABLE = {
     "CONNECT": _ALL,  # stands for opening a connection
     "PING, INFO, ROLE, DBSIZE, SELECT, FLUSHALL, CLIENT GETNAME, CLIENT KILL": _ALL,
@@ -45,17 +45,17 @@ _TABLE = {
     "CLUSTER ADDSLOTSRANGE, CLUSTER SETSLOT": Row("all", "x x"),
     "CLUSTER SLOT-STATS": Row("all", "SLOTSRANGE x x"),
     "CLUSTER GETKEYSINSLOT": Row("command", "x x"),
-    # Nothing harmless asks for the right to cancel.
+    # There is no harmless way to probe the permission to cancel.
     "CLUSTER MIGRATESLOTS": Row(
         "all", "SLOTSRANGE x x NODE x", ("+cluster|migrateslots", "+cluster|cancelslotmigrations")
     ),
     "CLUSTER MIGRATION": Row("all", "STATUS ALL"),
-    # What is shown of CONFIG depends on the setting (`traffic`).
+    # How much of a CONFIG command is shown depends on the setting (see `traffic`).
     "CONFIG GET, CLIENT LIST, FUNCTION LIST, ACL CAT": Row("command"),
     "CONFIG SET": Row("command", "x x"),
     "CLIENT SETNAME": Row("all", "", ("+client|setname", "+client|getname", "+client|list")),  # for `lock`
-    "CLIENT PAUSE": Row(rules=("+client|pause", "+client|unpause")),  # nothing harmless asks for the second
-    # Servers check keys only if the user may run the command.
+    "CLIENT PAUSE": Row(rules=("+client|pause", "+client|unpause")),  # UNPAUSE has no harmless probe
+    # Servers check key permissions only if the user is allowed to run the command.
     "MIGRATE": Row(probe="x x x x x", rules=("+migrate", "~*")),
     "RESTORE-ASKING": Row(probe="x x x"),
     "RESTORE": Row(probe=f"{_KEY} x x", rules=("+restore", "~*")),
@@ -70,7 +70,7 @@ _TABLE = {
 _ROWS: Mapping[str, Row] = {name: row for names, row in _TABLE.items() for name in names.split(", ")}
 # Commands with subcommands.
 _CONTAINERS = ("CLUSTER", "CONFIG", "CLIENT", "ACL", "FUNCTION", "MEMORY", "COMMAND")
-# Commands that `call` is often used for, and that change nothing.
+# Read-only commands that are often used with `call`.
 _READS = {
     *("PING", "ECHO", "INFO", "ROLE", "DBSIZE", "TIME", "LASTSAVE", "CONFIG GET", "FUNCTION LIST"),
     *("CLIENT LIST", "CLIENT INFO", "ACL LIST", "ACL USERS", "ACL GETUSER", "ACL WHOAMI", "MODULE LIST"),
@@ -87,12 +87,12 @@ def only_reads(command: Sequence[str]) -> bool:
 
 
 def name_of(command: Sequence[str]) -> str:
-    """Return the name of a command, with its subcommand if it has some."""
+    """Return a command's name, including its subcommand if it has one."""
     return " ".join(command[: 2 if command and command[0] in _CONTAINERS else 1])
 
 
 def may_be_shown(name: str) -> Literal["all", "command", "size"]:
-    """Return what may be shown of a command."""
+    """Return how much of a command may be shown."""
     return _ROWS.get(name, _UNLISTED).shown
 
 
@@ -102,10 +102,10 @@ def rules_of(name: str) -> tuple[str, ...]:
 
 
 def probe(name: str) -> tuple[str, ...]:
-    """Return a command, such as "CLUSTER MEET", with arguments that change nothing: see `Row`."""
+    """Return a command, such as "CLUSTER MEET", with arguments that change nothing (see `Row`)."""
     return (*name.split(), *_ROWS.get(name, _UNLISTED).probe.split())
 
 
 def probes(*names: str) -> tuple[tuple[str, ...], ...]:
-    """Return the probes of several commands."""
+    """Return the probes for several commands."""
     return tuple(map(probe, names))

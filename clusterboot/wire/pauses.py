@@ -1,7 +1,7 @@
-"""Time limits that leave out the time in which clusterboot itself is paused.
+"""Timeouts that exclude any time during which clusterboot itself is paused.
 
-Ctrl-Z, a pager that does not read, a stalled disk or a paused virtual machine stop the event loop. When it
-runs again, all its timers are overdue, even those of nodes that answered at once.
+Ctrl-Z, a pager that stops reading, a stalled disk or a paused virtual machine can halt the event loop. When
+the loop resumes, all its timers are overdue, even those for nodes that answered immediately.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from math import inf
 
-# A timer runs this often, and a pause is when it is late by more than this.
+# A timer fires at this interval. If it is late by more than one interval, the process was paused.
 _TICK_SECONDS = 0.5
 
 
 @contextmanager
 def after_pauses(callback: Callable[[float], None]) -> Iterator[None]:
-    """Call `callback` with the seconds of each pause, before the timers that were due during the pause."""
+    """Call `callback` with each pause's length in seconds, before any timers that came due during it."""
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
 
@@ -37,7 +37,7 @@ def after_pauses(callback: Callable[[float], None]) -> Iterator[None]:
 
 @asynccontextmanager
 async def timeout_without_pauses(seconds: float, latest: float = inf) -> AsyncIterator[asyncio.Timeout]:
-    """Like `asyncio.timeout`, but each pause extends the limit, at most until `latest` (loop time)."""
+    """Like `asyncio.timeout`, but each pause extends the limit, up to `latest` (loop time)."""
 
     def extend(paused: float) -> None:
         if (end := limit.when()) is not None and end < latest and not limit.expired():

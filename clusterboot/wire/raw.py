@@ -1,7 +1,7 @@
-"""A connection that carries bytes, for whole keys and RDB files.
+"""A connection that carries raw bytes, for transferring whole keys and RDB files.
 
-`Fleet.ask` decodes every reply and limits its size. That halves the speed of a copy, and a key may have
-hundreds of megabytes.
+`Fleet.ask` is unsuitable because it decodes every reply, which halves the speed of a copy, and limits reply
+size, whereas a key can be hundreds of megabytes.
 """
 
 from __future__ import annotations
@@ -38,42 +38,42 @@ _HEADERS = _Headers({size: line + b"\r\n" for line, size in _SIZES.items()})
 
 
 def headers(strings: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield what comes before each string in RESP. Looking it up is faster than formatting it."""
+    """Yield the RESP length header for each string. Looking a header up is faster than formatting it."""
     return map(_HEADERS.__getitem__, map(len, strings))
 
 
 def packed(*words: bytes) -> bytes:
-    """Return a command as RESP."""
+    """Encode a command as RESP."""
     return b"*%d\r\n%b" % (len(words), b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words))
 
 
 def for_each_key(names: Iterable[str], keys: Sequence[bytes]) -> list[bytes]:
-    """Return for each key the commands with these `names`, such as "MEMORY USAGE", as RESP."""
+    """Return, for each key, the commands in `names` (such as "MEMORY USAGE") encoded as RESP."""
     first, *others = (packed(*name.encode().split(), b"").removesuffix(b"$0\r\n\r\n") for name in names)
-    # The key joins these parts.
+    # The key goes between these parts.
     parts = (first, *(b"\r\n" + start for start in others), b"\r\n")
     return [*map(bytes.join, map(add, headers(keys), keys), repeat(parts))]
 
 
 def any_rejected(replies: Iterable[RawReply]) -> bool:
-    """Return whether one of many replies is an error."""
+    """Return whether any of the replies is an error."""
     return Rejected in {*map(type, replies)}
 
 
 def _pieces(size: int, lines: Iterable[bytes]) -> list[bytes]:
-    """Return the lines of a string of `size` bytes with line breaks in it, as far as they have arrived."""
+    """Return the lines received so far of a `size`-byte string that contains line breaks."""
     pieces, length = [], -2
     for line in lines:
         pieces.append(line)
         if (length := length + 2 + len(line)) >= size:
             break
     if length > size:
-        raise ValueError("a string that is longer than announced")
+        raise ValueError("string is longer than its declared length")
     return pieces
 
 
 class RawConnection:
-    """An open connection to a node; every failure is NodeFailed. The caller sets the time limit."""
+    """An open connection to a node. Every failure raises NodeFailed. The caller sets the time limit."""
 
     def __init__(
         self,
@@ -83,7 +83,7 @@ class RawConnection:
         explain: Callable[[Exception], Awaitable[Problem]],
         tap: OnExchange | None,
     ) -> None:
-        """Take the streams of a connection that `user` has logged in; `explain` tells what an error means."""
+        """Take the streams of a connection logged in as `user`. `explain` turns an error into a problem."""
         self._reader, self._writer = streams
         self.node = node
         self._user = user
@@ -96,17 +96,17 @@ class RawConnection:
         return self._reader.at_eof()
 
     async def ask(self, name: str, commands: bytes, number: int, max_bytes: float = inf) -> list[RawReply]:
-        """Send `number` commands of this `name`, and return their replies.
+        """Send `number` commands, all called `name`, and return their replies.
 
-        Only SCAN may answer with a list, which is replaced by its items: the cursor, and the keys.
-        Error replies are `Rejected` values. Replies of more than `max_bytes` in total are a failure.
+        Only SCAN may reply with a list, which is flattened into the cursor and the keys. Error replies are
+        `Rejected` values. The call fails if the replies total more than `max_bytes`.
         """
         start = asyncio.get_running_loop().time()
         async with self._explained():
             self._writer.write(commands)
             replies = await self._replies(name, number, max_bytes)
         if self._tap is not None:
-            # Only the codes of errors: the rest may have the name of a key.
+            # Show only the error codes, because the rest of an error may contain a key name.
             errors = [reply.partition(" ")[0] for reply in replies if isinstance(reply, Rejected)]
             answer = f"({count(len(errors), 'error')}: {', '.join(sorted({*errors}))})" if errors else "OK"
             sent = f"{name} ({count(number, 'command')}, {len(commands):,} bytes)"
@@ -117,7 +117,7 @@ class RawConnection:
 
     async def select(self, database: int) -> None:
         """Select a database on a new connection."""
-        if database:  # SELECT needs a permission that database 0 does not
+        if database:  # SELECT requires a permission, and database 0 is usable without it
             raise_errors(
                 self.node, *await self.ask("SELECT", packed(b"SELECT", b"%d" % database), 1, _MAX_LINE)
             )
@@ -127,20 +127,20 @@ class RawConnection:
         rest, missing, expected = b"", 1, number
         while len(replies) < expected:
             if not 0 < missing <= max_bytes:
-                raise ValueError("a reply that is too long")
+                raise ValueError("reply is too long")
             data = await self._extended(rest, missing)
             max_bytes -= len(data) - len(rest)
             rest, missing, more = self._parse(name, data, replies)
             expected += more
         if not number <= len(replies) == expected:
-            raise ValueError("not one reply for each command")
+            raise ValueError("number of replies does not match number of commands")
         return replies
 
     def _parse(self, name: str, data: bytes, replies: list[RawReply]) -> tuple[bytes, int, int]:
         """Add the complete replies in `data` to `replies`.
 
-        Returns the rest of the data, how many bytes it lacks at least, and how many more replies are to come
-        because the items of lists count as replies.
+        Returns the remaining data, the minimum number of bytes needed to complete it, and how many extra
+        replies to expect, since list items count as replies.
         """
         if data.startswith(_OK) and data == _OK * (number := len(data) // len(_OK)):
             replies += [b"OK"] * number
@@ -164,7 +164,7 @@ class RawConnection:
             else:
                 replies.append(int(line[1:]) if line[:1] == b":" else self._line_reply(name, line))
         if len(last) > _MAX_LINE:
-            raise ValueError("a line that is too long")
+            raise ValueError("line is too long")
         return last, 1, more
 
     def _line_reply(self, name: str, line: bytes) -> RawReply:
@@ -172,22 +172,22 @@ class RawConnection:
             return line[1:]
         if line[:1] == b"-":
             return Rejected(line[1:].decode(errors="replace"), self._user, name)
-        raise ValueError("not a reply in RESP2")
+        raise ValueError("not a valid RESP2 reply")
 
     async def _extended(self, data: bytes, missing: int) -> bytes:
-        """Return `data` with at least `missing` more bytes."""
+        """Return `data` extended by at least `missing` bytes."""
         parts = [data]
         while missing > 0:
             parts.append(await self._reader.read(_CHUNK))
             if not parts[-1]:
-                raise ConnectionResetError("the stream ended within a reply")
+                raise ConnectionResetError("the stream ended in the middle of a reply")
             missing -= len(parts[-1])
         return b"".join(parts)
 
     async def psync(self, waiting: Callable[[], object]) -> int:
-        """Ask for an RDB file, and return its replication offset once the server has forked.
+        """Request an RDB file, and return its replication offset once the server has forked.
 
-        A server sends a newline every second until the file begins; `waiting` is called for each of them.
+        The server sends a newline every second until the file starts. `waiting` is called for each newline.
         """
         async with self._explained():
             start = asyncio.get_running_loop().time()
@@ -200,11 +200,11 @@ class RawConnection:
             return int(answer.split()[-1])
 
     async def rdb_file(self, waiting: Callable[[], object]) -> AsyncGenerator[bytes]:
-        """Yield the file that `psync` has asked for, in pieces."""
+        """Yield the file that `psync` requested, in chunks."""
         async with self._explained():
             header = await self._line(waiting)
             self._expect(b"$", header)
-            # With repl-diskless-sync the length is unknown, and a random mark follows the file.
+            # With repl-diskless-sync, the length is unknown and a random marker ends the file.
             mark = header.removeprefix(b"$EOF:")
             async for piece in self._until(mark) if mark != header else self._exactly(int(header[1:])):
                 yield piece

@@ -1,4 +1,4 @@
-"""Error replies of nodes, and late or missing ones, as problems with exit status 5. Pure."""
+"""Turns error replies, late replies and missing replies into problems with exit status 5. Pure."""
 
 from __future__ import annotations
 
@@ -16,95 +16,96 @@ Command = tuple[str, ...]
 Reply: TypeAlias = "str | int | list[Reply] | Rejected | None"
 
 MAX_SHOWN_LENGTH = 300
-# Shorter passwords are not hidden in error replies: they would be found within other words.
+# Shorter passwords are not hidden in error replies, because they would also match inside other words.
 _MIN_HIDDEN_LENGTH = 4
 
-# Hints that are also part of longer ones.
-CHECK_AUTH = "check auth of this node in the topology; each node may have its own"
+# Hints that are also used inside longer hints.
+CHECK_AUTH = "check this node's 'auth' in the topology (each node can have its own)"
 CHECK_PROCESS = "check whether the process is stopped, stuck or overloaded"
 ENABLE_CLUSTER = (
-    "set 'cluster-enabled yes' in its configuration (Redis 8.12 and later also need "
-    "cluster-bus-port-protected-mode no) and change nothing else there, run 'SHUTDOWN SAVE' on it, which "
-    "keeps its keys, and start it again; 'clusterboot status HOST:PORT' says what else it needs"
+    "set 'cluster-enabled yes' in its config file (Redis 8.12 and later also need "
+    "cluster-bus-port-protected-mode no) and change nothing else in that file. Stop it with 'SHUTDOWN SAVE', "
+    "which keeps its keys, and start it again. 'clusterboot status HOST:PORT' shows what else it needs"
 )
-# By code: the pattern at the start of the reply, message, hint. The first match counts. `or_kill` names the
-# command that ends a script (SCRIPT KILL or FUNCTION KILL), if the reply does.
+# For each problem code: the pattern at the start of the reply, the message and the hint. The first match
+# wins. `or_kill` suggests the command that stops a script (SCRIPT KILL or FUNCTION KILL) if the reply does.
 _KINDS = {
     "auth-required": (
         r"NOAUTH\b|ERR operation not permitted",
-        "{node} asks for a password, and the topology gives none.",
-        "add 'auth: {{password_env: REDIS_PASSWORD}}' to the topology, and export the password in this "
-        "variable. Replicas need it too: if the servers have no masterauth yet, also run this, and set the "
-        "same in their configuration:",
+        "{node} requires a password, but the topology does not specify one.",
+        "add 'auth: {{password_env: REDIS_PASSWORD}}' to the topology, and export the password in that "
+        "variable. Replicas also need it. If the servers have no masterauth yet, set it in their config "
+        "files and run:",
     ),
     "wrong-password": (
         r"WRONGPASS\b|ERR invalid password",
-        "{node} does not accept the user name or password.",
+        "{node} rejected the username or password.",
         CHECK_AUTH,
     ),
     "password-not-set": (
         r"ERR .*AUTH.* without any password|ERR Client sent AUTH, but no password is set",
         "{node} has no password, but one was given.",
-        "leave out --ask-pass, or auth of this node in the topology; or set requirepass on the server",
+        "omit --ask-pass or this node's 'auth' in the topology, or set requirepass on the server",
     ),
     "user-too-new": (
         r"ERR wrong number of arguments for 'auth'",
-        "{node} does not know user names: they came with Redis 6.",
+        "{node} does not support usernames, which require Redis 6 or later.",
         "remove auth.username from this node in the topology",
     ),
     "protected-mode": (
         r"DENIED\b",
         "{node} is in protected mode and answers only clients on its own host.",
-        "set a password there, or 'bind' and 'protected-mode no' on a private network",
+        "set a password on the server or, on a private network, set 'bind' and 'protected-mode no'",
     ),
     "max-clients": (
         r"ERR max number of clients",
-        "{node} takes no more connections: its maxclients is reached.",
-        "close clients or raise maxclients on it",
+        "{node} accepts no more connections because it has reached maxclients.",
+        "close some client connections, or raise maxclients on the node",
     ),
-    "loading": (r"LOADING\b", "{node} is still loading its data.", "wait until it is done"),
+    "loading": (r"LOADING\b", "{node} is still loading its data.", "wait until it has finished"),
     "cluster-disabled": (
         r"ERR .*cluster support disabled",
-        "{node} is not a cluster node: cluster support is disabled.",
+        "{node} is not a cluster node, because cluster support is disabled.",
         ENABLE_CLUSTER,
     ),
     "command-unavailable": (
         r"(?i)ERR unknown (sub)?command",
-        "{node} has no {command}: it was renamed or disabled, as on managed services.",
-        "undo rename-command there; managed services form their clusters themselves",
+        "{node} does not recognize {command}. The command was renamed or disabled, as on managed services.",
+        "remove the rename-command setting on the node; managed services form their own clusters",
     ),
     "out-of-memory": (
         r"OOM\b",
-        "{node} takes no more data, because its maxmemory is reached: {text}",
-        "raise maxmemory there, then run the same command again",
+        "{node} accepts no more data because it has reached maxmemory: {text}",
+        "raise maxmemory on the node, then run the same command again",
     ),
     "misconf": (
         r"MISCONF\b",
-        "{node} takes no writes because it cannot save its data: {text}",
-        "look at its log: the cause is mostly a full disk or missing permissions; then run BGSAVE on it, "
-        "without which this may go on for an hour",
+        "{node} rejects writes because it cannot save its data: {text}",
+        "check its log and fix the cause, usually a full disk or missing permissions. Then run BGSAVE on it, "
+        "or the error may persist for an hour",
     ),
     "cluster-down": (
         r"CLUSTERDOWN\b",
-        "{node} says that the cluster is down: {text}",
-        f"run '{STATUS}' for the reasons",
+        "{node} reports that the cluster is down: {text}",
+        f"run '{STATUS}' to see why",
     ),
-    "busy": (r"BUSY\b", "{node} takes no other commands now: {text}", "wait for it{or_kill}"),
+    "busy": (r"BUSY\b", "{node} is busy and accepts no other commands: {text}", "wait for it{or_kill}"),
 }
-# Shown below the hint, but not a command for scripts: it would replace a masterauth that is set already.
+# Shown below the hint, but not offered to scripts as a command, since it would overwrite any masterauth.
 _EXTRA_LINES = {"auth-required": (call((), 'CONFIG SET masterauth "${REDIS_PASSWORD:?}"'),)}
-# EXEC says it so: "EXECABORT Transaction discarded because of: NOPERM …".
+# EXEC reports it as "EXECABORT Transaction discarded because of: NOPERM …".
 _DENIED = re.compile(r"(EXECABORT .*: )?NOPERM\b")
-# The arguments of an unknown command may be a password, as in 'redis-cli -a x'. SHUTDOWN NOSAVE, which a busy
-# server suggests, would lose keys, and users may follow the advice.
+# An unknown command's arguments may include a password, as in 'redis-cli -a x'. A busy server suggests
+# SHUTDOWN NOSAVE, which would lose keys if a user followed that advice.
 _HARMFUL = re.compile(
     r", with args.*| or (kill the server in a hard way using the )?SHUTDOWN NOSAVE( command)?", re.DOTALL
 )
-# What NOPERM can be about besides the command, and the ACL rule for all of it.
+# What else NOPERM can refer to besides the command, and the ACL rule that grants full access to each.
 _ACCESS = re.compile(r"permissions to access .*?\b(key|channel|database)")
 _ALL = {"key": ("~*",), "channel": ("&*",), "database": ("alldbs",)}
 
-# Unknown node: it has not heard of it yet. Already busy or set: another run was first. LOADING: it restarted.
+# "Unknown node": gossip has not arrived yet. "Already busy" or "already non-zero": another run got there
+# first. LOADING: the node restarted.
 _TRANSIENT = re.compile(
     r"LOADING\b|(?i:ERR (unknown node"
     r"|slot \d+ is already busy"
@@ -115,38 +116,38 @@ _TRANSIENT = re.compile(
     r"|i can only replicate a (master|primary), not a replica))"
 )
 
-# The node is still deleting keys of slots that an atomic move took (clusterCommand of Redis 8.4), or has not
-# heard yet that a replica was promoted.
+# The node is still deleting keys from slots that left by atomic slot migration (clusterCommand in Redis 8.4),
+# or has not learned yet that a replica was promoted.
 _PASSING = ("pending trim job", "Target node is not a master")
 
 
 class Login(str):
-    """Stands in a command for AUTH with the credentials of the node of this name, which MIGRATE takes.
+    """A placeholder in a MIGRATE command for AUTH with the named node's credentials.
 
-    `client.Fleet` fills them in when it sends the command, or leaves AUTH out if there are none. So commands
-    have no secrets in them anywhere else.
+    `client.Fleet` fills in the credentials when it sends the command, or omits AUTH if there are none. This
+    keeps secrets out of commands everywhere else.
     """
 
     __slots__ = ()
 
 
 class Filtered(tuple[str, ...]):
-    """A command whose reply may have any number of lines; only those that contain `wanted` are needed.
+    """A command whose reply may have any number of lines, of which only those containing `wanted` matter.
 
-    Other lines of short replies may be returned too. CLIENT LIST of 20,000 clients is 10 MB.
+    Short replies may be returned unfiltered. CLIENT LIST for 20,000 clients is 10 MB.
     """
 
     wanted: str
 
     def __new__(cls, command: Command, wanted: str) -> Self:
-        """Take the command, and the text by which the lines are found."""
+        """Take the command and the text that the wanted lines contain."""
         filtered = super().__new__(cls, command)
         filtered.wanted = wanted
         return filtered
 
 
 class Rejected(str):
-    """The text of an error reply, the name of the ACL user that got it, and that of the refused command."""
+    """The text of an error reply, with the names of the ACL user that got it and of the rejected command."""
 
     __slots__ = ("command", "user")
     user: str
@@ -165,43 +166,43 @@ class Rejected(str):
 
     @property
     def needs_login(self) -> bool:
-        """Whether the node asks for a password."""
+        """Whether the node requires a password."""
         return re.match(_KINDS["auth-required"][0], self) is not None
 
     @property
     def wrong_login(self) -> bool:
-        """Whether the node does not accept the user name or password."""
+        """Whether the node rejected the username or password."""
         return re.match(_KINDS["wrong-password"][0], self) is not None
 
     @property
     def transient(self) -> bool:
-        """Whether the next look shows if this matters: news still spread, or another run did the same."""
+        """Whether the next look will show if this matters: gossip is spreading, or another run was first."""
         return _TRANSIENT.match(self) is not None
 
     @property
     def passes(self) -> bool:
-        """Whether the node takes the same command within seconds."""
+        """Whether the node will accept the same command within seconds."""
         return any(words in self for words in _PASSING)
 
     @property
     def refuses_permission(self) -> bool:
-        """Whether the user may not run the command, or the server does not have it."""
+        """Whether the user is not allowed to run the command, or the server does not have it."""
         return explain(self, "").cause in Cause.FORBIDDEN
 
     @property
     def denied_data(self) -> str:
-        """What the user may not access, if NOPERM is about that: "key", "channel" or "database"."""
+        """The kind of data that NOPERM denies access to: "key", "channel", "database", or "" for none."""
         access = _ACCESS.search(self)
         return access[1] if access else ""
 
 
 def items(reply: Reply) -> list[Reply]:
-    """Return a reply that is a list, else an empty one."""
+    """Return the reply if it is a list, otherwise an empty list."""
     return reply if isinstance(reply, list) else []
 
 
 def words(reply: Reply) -> list[str]:
-    """Return the items of a reply that is a list, with an empty text for each one that is not text."""
+    """Return the items of a list reply, with an empty string in place of each item that is not a string."""
     return [item if isinstance(item, str) else "" for item in items(reply)]
 
 
@@ -212,12 +213,12 @@ def settings(*replies: Reply) -> dict[str, str]:
 
 
 def with_command(command: Command, reply: Reply) -> Reply:
-    """Return a reply; an error reply with the command that it refuses."""
+    """Return the reply, with the rejected command attached if it is an error."""
     return Rejected(reply, reply.user, name_of(command)) if isinstance(reply, Rejected) else reply
 
 
 def explain(reply: Rejected, node: str) -> Problem:
-    """Return what an error reply of `node` means; an unknown one is quoted, with the command."""
+    """Explain an error reply from `node`. An unknown error is quoted along with the command."""
     if reply.denied:
         return no_permission(node, [reply])
     shown = harmless(reply)
@@ -227,11 +228,13 @@ def explain(reply: Rejected, node: str) -> Problem:
             message = message.format(node=node, command=reply.command, text=shown)
             kill = re.search(r"\w+ KILL", reply)
             or_kill = (
-                f", or run '{kill[0]}' there, which works as long as it has written nothing" if kill else ""
+                f", or run '{kill[0]}' on it, which works if the script has not written anything"
+                if kill
+                else ""
             )
             lines = _EXTRA_LINES.get(code, ())
             return node_problem(code, message, node, hint=hint.format(or_kill=or_kill), extra_lines=lines)
-    hint = "correct this on the node, then run the same command again: it goes on from here"
+    hint = "fix this on the node, then run the same command again to resume"
     setslot = Kind.SETSLOT_AT_REPLICA if "SETSLOT only with" in reply else Kind.SETSLOT_REFUSED
     kind = setslot if reply.command == "CLUSTER SETSLOT" else Kind.OTHER
     message = f"{node} refused {reply.command}: {shown}"
@@ -239,24 +242,24 @@ def explain(reply: Rejected, node: str) -> Problem:
 
 
 def raise_errors(node: str, *replies: object) -> None:
-    """Raise NodeFailed with the first error reply among `replies` of `node`, if there is one."""
+    """Raise NodeFailed for the first error among `replies` from `node`, if there is one."""
     for reply in replies:
         if isinstance(reply, Rejected):
             raise NodeFailed(explain(reply, node))
 
 
 def harmless(text: str) -> str:
-    """Return an error reply without what must not be repeated."""
+    """Return an error reply without the parts that are unsafe to show."""
     return _HARMFUL.sub("", text)
 
 
 def no_permission(node: str, refused: Sequence[Rejected], rules: Iterable[str] = ()) -> Problem:
-    """Return what the user of `node` may not do; the hint has the line that allows it, or all of `rules`."""
+    """Return the problem for denied commands. Its hint grants the missing ACL rules, or `rules` if given."""
     commands = dict.fromkeys(reply.command for reply in refused if not reply.denied_data)
     lacks = [f"run {shortened(list(commands))}"] if commands else []
     lacks += dict.fromkeys(f"access all {reply.denied_data}s" for reply in refused if reply.denied_data)
     user = refused[0].user
-    message = f"{node} does not allow its user {user} to {' and to '.join(lacks)}."
+    message = f"{node} does not allow the user {user} to {' or to '.join(lacks)}."
     return node_problem("no-permission", message, node, **allow(user, rules or missing_rules(refused)))
 
 
@@ -267,9 +270,12 @@ def missing_rules(refused: Iterable[Rejected]) -> list[str]:
 
 
 def allow(user: str, rules: Iterable[str]) -> Remedy:
-    """Return how to add `rules` to a user, quoted so that a shell and redis-cli read the same."""
+    """Return the remedy that grants `rules` to a user, quoted to work in both a shell and redis-cli."""
     line = " ".join(["ACL SETUSER", *map(_quoted, (user, *rules))])
-    return {"hint": "run this as an administrator, on each node that lacks it:", "extra_lines": (line,)}
+    return {
+        "hint": "run this as an administrator on each node that lacks the permission:",
+        "extra_lines": (line,),
+    }
 
 
 def _quoted(word: str) -> str:
@@ -279,34 +285,34 @@ def _quoted(word: str) -> str:
 
 
 def loading(node: str) -> Problem:
-    """Return that a node is loading its data. Valkey 9.1 answers INFO and CLUSTER then; its bus is silent."""
+    """Return the problem for a loading node. Valkey 9.1 answers INFO and CLUSTER, but its bus is silent."""
     return explain(Rejected("LOADING"), node)
 
 
 def too_long(node: str, command: str, size: str) -> Problem:
-    """Return that a reply exceeds what clusterboot reads; `size` is "more than 8 MiB"."""
+    """Return the problem for a reply that is too long. `size` is a phrase such as "more than 8 MiB"."""
     message = f"{node} sent a reply to {command} that is too long for clusterboot: {size}."
     hint = f"run {command} on it with redis-cli to see what makes the reply so long"
     return node_problem("reply-too-long", message, node, hint=hint)
 
 
 def slow(node: str) -> Problem:
-    """Return that a node was reached but had not answered everything at the deadline."""
-    message = f"{node} takes connections but did not answer everything in time."
-    hint = "check the load of the process and its host, or allow more time with --timeout"
+    """Return the problem for a node that was reached but had not answered every query by the deadline."""
+    message = f"{node} accepts connections but did not answer all queries in time."
+    hint = "check the load on the process and its host, or allow more time with --timeout"
     return node_problem("answers-slowly", message, node, hint=hint)
 
 
 def stopped(node: str) -> Problem:
-    """Return that a node which answered during the run did not answer at its end."""
-    message = f"{node} answered earlier in this run but did not at its end."
+    """Return the problem for a node that answered earlier in the run but not at the end."""
+    message = f"{node} answered earlier in this run but had stopped answering by the end."
     hint = "check whether its process or host is stopped or cut off, or allow more time with --timeout"
     return node_problem("not-answering", message, node, hint=hint)
 
 
 def hide(secrets: Iterable[str], text: str) -> str:
-    """Return `text` with stars in place of each secret."""
-    # The longest first: a shorter one may be part of it.
+    """Return `text` with asterisks in place of each secret."""
+    # Longest first, because a shorter secret may be part of a longer one.
     for secret in sorted(secrets, key=len, reverse=True):
         if len(secret) >= _MIN_HIDDEN_LENGTH:
             text = text.replace(secret, "*****")

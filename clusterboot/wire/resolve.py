@@ -1,6 +1,6 @@
-"""Host names to numeric addresses, and whether a port takes connections; always within a time limit.
+"""Resolves hostnames and probes whether ports accept connections, always within a time limit.
 
-Daemon threads look names up: getaddrinfo cannot be cancelled, and asyncio would join its threads on exit.
+Lookups run in daemon threads, because getaddrinfo cannot be canceled and asyncio joins its threads on exit.
 """
 
 from __future__ import annotations
@@ -17,14 +17,14 @@ from clusterboot.addresses import is_loopback_address, is_numeric
 from clusterboot.errors import NodeFailed, Problem, node_problem
 from clusterboot.topology import Announce, Node, Topology
 
-# Max seconds for a name that a node announces itself: there is the address at which it answered, too.
+# Maximum seconds to resolve a name that a node announces itself. The address it answered at is the fallback.
 _OWN_NAME_SECONDS = 2.0
 
 
 async def resolve(host: str, port: int) -> tuple[str, ...]:
-    """Return the addresses of `host` in the order of the resolver, each once.
+    """Return the addresses of `host` in resolver order, without duplicates.
 
-    Raises OSError (socket.gaierror) when the name does not resolve. May be cancelled at any time.
+    Raises OSError (socket.gaierror) if the name does not resolve. Can be canceled at any time.
     """
     loop = asyncio.get_running_loop()
     answer: asyncio.Future[tuple[str, ...]] = loop.create_future()
@@ -47,11 +47,11 @@ async def resolve(host: str, port: int) -> tuple[str, ...]:
 async def resolve_announced(
     topology: Topology, hosts: Mapping[str, tuple[str, str]], until: float | None = None
 ) -> Topology:
-    """Return the topology with an address for each node that is announced under a name.
+    """Return the topology with a numeric address for each node that is announced by hostname.
 
-    CLUSTER MEET takes numeric addresses only. `hosts` has for each node the host that the topology or the
-    node itself announces, and the address at which the node has answered. Names have time until `until` (loop
-    time). Raises NodeFailed with every name in the topology that does not resolve.
+    CLUSTER MEET accepts only numeric addresses. `hosts` maps each node to its announced host (from the
+    topology or the node itself) and the address at which it answered. Lookups must finish by `until` (loop
+    time). Raises NodeFailed listing every name in the topology that does not resolve.
     """
 
     async def resolved(node: Node) -> Node | Problem:
@@ -64,12 +64,12 @@ async def resolve_announced(
             async with asyncio.timeout_at(seconds):
                 addresses = await resolve(host, node.port)
         except OSError as failed:
-            # Only the other nodes have to resolve a name that the node announces itself.
+            # If the node announces the name itself, only the other nodes need to resolve it.
             if node.announce is not None:
                 silent = isinstance(failed, TimeoutError)
-                fault = "has no answer from a name server" if silent else "does not resolve"
-                message = f"{node.name} cannot be met: the name {host}, under which it is announced, {fault}."
-                hint = "check announce.host in the topology, and the name server of this machine"
+                fault = "could not be resolved in time" if silent else "does not resolve"
+                message = f"other nodes cannot meet {node.name}, because its announced name {host} {fault}."
+                hint = "check announce.host in the topology, and this machine's name server"
                 return node_problem("name-not-resolved", message, node.name, hint=hint)
             addresses = ()
         # A machine may resolve its own name to a loopback address, which other nodes cannot reach.
@@ -84,7 +84,7 @@ async def resolve_announced(
 
 
 async def probe(ip: str, port: int, seconds: float) -> Literal["open", "refused", "silent", "unreachable"]:
-    """Return the result of a TCP connection to `ip` within `seconds`; an open one is closed at once."""
+    """Try a TCP connection to `ip` for up to `seconds`, close it immediately, and return the outcome."""
     try:
         async with asyncio.timeout(seconds):
             _, writer = await asyncio.open_connection(ip, port)

@@ -1,6 +1,6 @@
-"""The TLS context that all connections share, from the files under `tls` in the topology.
+"""Builds the TLS context that all connections share from the files under `tls` in the topology.
 
-What a failed handshake means is in `failures`.
+`failures` explains failed handshakes.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _KEY = b"PRIVATE KEY-----"
 
 
 def tls_context(tls: Tls) -> ssl.SSLContext:
-    """Return the context for `tls`; raises UsageError with the file that cannot be used."""
+    """Return the context for `tls`. Raises UsageError naming the file if one cannot be used."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     if tls.min_version is not None:
         context.minimum_version = _VERSIONS[tls.min_version]
@@ -36,8 +36,8 @@ def tls_context(tls: Tls) -> ssl.SSLContext:
         _check(cert, "cert", _CERTIFICATE, "certificate")
         _check(key, "key", _KEY, "private key")
 
-        def refuse_to_ask() -> str:  # else OpenSSL asks for the pass phrase at the terminal, and waits
-            raise _unusable("key", key, "it is encrypted; a pass phrase cannot be given")
+        def refuse_to_ask() -> str:  # otherwise OpenSSL would prompt for the passphrase and wait
+            raise _unusable("key", key, "it is encrypted, and passphrases are not supported")
 
         _load(lambda: context.load_cert_chain(cert, key, password=refuse_to_ask), "key", key)
     return context
@@ -46,14 +46,14 @@ def tls_context(tls: Tls) -> ssl.SSLContext:
 def _check(path: Path, setting: str, mark: bytes, content: str) -> None:
     try:
         if not path.is_file():
-            raise _unusable(setting, path, "it is not a file" if path.exists() else "there is no such file")
+            raise _unusable(setting, path, "it is not a file" if path.exists() else "it does not exist")
         with path.open("rb") as stream:
             data = stream.read(_MAX_FILE_BYTES)
     except OSError as failed:
-        reason = "you may not read it" if failed.errno == errno.EACCES else str(failed.strerror).lower()
+        reason = "permission denied" if failed.errno == errno.EACCES else str(failed.strerror).lower()
         raise _unusable(setting, path, reason) from None
     if mark not in data:
-        raise _unusable(setting, path, f"it holds no {content} in PEM format")
+        raise _unusable(setting, path, f"it contains no {content} in PEM format")
 
 
 def _load(load: Callable[[], None], setting: str, path: Path) -> None:
@@ -61,18 +61,18 @@ def _load(load: Callable[[], None], setting: str, path: Path) -> None:
         load()
     except ssl.SSLError as failed:
         if failed.reason == "KEY_VALUES_MISMATCH":
-            raise _unusable(setting, path, "it does not belong to the certificate in tls.cert") from None
-        reason = ssl_reason(failed) or "it is damaged"
-        raise _unusable(setting, path, f"OpenSSL cannot use it: {reason}") from None
+            raise _unusable(setting, path, "it does not match the certificate in tls.cert") from None
+        reason = ssl_reason(failed) or "the file is damaged"
+        raise _unusable(setting, path, f"OpenSSL rejected it ({reason})") from None
     except OSError as failed:
         raise _unusable(setting, path, (failed.strerror or "it cannot be read").lower()) from None
 
 
 def ssl_reason(error: ssl.SSLError) -> str:
-    """Return what OpenSSL says, in words."""
+    """Return OpenSSL's reason code as plain words."""
     return (error.reason or "").lower().replace("_", " ")
 
 
 def _unusable(setting: str, path: Path, reason: str) -> UsageError:
-    hint = f"correct tls.{setting} in the topology; paths are relative to the topology's folder"
-    return UsageError.of("tls-file", f"tls.{setting} cannot be used: {path}: {reason}.", hint=hint)
+    hint = f"correct tls.{setting} in the topology; paths are relative to the topology file's directory"
+    return UsageError.of("tls-file", f"tls.{setting} ({path}) cannot be used: {reason}.", hint=hint)

@@ -1,6 +1,6 @@
-"""Commands and their replies, as far as --verbose and --log may show them. Pure.
+"""Redacts commands and their replies for --verbose and --log. Pure.
 
-`node_commands` says what may be shown. Of all else only the size is: passwords, keys, values, code.
+`node_commands` defines what may be shown. For the rest (passwords, keys, values, code), only sizes are shown.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from clusterboot.wording import beginning
 _SETTINGS = re.compile(r"(cluster|repl-diskless)-[a-z-]+|tls-(cluster|replication)|(tls-)?port")
 _STATES = ("OK", "QUEUED", "NOKEY")
 _EMPTY = '""'
-# The part of an error that is shown if the command is not shown in full. Servers repeat arguments and code in
-# quotes or after a colon; MIGRATE repeats the error of its target.
+# The part of an error that is safe to show when the command is redacted. Servers echo arguments and code in
+# quotes or after a colon. MIGRATE echoes its target's error.
 _ERROR = re.compile(r"(ERR Target instance replied with error: )?((?!: )[^'\"`])*")
 
 
 class Exchange(NamedTuple):
-    """A command and its reply as they may be shown; `failed` marks an error, or why there is no reply.
+    """A redacted command and its reply. If `failed` is set, `reply` is an error or explains a missing reply.
 
-    Both may contain control characters that the node has sent.
+    Both may contain control characters sent by the node.
     """
 
     node: str
@@ -38,16 +38,16 @@ class Exchange(NamedTuple):
 
 
 OnExchange = Callable[[Exchange], None]
-"""Is called with each exchange; it is quick and does not raise."""
+"""A callback for each exchange. It must be fast and must not raise."""
 
 
 class Record:
-    """Calls a tap with each command of one request as its reply arrives."""
+    """Reports each command of one request to a tap as its reply arrives."""
 
     def __init__(
         self, tap: OnExchange, node: str, commands: Iterable[Command], clock: Callable[[], float]
     ) -> None:
-        """Take the commands in the order in which they will be sent, with each `Login` not filled in."""
+        """Take the commands in sending order, before any `Login` is filled in."""
         self._tap = tap
         self._node = node
         self._commands = iter(commands)
@@ -55,22 +55,22 @@ class Record:
         self._awaited: deque[tuple[Command, float]] = deque()
 
     def connecting(self, *where: str) -> None:
-        """Note that a connection is opened first; its reply is the address that answered."""
+        """Note that a connection is being opened first. Its reply is the address that answered."""
         self._awaited.append((("CONNECT", *where), self._clock()))
 
     def sent(self, number: int) -> None:
-        """Note that the next `number` commands are sent."""
+        """Note that the next `number` commands are being sent."""
         now = self._clock()
         self._awaited.extend((command, now) for command in islice(self._commands, number))
 
     def heard(self, reply: Reply) -> None:
-        """Report the first command that had no reply yet, with this one."""
+        """Report the oldest unanswered command with this reply."""
         command, since = self._awaited.popleft()
         self._tell(command, since, shown_reply(command, reply), isinstance(reply, Rejected))
 
     def broken(self, error: BaseException) -> None:
-        """Report the commands without a reply, and why."""
-        why = error.problems[0].message if isinstance(error, ClusterbootError) else "not waited for"
+        """Report the unanswered commands, with the reason."""
+        why = error.problems[0].message if isinstance(error, ClusterbootError) else "stopped waiting"
         for command, since in self._awaited:
             self._tell(command, since, _error(command, why), failed=True)
 
@@ -79,7 +79,7 @@ class Record:
 
 
 def shown_command(command: Command) -> str:
-    """Return a command as it may be shown."""
+    """Return a command in redacted form."""
     title, number = name_of(command), _shown(command)
     if title == "CONFIG SET":
         return f"{title} {_settings(command[2:])}"
@@ -106,7 +106,7 @@ def _shown(command: Command) -> int:
 
 
 def shown_reply(command: Command, reply: Reply) -> str:
-    """Return the reply to a command as it may be shown."""
+    """Return a command's reply in redacted form."""
     title = name_of(command)
     if isinstance(reply, Rejected):
         return _error(command, reply)
@@ -116,7 +116,7 @@ def shown_reply(command: Command, reply: Reply) -> str:
         words = [word for word in reply if isinstance(word, str)]
         return _settings(words) if words == reply else _size(reply)
     if title == "EXEC" and isinstance(reply, list):
-        # Settings are all that clusterboot reads and changes in a transaction.
+        # clusterboot uses transactions only to read and change settings.
         return ", ".join(shown_reply(("CONFIG", "GET"), settings) for settings in reply)
     return _size(reply, "key" if title == "CLUSTER GETKEYSINSLOT" else "item")
 
@@ -133,7 +133,7 @@ def _text(reply: Reply) -> str:
 
 
 def _settings(words: Sequence[str]) -> str:
-    """Return names and values of settings: "cluster-node-timeout 15000 masterauth (hidden)"."""
+    """Format settings and their values: "cluster-node-timeout 15000 masterauth (hidden)"."""
     pairs = zip(words[::2], words[1::2], strict=False)
     return " ".join(
         f"{setting} {value or _EMPTY}" if not value or _SETTINGS.fullmatch(setting) else f"{setting} (hidden)"
@@ -142,7 +142,7 @@ def _settings(words: Sequence[str]) -> str:
 
 
 def _size(data: str | Sequence[Reply], noun: str = "item") -> str:
-    """Return what stands for data: "(64 keys)", "(1,234 bytes)"."""
+    """Return the placeholder for hidden data: "(64 keys)", "(1,234 bytes)"."""
     length = len(data)
     if isinstance(data, str):
         length, noun = len(data.encode(errors="surrogateescape")), "byte"
