@@ -57,5 +57,5 @@ async def _confirm_slots(session: Session, snapshots: Sequence[Snapshot], before
     after = await look_at_shards(session)
     await refuse_moving_slots(session.fleet, after)
     if [view.me.slots for view in owners(before)] != [view.me.slots for view in owners(after)]:
-        hint = "run the same command again once the move has finished"
+        hint = "rerun the same command once the move has finished"
         raise Refused.of("slots-open", "slots have moved since the backup began.", hint=hint)

@@ -37,7 +37,7 @@ def backup(shell: Shell, file: Path, folder: Path, options: ConnectOptions) -> E
             result = run_async(work(target))
     except Interrupted as stopped:
         raise Interrupted(
-            stopped.problems[0].with_hint("no backup was written; run the command again")
+            stopped.problems[0].with_hint("no backup was written; rerun the same command")
         ) from None
     shell.result(lambda: render.json.backup(result), lambda page: render.text.backup(page, result))
     return Exit.DONE

@@ -22,8 +22,8 @@ from clusterboot.wording import join_words
 
 # Phrases in messages that refer to the topology file, and their equivalents for command-line options.
 _IN_OPTIONS = {
-    "the topology gives none": "none was given",
-    "go under 'auth'": "are --username and --password-env",
+    "the topology does not specify one": "none was given",
+    "put the username and password under 'auth'": "use --username and --password-env",
     **{f"'{key}'": f"--{key.replace('_', '-')}" for key in ("username", "password_env", "password_file")},
     **{f"tls.{key}": f"--tls-{key}" for key in ("ca", "cert", "key")},
 }

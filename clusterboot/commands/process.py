@@ -226,6 +226,6 @@ def interrupted(number: int, problems: Sequence[Problem] = (), waiting: str = ""
     unrestored = any(problem.kind is Kind.NOT_RESTORED for problem in problems)
     restored = "" if unrestored else "; no node settings were left changed"
     how = f"{signal.Signals(number).name}{f' while {waiting}' if waiting else ''}{restored}"
-    hint = "run the same command again to resume"
+    hint = "rerun the same command to resume"
     problem = Problem("interrupted", f"stopped by {how}.", hint=hint, exit=Exit(128 + number))
     return Interrupted(problem, *problems)

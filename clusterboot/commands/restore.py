@@ -109,7 +109,7 @@ def _resumable(problems: Sequence[Problem], resume: str) -> tuple[Problem, ...]:
 
 
 def _after_writes(problem: Problem) -> Problem:
-    # The usual hints end with "run the same command again", which a cluster with keys would refuse.
+    # The usual hints end with "rerun the same command", which a cluster with keys would refuse.
     problem = problem.with_hint(_HINTS[problem.cause]) if problem.cause in _HINTS else problem
     # Exit status 3 would promise that nothing was changed.
     return problem._replace(exit=Exit.NODE) if problem.exit is Exit.REFUSED else problem

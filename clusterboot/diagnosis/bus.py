@@ -73,7 +73,7 @@ class Evidence:
     `rejecting`: the primaries that are currently rejecting connections.
     """
 
-    rerun: str = "then run the same command again"
+    rerun: str = "then rerun the same command"
     ports: dict[Endpoint, Outcome] = field(default_factory=dict)
     links: dict[str, dict[Endpoint, bool]] = field(default_factory=dict)
     closed: set[tuple[str, str]] = field(default_factory=set)

@@ -241,8 +241,8 @@ def _links(facts: Symptoms, name: str, health: NodeHealth) -> Iterator[Problem]:
         # If a node is unseen, the handshake is most likely with that node and needs no separate report.
         yield symptom("handshake", f"{name} still has an unfinished handshake.", name, hint=_PATIENCE)
     if health.strangers:
-        ids = shortened(health.strangers)
-        message = f"{name} lists {ids}, which is not the ID of any node in the topology."
+        ids = f"{'ID' if len(health.strangers) == 1 else 'IDs'} {shortened(health.strangers)}"
+        message = f"{name} lists {ids}, which {agree('is', health.strangers)} not in the topology."
         yield symptom("stranger", message, name)
 
 

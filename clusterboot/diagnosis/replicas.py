@@ -250,7 +250,7 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
     )
     if source is not None and not source.config:
         problem = problem.with_remarks(
-            f"{primary} refuses CONFIG, so a held sync cannot be detected. If you put the sync on hold, back "
+            f"{primary} rejects CONFIG, so a held sync cannot be detected. If you put the sync on hold, back "
             f"up the data directory of {name}, then stop {primary} with 'SHUTDOWN SAVE' and start it without "
             "the extra options"
         )

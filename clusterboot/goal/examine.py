@@ -128,7 +128,7 @@ def during_run(
 
 def _replaced(view: View, former: str, views: Views) -> Problem:
     remedy: Remedy = {
-        "hint": "if it was meant to leave, remove it from 'nodes'; otherwise run this again to add it"
+        "hint": "if it was meant to leave, remove it from 'nodes'; otherwise rerun the same command to add it"
     }
     return node_problem(
         "node-replaced",

@@ -90,7 +90,7 @@ def _slots_held(situation: Situation) -> Iterator[Problem]:
             held = (peer.slots & missing) - views[owner].me.slots - moving
             if held:
                 believers = [other for other, line in views.lines_about(peer.id).items() if line.slots & held]
-                clear = f"clear them with CLUSTER DELSLOTS on {join_words(believers)}, then run this again"
+                clear = f"clear them with CLUSTER DELSLOTS on {join_words(believers)}, then retry"
                 # The former owner also rejects them as busy if it lists them under another node.
                 if not any(line.slots & held for line in views[owner].peers):
                     clear = f"assign them to {owner} again with CLUSTER ADDSLOTS, or {clear}"
@@ -114,7 +114,7 @@ def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
         if not served:
             # The node claims the slots when it loads the keys (verifyClusterConfigWithData).
             unless = f"run SAVE on {name} and restart it, so that it claims the slots of its keys"
-            hint = "run this again; or, instead of restarting the node, remove it from 'nodes'"
+            hint = "rerun the same command; or, instead of restarting the node, remove it from 'nodes'"
         keys = count(view.keys, "key")
         message = f"{name} has {keys} but owns no slots, so its keys would be lost or unreachable."
         yield refusal(
@@ -143,8 +143,8 @@ def _role_out_of_reach(situation: Situation) -> Iterator[Problem]:
                 f"{name} is listed as a primary in the topology, but is a replica of {primary}. There is no "
                 "primary that it could replace."
             )
-            hint = f"{one_more_primary(situation.topology.staying, situation.kept)}, then run this again; or "
-            hint += "change its role in the topology"
+            hint = f"{one_more_primary(situation.topology.staying, situation.kept)}, then rerun the same "
+            hint += "command; or change its role in the topology"
             yield refusal("role-out-of-reach", message, name, primary, hint)
 
 
@@ -159,7 +159,7 @@ def _failing_members(situation: Situation) -> Iterator[Problem]:
             f"{shortened(tellers)} {agree('reports', tellers)} {name} as failing. Nothing is moved while a "
             "member may be down."
         )
-        hint = "wait until it recovers, or list it under 'retire' if it is gone, then run this again"
+        hint = "wait until it recovers, or list it under 'retire' if it is gone, then rerun the same command"
         yield refusal("member-failing", message, tellers[0], name, hint)
 
 

@@ -56,7 +56,7 @@ class Arrival:
         came = f"while receiving {self._slots.named} from {source}"
         message = f"{target} reached its maxmemory{evicted} {came}. No more slots will be moved."
         hint = f"raise maxmemory on {target} or give it fewer slots ('weight' in the topology)"
-        hint += ", then run the same command again"
+        hint += ", then rerun the same command"
         return node_problem("too-little-memory", message, target, source, hint)
 
     def refuses(self, *, moved: bool) -> Problem | None:
@@ -75,5 +75,5 @@ class Arrival:
             hint += "saves again"
         else:
             what += f" {source}. The move was canceled in time, so {source} still has all its keys."
-            hint += ", then run the same command again"
+            hint += ", then rerun the same command"
         return node_problem("keys-refused", what, target, source, hint)

@@ -74,7 +74,7 @@ def unanswered(failed: NodeFailed) -> NodeFailed:
 def slots_moving(node: str, what: str, hint: str = "wait for that move to finish") -> Problem:
     """Return the refusal for slots that are already moving; `what` names them, or is the node's reply."""
     message = f"{node} is already part of a slot move: {what}"
-    return refusal("slots-moving", message, node, hint=f"{hint}, then run the same command again")
+    return refusal("slots-moving", message, node, hint=f"{hint}, then rerun the same command")
 
 
 def key_bytes(source: View) -> int:
@@ -204,7 +204,7 @@ class Window(ABC):
     def why_failed(self, job: Job) -> Problem:
         """Return the problem for a job that moved nothing."""
         source, target, reason = self.source.name, self.target.name, (job.message or job.state).rstrip(".")
-        hint = f"check the logs of {source} and {target}, then run the same command again"
+        hint = f"check the logs of {source} and {target}, then rerun the same command"
         if self.starved:
             reason = "clients never stop writing to the keys being moved"
             hint = f"first run 'CONFIG SET slot-migration-max-failover-repl-bytes 16mb' on {source}"

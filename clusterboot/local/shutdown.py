@@ -40,26 +40,22 @@ def in_order(running: Sequence[SpawnedNode], *, ended: bool) -> tuple[list[Spawn
         info = set(reply.splitlines())
         if not reply.startswith("-") and not is_of(node.folder, reply):
             # Either nothing answered, or a different server is on its port.
-            hint = f"if it is suspended, resume it with 'kill -CONT {node.pid}', then rerun this command; "
-            hint += "no server has been stopped"
+            hint = f"if it is suspended, resume it with 'kill -CONT {node.pid}', then rerun the same "
+            hint += "command; no server has been stopped"
             problems.append(stuck(node, hint))
         elif reply.startswith("-LOADING") or "loading:1" in info:
             problems.append(unsaved(node.name, "it is still loading them", "retry in a moment"))
         elif reply.startswith("-BUSY"):
             # Do not quote the reply, because it suggests SHUTDOWN NOSAVE.
-            hint = (
-                "wait for it to finish, or stop it with SCRIPT KILL or FUNCTION KILL, then rerun this command"
-            )
+            hint = "wait for it to finish, or stop it with SCRIPT KILL or FUNCTION KILL, then retry"
             problems.append(unsaved(node.name, "it is busy with a script or a function", hint))
         elif reply.startswith("-"):
-            hint = "restore the password that the server was started with, then rerun this command"
+            hint = "restore the password that the server was started with, then rerun the same command"
             problems.append(unsaved(node.name, reply[1:], hint))
         elif ended and {"role:slave", "master_link_status:down"} <= info:
             why = "it replicates a server that has exited, and may have the only copy of them"
-            hint = (
-                "wait up to half a minute for it to take over, then rerun this command; if it does not take "
-            )
-            hint += f"over, run '{STATUS}' for the next step"
+            hint = "wait up to 30 seconds for it to take over, then rerun the same command; if it does not "
+            hint += f"take over, run '{STATUS}' for the next step"
             problems.append(unsaved(node.name, why, hint)._replace(exit=Exit.REFUSED))
         (replicas if "role:slave" in info else primaries).append(node)
     if problems:
@@ -72,7 +68,7 @@ def save_and_end(nodes: Sequence[SpawnedNode], end: float) -> None:
 
     Raises NodeFailed for every server that has not saved its keys. A server that cannot save keeps running.
     """
-    again = f"rerun this command, or run '{UP} --spawn' to restart the other servers"
+    again = f"rerun the same command, or run '{UP} --spawn' to restart the other servers"
     problems: list[Problem] = []
     asked: list[tuple[SpawnedNode, socket.socket]] = []
     for node in nodes:

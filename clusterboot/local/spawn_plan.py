@@ -145,8 +145,8 @@ def _settings(server: Server) -> dict[str, str]:
 
 def check_logs(servers: Iterable[Server]) -> None:
     """Raise NodeFailed for killed servers that would start without loading the file that has their keys."""
-    hint = "set appendonly back to yes in servers.config, then rerun this command; to turn it off without "
-    hint += f"losing keys, run '{DOWN} --keep-data' after that"
+    hint = "set appendonly back to yes in servers.config, then rerun the same command; to turn it off "
+    hint += f"without losing keys, run '{DOWN} --keep-data' after that"
     problems = []
     for server in servers:
         with suppress(FileNotFoundError):

@@ -158,7 +158,7 @@ class Lock:
             [problem] = failed.problems
             if problem.cause not in Cause.FORBIDDEN:
                 raise
-            message = f"cannot detect another 'clusterboot up --rebalance' on this cluster: {problem.message}"
+            message = f"cannot detect another 'up --rebalance' or 'roll' on this cluster: {problem.message}"
             self._warn([warning("rebalance-unseen", message, problem.node, **problem.remedy)])
             return None
         return parse_clients(text(listed))

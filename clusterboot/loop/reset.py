@@ -63,7 +63,7 @@ async def reset(
         if not isinstance(ended, TimeoutError):
             return ended
         message = f"not all nodes were reset (no peers, no slots) within {duration(timeout)}."
-        timed_out = not_ready("out-of-time", message, hint="run the same command again")
+        timed_out = not_ready("out-of-time", message, hint="rerun the same command")
         return OutOfTime(timed_out, *await find_away(fleet, names, _LATE_SECONDS))
 
     try:

@@ -60,8 +60,10 @@ def late(run: Run, clients: str = "", *, lasts: bool = False) -> Problem:
         message = f"not {goal} after {duration(run.deadline.spent)}{also}. This will not clear on its own."
     elif run.deadline.bounded:
         message = f"not {goal} within {limit}{also}."
-    hint = "run the same command again to resume; use --timeout to allow more time"
-    if lasts:
+    hint = "rerun the same command to resume; use --timeout to allow more time"
+    if lasts and run.request.wait:  # as in `roll`, which always waits and has no --wait
+        hint = "fix the cause, then rerun the same command"
+    elif lasts:
         hint = "fix the cause first, or add --wait 300 to keep clusterboot running while you fix it"
     return not_ready("out-of-time", message, hint=hint)
 

@@ -32,7 +32,7 @@ def _unowned(owner: str, others: Sequence[str], owner_id: str, slots: Slots) -> 
         f"{join_words(others)} may have the keys but {agree('does', others)} not answer.",
         owner,
         others[0],
-        "run the same command again",
+        "rerun the same command",
         unless=steps(
             f"if {join_words(others)} still {agree('has its', others)} data, list {it_or_them(others)} under "
             f"'nodes', run '{STATUS}' to see how to start {it_or_them(others)} safely, and stop here",
@@ -51,7 +51,7 @@ def _unclear(owner: str, others: Sequence[str], owner_id: str, slots: Slots) -> 
         f"because {join_words(others)} also {agree('holds', others)} some.",
         owner,
         others[0],
-        "run the same command again",
+        "rerun the same command",
         unless=steps(
             f"run 'CLUSTER SETSLOT {slot} STABLE' on {owner}",
             f"connect to {join_words(others)} with redis-cli and run "
@@ -73,7 +73,7 @@ def _unreachable(owner: str, others: Sequence[str], owner_id: str, slots: Slots)
         "keys that were already moved exist only on that node.",
         owner,
         others[0],
-        "run the same command again",
+        "rerun the same command",
         unless=steps(
             "start that node again with its data",
             f"only if its data is lost, run 'CLUSTER SETSLOT n STABLE' on {owner} for each of these slots. "

@@ -109,7 +109,7 @@ async def _count_load(run: Run, owners: Sequence[View], why: str) -> dict[int, i
     await run.boost.release(chain(*words.values()))
     if not load:
         message = f"there is no load to balance: clients sent no commands with keys for {_LOAD_SECONDS} s."
-        hint = "rerun this while clients are active, or set 'balance: memory' in the topology file"
+        hint = "retry while clients are active, or set 'balance: memory' in the topology file"
         raise Refused(refusal("no-load", message, hint=hint))
     return load
 
@@ -143,8 +143,8 @@ async def _oversized(run: Run, goal: Goal, contents: Contents) -> list[Problem]:
         key = await telling_key(run.fleet, owner, slot, contents, only_look=run.dry_run)
         part = 100 * contents.sizes[slot] / sum(contents.sizes.values())
         message = (
-            f"slot {slot} on {owner.name} alone accounts for {part:.0f} % of {_CALLED[contents.by]}, but a "
-            f"primary's share is {share:.0f} %, so moving slots cannot help{key and f'; {key}'}."
+            f"slot {slot} on {owner.name} alone accounts for {part:.0f}% of {_CALLED[contents.by]}, but a "
+            f"primary's share is {share:.0f}%, so moving slots cannot help{key and f'; {key}'}."
         )
         hint = "split this key, rename the keys in this slot, or spread them over several hash tags"
         warnings.append(warning("slot-too-big", message, owner.name, hint=hint))

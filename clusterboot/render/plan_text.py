@@ -50,11 +50,11 @@ def plan(page: Page, result: Validated) -> None:
 
 
 def _shares(sizes: Sequence[int]) -> str:
-    """Return the slot count of the primaries that get slots: "546 to 547 slots (3.3 %) per primary"."""
+    """Return the slot count of the primaries that get slots: "546 to 547 slots (3.3%) per primary"."""
     owned = [size for size in sizes if size] or [0]
     ends = (min(owned), max(owned))
     slots = "1 slot" if ends == (1, 1) else f"{' to '.join(dict.fromkeys(f'{end:,}' for end in ends))} slots"
-    return f"{slots} ({' to '.join(dict.fromkeys(map(words.percent, ends)))} %) per primary"
+    return f"{slots} ({' to '.join(dict.fromkeys(map(words.percent, ends)))}%) per primary"
 
 
 def in_short(result: Validated) -> str:

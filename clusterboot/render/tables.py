@@ -119,7 +119,7 @@ def _memory(row: NodeRow) -> Part:
     if row.maxmemory is None:
         return words.size(row.memory)
     full = percent(row.memory, row.maxmemory)
-    return (f"{words.size(row.memory)} ({full} %)", WARN if full >= NEARLY_FULL else "")
+    return (f"{words.size(row.memory)} ({full}%)", WARN if full >= NEARLY_FULL else "")
 
 
 def _sees(row: NodeRow, others: int, alone: Set[str]) -> Part:
@@ -160,7 +160,7 @@ def planned(
     addresses = [clean(node.address) if node.address != node.name else "" for node in nodes]
     leaves = dict.fromkeys(topology.leaving, ", retiring")
     roles = [f"{target.spots[name].role}{leaves.get(name, '')}" for name, _ in order]
-    shares = [f"{size:,} ({words.percent(size)} %)" if size > 0 else "" for size in sizes]
+    shares = [f"{size:,} ({words.percent(size)}%)" if size > 0 else "" for size in sizes]
     title, now = "share after" if moves else "share", []
     if balanced is not None:
         now, shares = ([_part(balanced.by, amounts, name) for name, _ in order] for amounts in balanced[1:])
@@ -179,10 +179,10 @@ def planned(
 
 
 def _part(by: Balance, amounts: Mapping[str, int], name: str) -> str:
-    """Return a primary's amount and its share of the total: "1.2 GB (33 %)". Load shows only the share."""
+    """Return a primary's amount and its share of the total: "1.2 GB (33%)". Load shows only the share."""
     if name not in amounts:
         return ""
-    part = f"{100 * amounts[name] / max(1, sum(amounts.values())):.0f} %"
+    part = f"{100 * amounts[name] / max(1, sum(amounts.values())):.0f}%"
     if by == "load":
         return part
     return f"{words.size(amounts[name]) if by == 'memory' else format(amounts[name], ',')} ({part})"

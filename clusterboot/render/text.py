@@ -91,7 +91,7 @@ def _dry_run(page: Page, result: results.UpResult) -> None:
     shape = words.shape(result.topology, result.target, meet_only=result.mesh_only)
     groups = result.plan.groups
     missing = result.plan.steps
-    finished = f"{words.large(result.half_moved, 'half-moved slot')} would be finished"
+    finished = f"{words.large(result.half_moved, 'open slot')} would be finished"
     if missing:
         so_far = f"; they form {groups} groups so far" if 1 < groups < len(result.topology.nodes) else ""
         steps = words.count(len(missing), "step")
@@ -247,7 +247,7 @@ def restore(page: Page, result: results.RestoreResult) -> None:
     if line := ", ".join(f"{number:,} {fate}" for number, fate in others if number):
         page.line(f"  {line}", hang=4)
     if result.dry_run:
-        fits = f"they fit: the fullest primary would use {result.fullest} % of its maxmemory"
+        fits = f"they fit: the fullest primary would use {result.fullest}% of its maxmemory"
         fits = "no primary has maxmemory set" if result.fullest is None else fits
         memory = f"{words.size(result.memory)} {'more' if result.replaced else 'of'} memory"
         page.line(f"  the keys need about {memory}; {fits}", hang=4)

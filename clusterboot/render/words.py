@@ -181,7 +181,7 @@ def shape(topology: Topology, target: Placement, *, meet_only: bool = False) -> 
     primaries = count(len(target.spots) - replicas, "primary", "primaries")
     leaving = len(topology.leaving)
     parts = [count(replicas, "replica")] if replicas else []
-    parts += [f"{leaving} of them {'leaves' if leaving == 1 else 'leave'}"] if leaving else []
+    parts += [f"{leaving} of them retiring"] if leaving else []
     return ", ".join((total, primaries, *parts))
 
 

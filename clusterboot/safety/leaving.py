@@ -232,7 +232,7 @@ def _maybe_alive(
             f"{entry.name} is listed under 'retire' and does not answer, but {clause(doubtful, 'does')} not "
             f"report it as failing. It may still be running (ID {node_id})."
         )
-        hint = "run this again once cluster-node-timeout has passed"
+        hint = "rerun the same command once cluster-node-timeout has passed"
         unless = f"make sure that {entry.name} is stopped, or that clusterboot can reach it"
         yield refusal("retire-not-answering", message, doubtful[0], entry.name, hint, unless=unless)
 
@@ -255,7 +255,7 @@ def _slots_lost(entry: Retire, node_id: str, lines: Mapping[str, Peer], views: V
     )
     if replica:
         copies = f"Its replica {replica.name} has their keys and will take over automatically"
-        remedy: Remedy = {"hint": "run this again in 30 seconds"}
+        remedy: Remedy = {"hint": "rerun the same command in 30 seconds"}
     elif holder := next(importers, None):
         copies = f"{holder} has keys in these slots, but maybe not all of them"
         remedy = give_up(node_id, views, f"assign these slots to {holder}, giving up any keys that it lacks:")

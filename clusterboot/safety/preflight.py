@@ -240,7 +240,7 @@ def _one_id_twice(views: Views) -> Iterator[Problem]:
                 "whole data directory is copied."
             )
             yield _listed_twice(
-                "same-id", message, processes[0], processes[1], "run this again", unless=renew
+                "same-id", message, processes[0], processes[1], "rerun the same command", unless=renew
             )
 
 

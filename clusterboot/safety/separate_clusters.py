@@ -159,7 +159,7 @@ def _strays(main: _Group, strays: Sequence[_Group], views: Views) -> Problem:
     # Nodes that know nodes outside the topology may belong to a live cluster.
     if all(peer.id in views.names for name in names for peer in views[name].peers):
         reset = f"run CLUSTER RESET HARD on {join_words(names)}, which {agree('has', names)} no keys"
-        hint = f"{reset}, then run this again; or {hint}"
+        hint = f"{reset}, then rerun the same command; or {hint}"
     return refusal(
         "two-clusters-with-keys" if main.keys else "two-clusters",
         f"{clause(names, 'owns')} {union(stray.slots for stray in strays).named} but {agree('has', names)} "
@@ -296,6 +296,6 @@ def _parts(parts: Sequence[_Group], views: Views) -> Problem:
         holder,
         hint=f"run '{REBALANCE}'. No slot has two owners, so all keys are kept",
         unless="make sure that these nodes belong to one cluster (for example, restored from its backups). "
-        f"If they do not, {_ONE_EACH}",
+        f"If they do not, {_ONE_EACH} and stop here",
         commands=(REBALANCE,),
     )

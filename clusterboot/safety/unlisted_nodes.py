@@ -99,7 +99,7 @@ def unsafe_to_replace(
             lines = (line for line in view.peers if (line.ip, line.port) == (ip, port))
             if any(line.id in followed or (line.slots and name not in restarted) for line in lines):
                 hint = (
-                    "wait until a replica has taken over, which may take 30 seconds, then run this again"
+                    "wait until a replica has taken over (about 30 s), then rerun the same command"
                     if name in restarted
                     else f"run '{STATUS}' to see how to start or replace it without losing keys"
                 )
@@ -281,7 +281,7 @@ def _same_address(stranger: _Outsider, successor: str) -> Problem:
         f"Either {successor} has just lost its data, or another cluster uses this address in its own network "
         "and the clusters would be merged."
     )
-    hint = "run this again in a few seconds. If the problem persists, give each cluster its own addresses"
+    hint = "retry in a few seconds. If the problem persists, give each cluster its own addresses"
     return _stranger("stranger", message, names[0], successor, hint)
 
 
@@ -306,7 +306,7 @@ def _alive(
     listed = shortened([f"{peer.address} (ID {peer.id})" for peer in members])
     subject, wait = agree("it", members), ""
     if newcomer:  # the other nodes need a few seconds to notice that the old node is gone
-        wait = f"if {newcomer} has just lost its data, run this again in 30 seconds. Otherwise, "
+        wait = f"if {newcomer} has just lost its data, rerun the same command in 30 seconds. Otherwise, "
     if leave is None:
         why = "Either the topology lists only part of the cluster, or two clusters would be merged"
         add = "add this cluster's missing nodes to 'nodes', and give any other cluster its own topology"

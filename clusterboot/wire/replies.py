@@ -76,7 +76,7 @@ _KINDS = {
     "out-of-memory": (
         r"OOM\b",
         "{node} accepts no more data because it has reached maxmemory: {text}",
-        "raise maxmemory on the node, then run the same command again",
+        "raise maxmemory on the node, then rerun the same command",
     ),
     "misconf": (
         r"MISCONF\b",
@@ -234,7 +234,7 @@ def explain(reply: Rejected, node: str) -> Problem:
             )
             lines = _EXTRA_LINES.get(code, ())
             return node_problem(code, message, node, hint=hint.format(or_kill=or_kill), extra_lines=lines)
-    hint = "fix this on the node, then run the same command again to resume"
+    hint = "fix this on the node, then rerun the same command to resume"
     setslot = Kind.SETSLOT_AT_REPLICA if "SETSLOT only with" in reply else Kind.SETSLOT_REFUSED
     kind = setslot if reply.command == "CLUSTER SETSLOT" else Kind.OTHER
     message = f"{node} refused {reply.command}: {shown}"

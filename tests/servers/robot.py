@@ -45,7 +45,7 @@ _UNPLAYABLE = {
 _SERVER = re.compile(r"[\w.]+:\d{4,5}")
 _COMMAND = re.compile(r"(clusterboot|redis-cli|REDISCLI_AUTH=)")
 # There is no backup, all nodes of a cluster are in its file, and each start has cluster-enabled yes.
-_NOTHING_TO_DO = re.compile(r"if .*stop here|make sure that|set 'cluster-enabled yes'|correct what")
+_NOTHING_TO_DO = re.compile(r"if .*stop here|make sure that|set 'cluster-enabled yes'|correct the problems")
 _URGENT = re.compile(r"in seconds|within \d+ s\.|now\.|once the hold is released")
 
 
@@ -229,7 +229,7 @@ class Person:
         for line in advice.commands:
             self.think() if advice.steps or line != advice.commands[0] else None
             self.type(line)
-        if re.search("let the bus ports through|firewalls that drop packets", advice.hint):
+        if re.search("open the bus ports|firewalls that drop packets", advice.hint):
             self.world.heal()
             return True
         return bool(advice.steps or advice.commands)
