@@ -1,4 +1,4 @@
-"""What the command line and its variables accept, and how it reports what it does not."""
+"""The arguments and environment variables that the CLI accepts, and how it reports invalid ones."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def test_the_default_of_timeout_bounds_a_rebalance_only_while_nothing_moves(
     rebalance: bool,
     timeout: float | None,
 ) -> None:
-    """A limit that was given is that of the whole run, of its connections and of the helper process."""
+    """An explicit timeout applies to the whole run, its connections and the helper process."""
     asked: list[bootstrap.Request] = []
 
     async def up(request: bootstrap.Request) -> UpResult:
@@ -240,14 +240,14 @@ def test_an_interrupt_after_spawning_says_how_to_stop_the_servers(
         assert (f"'clusterboot down {file}' stops the local servers" in error["hint"]) == hinted
 
 
-# What prints in a way of its own: text, a document, help, a version, a script, several files.
+# One command for each way of printing: text, a document, help, a version, a script, several files.
 PRINTING = ("validate FILE", "plan FILE -o json", "ls --help", "--version", "schema", "validate FILE FILE")
 
 
 def redirected(
     words: str, file: Path, redirection: str, stdout: int = subprocess.PIPE
 ) -> subprocess.CompletedProcess[str]:
-    """Run clusterboot as a shell starts it."""
+    """Run clusterboot the way a shell would."""
     command = f'exec "$0" -m clusterboot {words.replace("FILE", str(file))} {redirection}'
     return subprocess.run(
         ["sh", "-c", command, sys.executable],
@@ -501,7 +501,7 @@ def test_variables_stand_for_options_and_options_win(file: Path) -> None:
     assert clusterboot("validate", file, env=json).json()["ok"]
     assert " is valid: 3 nodes" in clusterboot("validate", file, "-o", "text", env=json).out
     assert clusterboot("validate", file, env={"CLUSTERBOOT_QUIET": "1"}).out == ""
-    # Errors of the parser too.
+    # This also applies to parser errors.
     assert clusterboot("validate", file, "--nope", env=json).json()["errors"][0]["code"] == "usage"
     assert clusterboot("validate", file, "--nope", "-o", "text", env=json).out == ""
 
@@ -520,6 +520,6 @@ def test_a_variable_with_a_wrong_value_is_named(file: Path) -> None:
 
 
 def test_run_ignores_the_variable_for_json() -> None:
-    """Its stdout is that of the command."""
+    """The stdout of `run` belongs to the user's command."""
     outcome = clusterboot("run", "--", "no-such-command", env={"CLUSTERBOOT_OUTPUT": "json"})
     assert (outcome.exit, outcome.out) == (127, ""), outcome

@@ -1,4 +1,4 @@
-"""What shells complete: commands, options, topology files."""
+"""Shell completion of commands, options and topology files."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 def _completed(folder: Path, line: str) -> list[str]:
-    """Return what bash is offered for the last word of `line`."""
+    """Return the completions that bash gets for the last word of `line`."""
     words = line.split(" ")
     env = {
         "_CLUSTERBOOT_COMPLETE": "complete_bash",
@@ -43,7 +43,7 @@ def test_topology_files_are_completed_and_other_files_are_not(folder: Path) -> N
     assert _completed(folder, "clusterboot validate a.yaml b") == ["b.yml"]
     assert _completed(folder, "clusterboot up no/such") == []
     assert _completed(folder, "clusterboot backup a") == ["a.yaml"]
-    # Without an offer the shell completes all files and folders.
+    # If there are no suggestions, the shell completes all files and directories.
     assert (
         _completed(folder, "clusterboot backup a.yaml ") == _completed(folder, "clusterboot restore ") == []
     )
@@ -68,7 +68,7 @@ def test_bash_of_macos_gets_the_script_and_no_complaint_in_each_new_shell(tmp_pa
     (tmp_path / "bash").chmod(0o755)
     outcome = clusterboot("completion", "bash", env={"PATH": f"{tmp_path}:{os.environ['PATH']}"})
     assert (outcome.exit, outcome.err) == (0, ""), outcome
-    # Options that bash 3.2 knows; 'nosort' and 'compopt' are of version 4.
+    # Use only options that bash 3.2 supports. 'nosort' and 'compopt' need version 4.
     assert "complete -o default -F _clusterboot_completion clusterboot" in outcome.out
 
 

@@ -1,7 +1,7 @@
-"""A hint is the next step of a user: the nodes and commands in it, or beside it, are never shortened.
+"""A hint is the user's next step, so the nodes and commands in or next to it are never shortened.
 
-Read from the source, for every message there is: what a function shortens (`wording.shortened`, "and
-3 more") must not find its way into a hint, also not through a variable or another function.
+These tests check every message by reading the source. Shortened text (`wording.shortened`, "and 3 more") must
+not end up in a hint, not even through a variable or another function.
 """
 
 from __future__ import annotations
@@ -34,31 +34,31 @@ def test_verbs_agree_with_their_subjects() -> None:
 
 @cache
 def functions() -> list[tuple[Path, Function]]:
-    """Every function of the source, with its file."""
+    """Every function in the source, with its file."""
     trees = {path: ast.parse(path.read_text()) for path in sorted(ROOT.rglob("*.py"))}
     return [(path, node) for path, tree in trees.items() for node in nodes(tree, Function)]
 
 
 def nodes(tree: ast.AST, kind: Any) -> list[Any]:
-    """All parts of a syntax tree that are of one kind."""
+    """All syntax tree nodes of one kind."""
     return [node for node in ast.walk(tree) if isinstance(node, kind)]
 
 
 def called(tree: ast.AST) -> set[str]:
-    """The names of all functions that are called in an expression."""
+    """The names of all functions that an expression calls."""
     calls = [call.func for call in nodes(tree, ast.Call)]
     return {name.attr if isinstance(name, ast.Attribute) else getattr(name, "id", "") for name in calls}
 
 
 def targets(assignment: ast.Assign | ast.AugAssign) -> set[str]:
-    """The variables that get a value."""
+    """The variables that an assignment sets."""
     names = assignment.targets if isinstance(assignment, ast.Assign) else [assignment.target]
     return {name.id for name in names if isinstance(name, ast.Name)}
 
 
 def tainted(function: Function, value: ast.AST, shorteners: set[str]) -> bool:
-    """Whether an expression has text that one of `shorteners` returned, or a variable that was given some."""
-    # The hint of another problem is looked at where that is made.
+    """Whether an expression contains text from one of `shorteners`, directly or through a variable."""
+    # Another problem's hint is checked where that problem is created.
     hints = [attribute.value for attribute in nodes(value, ast.Attribute) if attribute.attr == "hint"]
     names = {name.id for name in nodes(value, ast.Name) if name not in hints}
     return bool(called(value) & shorteners) or any(
@@ -69,7 +69,7 @@ def tainted(function: Function, value: ast.AST, shorteners: set[str]) -> bool:
 
 
 def all_shorteners() -> set[str]:
-    """Every function that writes "and 3 more", and those that return as text what these return."""
+    """Every function that writes "and 3 more", and every function that returns such a result as text."""
     more = re.compile(r"and \{[^}]+\} more")
     names = {function.name for _, function in functions() if more.search(ast.unparse(function))}
     texts = [function for _, function in functions() if getattr(function.returns, "id", "") == "str"]
@@ -84,9 +84,9 @@ def all_shorteners() -> set[str]:
 
 
 def hints() -> Iterator[tuple[str, Function, ast.expr]]:
-    """Every hint in the source, and what is to be done before and after it.
+    """Every hint in the source, including the steps to take before and after it.
 
-    It is given by name, or in the place of a parameter that is called so.
+    A hint is passed either as a keyword argument or in the position of the parameter with that name.
     """
     parameters = {
         (path, function.name): [arg.arg for arg in function.args.args] for path, function in functions()

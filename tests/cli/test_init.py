@@ -1,4 +1,4 @@
-"""`clusterboot init` without a cluster: what it writes where, and what it says about wrong options."""
+"""`clusterboot init` without a cluster: what it writes and where, and how it reports invalid options."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ def test_a_folder_is_not_replaced(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("part", [":", "1:", "a:1", "://\n", "a:1@2,"])
 def test_the_search_for_an_address_in_a_long_word_is_linear(tmp_path: Path, part: str) -> None:
-    """Otherwise this takes minutes."""
+    """A search that is not linear takes minutes on this input."""
     outcome = clusterboot("init", part * (100_000 // len(part)) + "x", cwd=tmp_path)
     assert outcome.exit == 2, outcome.err
 

@@ -1,4 +1,4 @@
-"""What a command reads and writes: files, stdin, pipes that nobody reads, a log; and its time limit."""
+"""A command's input and output (files, stdin, pipes that are not read, a log), and its timeout."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ _poll = select.poll
 
 
 class PollOfMacOS:
-    """select.poll of macOS (poll_nocancel in sys_generic.c): where no event is asked for, it sees nothing.
+    """select.poll as on macOS (poll_nocancel in sys_generic.c): it reports nothing unless asked for an event.
 
-    What it cannot watch is POLLNVAL, in older versions /dev/null.
+    It returns POLLNVAL for anything that it cannot watch, which includes /dev/null in older versions.
     """
 
     def register(self, stream: Any, events: int) -> None:
@@ -73,7 +73,7 @@ def test_only_a_closed_pipe_has_lost_its_reader(
         os.set_blocking(writer, False)
         while os.write(writer, b"x" * 4096) == 4096 and select.select([], [writer], [], 0)[1]:
             pass
-        gone.append(reader_gone())  # a reader that sleeps
+        gone.append(reader_gone())  # the reader is asleep
         os.close(reader)
         assert (gone, reader_gone()) == ([False] * 4, True)
 
@@ -108,7 +108,7 @@ def test_a_password_file_without_a_writer_ends_at_the_time_limit(piped: Path, co
 
 def test_a_password_that_is_written_later_is_used(piped: Path) -> None:
     with launch("status", piped) as process:
-        (piped.parent / "pipe").write_text("secret\n")  # waits until it is read
+        (piped.parent / "pipe").write_text("secret\n")  # blocks until the pipe is read
         assert "connection-refused" in process.communicate(timeout=30)[0]
 
 
@@ -136,7 +136,7 @@ def test_without_a_limit_a_result_waits_for_its_reader(
     (tmp_path / "topology.yaml").write_text(NODES)
     reader, writer = os.pipe()
     fcntl.fcntl(writer, fcntl.F_SETPIPE_SZ, 4096)
-    monkeypatch.setattr(connect.ConnectOptions, "seconds", lambda *_: 0.0)  # the default is over
+    monkeypatch.setattr(connect.ConnectOptions, "seconds", lambda *_: 0.0)  # the default has expired
     with os.fdopen(writer, "w") as stream, os.fdopen(reader, "rb") as result:
         monkeypatch.setattr(sys, "stdout", process._output(stream))
         connect.read_access(tmp_path / "topology.yaml", connect.ConnectOptions())

@@ -1,1 +1,1 @@
-"""docker-compose.yml and the image on a container engine: `make containers`."""
+"""Tests of docker-compose.yml and the image on a container engine: `make containers`."""

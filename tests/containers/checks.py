@@ -1,4 +1,4 @@
-"""What a user does with docker-compose.yml and with the image; `make containers` runs it on an engine."""
+"""Use docker-compose.yml and the image as a user would. `make containers` runs this on an engine."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from tests.harness.servers import Servers
 ROOT = Path(__file__).parents[2]
 ENGINE = os.environ["ENGINE"]
 COMPOSE = ("docker", "compose") if ENGINE == "docker" else (sys.executable, "-m", "podman_compose")
-# Not the name in the file: the user's own cluster of that name stays.
+# Differs from the name in docker-compose.yml, so that the user's own cluster is left alone.
 PROJECT = "clusterboot-checks"
-# The name that `compose run --build` gives to the image.
+# The name that `compose run --build` gives the image.
 IMAGE = f"{PROJECT}{'-' if ENGINE == 'docker' else '_'}clusterboot"
 NODES = [f"redis-{number}" for number in range(1, 7)]
-# podman mounts writable folders into a read-only root unless told otherwise.
+# By default, podman mounts writable directories into a read-only root.
 READ_ONLY = ["--read-only"] if ENGINE == "docker" else ["--read-only", "--read-only-tmpfs=false"]
 
 
@@ -40,7 +40,7 @@ def run(*command: str, stdin: str = "") -> str:
 
 
 def containers(*filters: str) -> list[str]:
-    """All containers of the project, also stopped ones."""
+    """All of the project's containers, including stopped ones."""
     filters = (f"label=com.docker.compose.project={PROJECT}", *filters)
     return run(ENGINE, "ps", "--all", "--quiet", *(f"--filter={text}" for text in filters)).split()
 
@@ -59,7 +59,7 @@ def compose_up(*options: str) -> None:
 
 
 def write_and_read() -> None:
-    """As a client on the host, which follows the addresses that the nodes announce."""
+    """Act as a client on the host that follows the addresses that the nodes announce."""
     with RedisCluster(host="127.0.0.1", port=7001, decode_responses=True) as client:
         keys = {f"key-{number}": str(number) for number in range(100)}
         for key, value in keys.items():
@@ -79,7 +79,7 @@ def test_the_image_needs_neither_root_nor_a_writable_folder(
     assert "Ready in" in run(*forming, stdin=topology)
 
 
-# One restart for each server, because a run takes seconds.
+# Only one restart per server image, because each run takes seconds.
 @pytest.mark.parametrize(("image", "restarted"), [("redis:8", NODES[:1]), ("valkey/valkey:9", NODES)])
 def test_compose_starts_restarts_and_removes_a_cluster(
     image: str, restarted: list[str], monkeypatch: pytest.MonkeyPatch
@@ -91,7 +91,7 @@ def test_compose_starts_restarts_and_removes_a_cluster(
         run(*COMPOSE, "restart", *restarted)
         compose_up()
         write_and_read()
-        # As a restart of the machine leaves it: some nodes were started before `network`, which failed.
+        # Simulate the state after a reboot: some nodes started before `network` and failed.
         run(ENGINE, "stop", "--time=1", *containers())
         run(ENGINE, "start", *named("network", "redis-2", "redis-5"))
         compose_up()

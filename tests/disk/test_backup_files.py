@@ -1,4 +1,4 @@
-"""The folder of a backup: how it is written, and what is found wrong in it without a server."""
+"""The backup directory: how it is written, and which problems are detected without a server."""
 
 from __future__ import annotations
 

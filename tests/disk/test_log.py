@@ -1,4 +1,4 @@
-"""The file of --log: whole JSON lines, private, and never in the way of a run."""
+"""The --log file has complete JSON lines, is private, and never gets in the way of a run."""
 
 from __future__ import annotations
 
@@ -51,13 +51,13 @@ def test_a_file_that_cannot_be_written_is_wrong_usage(tmp_path: Path) -> None:
 
 
 def test_a_line_that_was_cut_short_ends_before_the_next(tmp_path: Path) -> None:
-    """Also one of an earlier run: whoever reads the file loses the one line."""
+    """This also applies to a line from an earlier run, so a reader loses only that line."""
     path = tmp_path / "log"
     path.write_text('{"time": "2')
     log = LogFile(path, 1)
     log.start([])
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (path.stat().st_size + 20, hard))  # what a full disk leaves
+    resource.setrlimit(resource.RLIMIT_FSIZE, (path.stat().st_size + 20, hard))  # simulates a full disk
     try:
         log(PING)
         log(PING)

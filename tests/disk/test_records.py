@@ -1,4 +1,4 @@
-"""The state folder: private to its user; records are replaced as a whole, with a lock."""
+"""The state directory is private to its user, and records are replaced atomically under a lock."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ print(moment > 10, *sorted(seen))
 
 
 def test_a_kill_at_any_moment_leaves_the_old_record_or_the_new_and_no_obstacle(state_folder: Path) -> None:
-    """Its lock ends with the process, too."""
+    """The lock is released when the process dies."""
     run = subprocess.run([sys.executable, "-c", KILLS], env=environment(), capture_output=True, text=True)
     assert (run.stdout, run.stderr) == ("True new old\n", "")
     assert [path.name for path in (state_folder / "spawned").iterdir()] == [records.path("x").name]
@@ -175,7 +175,7 @@ def test_a_foreign_folder_is_refused(name: str, state_folder: Path, monkeypatch:
     state_folder.chmod(0o700)
     if os.geteuid() == 0:
         os.lchown(state_folder / name, 12345, 12345)
-    else:  # only root can give files away
+    else:  # only root can change a file's owner
         monkeypatch.setattr(os, "geteuid", lambda: 12345)
     for access in (records.read_all, lambda: put("x", {})):
         with pytest.raises(Refused, match="belongs to another user") as caught:
@@ -234,7 +234,7 @@ def test_an_open_folder_is_closed_unless_it_holds_files_of_others(state_folder: 
         (b'{"schema": 1, "key": 7, "data": {}}', "not a record"),
         (b'{"schema": 1, "key": "x", "data": []}', "not a record"),
         (b'{"schema": 2, "key": "x", "data": {}}', "newer version"),
-        (None, "not a plain file"),  # a FIFO, at which reading would hang
+        (None, "not a plain file"),  # a FIFO, where a read would hang
     ],
 )
 def test_an_unreadable_record_is_reported_with_the_next_step(content: bytes | None, why: str) -> None:
@@ -275,7 +275,7 @@ def test_a_lock_file_that_was_removed_is_not_the_lock(monkeypatch: pytest.Monkey
     def flock_after_release(fd: int, operation: int) -> None:
         calls.append(fd)
         if len(calls) == 1:
-            # Before this flock the holder releases the lock and the next process makes another lock file.
+            # Before this flock, the holder releases the lock and the next process creates a new lock file.
             lock.unlink()
             lock.touch()
         flock(fd, operation)

@@ -1,4 +1,4 @@
-"""Reading a topology file and its passwords: a topology or a problem, whatever is at the path."""
+"""Reading a topology file and its passwords yields a topology or a problem, whatever is at the path."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_the_hint_for_a_missing_file_names_the_one_with_the_other_ending(tmp_pat
         ("nul\0", "its name has characters that no file name can have"),
         ("half\ud800", "its name has characters that no file name can have"),
         ("fifo", NOT_REGULAR),
-        ("zero", NOT_REGULAR),  # a device without end
+        ("zero", NOT_REGULAR),  # a device that never reaches EOF
         ("socket", "No such device or address"),
     ],
 )
@@ -85,7 +85,7 @@ def test_a_path_that_cannot_be_read_is_reported_with_the_reason(
 
 @pytest.mark.parametrize(
     ("call", "code", "reason"),
-    # Root may read everything, so the mode of a file is no test.
+    # Root can read any file, so file modes cannot trigger these errors.
     [("open", errno.EACCES, "you may not read it"), ("fstat", errno.EIO, "Input/output error")],
 )
 def test_an_error_while_reading_is_reported(

@@ -1,4 +1,4 @@
-"""Which server is started, and what is reported when there is none."""
+"""Which server binary is chosen, and what is reported if there is none."""
 
 from __future__ import annotations
 

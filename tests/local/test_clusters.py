@@ -1,4 +1,4 @@
-"""Spawned clusters: recorded, reused, and exactly their servers stopped."""
+"""Spawned clusters are recorded and reused, and only their own servers are stopped."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def kill(node: SpawnedNode) -> None:
 
 
 def put(file: Path, /, *processes: Process | None, **change: Any) -> None:
-    """Write the record of a cluster that was spawned for `file`, with a node for each process."""
+    """Write the record of a cluster spawned for `file`, with one node per process."""
     nodes = tuple(
         SpawnedNode(f"127.0.0.1:{port}", "127.0.0.1", port, Path(), server, "valkey-server", "Valkey 9.1.2")
         for port, server in enumerate(processes, 1)
@@ -130,7 +130,7 @@ ONE = Topology((Node("127.0.0.1:1", "127.0.0.1", 1),))
         ([ENDED], True, "yes", False, "written"),
         ([None], True, "no", False, "saved"),
         ([None], True, "yes", False, "saved"),
-        # A run was killed before it had started this one.
+        # A run was killed before it started this node.
         ([None], False, "no", False, "empty"),
     ],
 )
@@ -155,7 +155,7 @@ def test_how_a_server_starts_depends_on_what_is_on_record(
         ({"dbfilename": "a"}, {"appendonly": "yes"}, "", "appendonly.aof"),
         ({}, {"appendonly": '"yes"', "appendfilename": "log"}, "log", "log"),
         ({"appendonly": "yes"}, {"appendonly": "yes"}, "appendonly.aof", None),
-        # Redis 6.2 does not know the folder that Redis 7 has its files in.
+        # Redis 6.2 does not know about the directory where Redis 7 keeps its files.
         (
             {"appendonly": "yes"},
             {"appendonly": "yes"},
@@ -163,7 +163,7 @@ def test_how_a_server_starts_depends_on_what_is_on_record(
             {"6.2": "appendonly.aof"},
         ),
         ({"appendonly": "yes"}, {"appendonly": "yes", "appenddirname": "logs"}, "", "appendonly.aof"),
-        # A killed run has left an empty configuration file.
+        # A killed run left an empty config file.
         (None, {"appendonly": "yes"}, "appendonly.aof", "appendonly.aof"),
     ],
 )
@@ -175,7 +175,7 @@ def test_saved_keys_are_loaded_whatever_the_files_are_called_now(
     version: str,
     tmp_path: Path,
 ) -> None:
-    """Otherwise a server starts empty, and saves that over the keys when it ends."""
+    """Otherwise a server would start empty and overwrite the saved keys when it stops."""
     server = Server("a", "127.0.0.1", 1, tmp_path, settings=tuple((old or {}).items()))
     prepare(server)
     if old is None:
@@ -192,11 +192,11 @@ def test_saved_keys_are_loaded_whatever_the_files_are_called_now(
         assert log == file or not (tmp_path / log).is_file(), "an old one would be loaded later"
     else:
         assert (tmp_path / log).read_text() == "old"
-    assert saved.read_text() == "saved"  # a server that does not start has not written its configuration
+    assert saved.read_text() == "saved"  # a server that fails to start has not written its config file
 
 
 def test_the_append_only_file_of_a_killed_server_stays(tmp_path: Path) -> None:
-    """It may have been told to by CONFIG SET."""
+    """The append-only file may have been enabled with CONFIG SET."""
     server = Server("a", "127.0.0.1", 1, tmp_path)
     prepare(server)
     (tmp_path / "dump.rdb").write_text("saved")
@@ -222,12 +222,12 @@ def test_servers_are_reused_restarted_added_and_stopped_without_leftovers(
     first, second = map(node_id, smaller.nodes)
     assert spawn(smaller, file) == ((), "")
 
-    # One that died restarts as the same node while others run.
+    # A server that died restarts as the same node while others are running.
     kill(the_cluster().nodes[0])
     assert [node.running for node in the_cluster().nodes] == [False, True]
     assert spawn(smaller, file) == ((nodes[0].name,), title)
 
-    # The new ones start beside the others, or nothing changes.
+    # Either the new servers start alongside the existing ones, or nothing changes.
     record = records.read(str(file))
     taken = nodes[2].port
     with (
@@ -248,7 +248,7 @@ def test_servers_are_reused_restarted_added_and_stopped_without_leftovers(
 
 
 def test_servers_have_what_the_file_says(make: Make, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A password, which is not recorded, an announced address, and what CI runners find them by."""
+    """They get a password (not recorded), an announced address, and the marker that CI runners look for."""
     monkeypatch.setenv("RUNNER_TRACKING_ID", "github_1")
     topology = make(2)
     announced, local = topology.nodes
@@ -275,12 +275,12 @@ def test_servers_have_what_the_file_says(make: Make, file: Path, monkeypatch: py
         return [warning.message for warning in spawned.warnings]
 
     with (second.folder / "server.conf").open("a") as config:
-        config.write("cluster-bus-port-protected-mode no\n")  # as `with_open_bus` has it for the next Redis
+        config.write("cluster-bus-port-protected-mode no\n")  # as in `with_open_bus`, for the next Redis
     assert warnings(topology) == []
     titled = topology.servers._replace(config=(("set-proc-title", "yes"),))
     assert "(set-proc-title)" in warnings(topology._replace(servers=titled))[0]
 
-    # One that was restarted by hand, maybe as another version, is one of them.
+    # A server that was restarted by hand, possibly with another version, still belongs to the cluster.
     kill(first)
     command = (first.binary, "server.conf")
     by_hand = subprocess.Popen(command, cwd=first.folder, stdout=subprocess.DEVNULL)
@@ -321,7 +321,7 @@ def test_when_no_server_runs_all_start_empty_unless_they_write_to_disk(
     start = clusters.start
 
     def on_record(*args: Any, **options: Any) -> None:
-        # If this run is killed now, the next one has to know who was killed before.
+        # If this run is killed now, the next run must know which server was killed earlier.
         assert the_cluster().nodes[0].process == (node.process if log == "yes" else None)
         start(*args, **options)
 
@@ -334,7 +334,7 @@ def test_when_no_server_runs_all_start_empty_unless_they_write_to_disk(
 def test_keys_that_are_kept_outlive_all_but_a_plain_down(
     any_server: str, file: Path, state_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whatever becomes of the servers, the machine and the settings meanwhile."""
+    """The keys survive whatever happens to the servers, the machine and the settings in between."""
     [port] = free_ports(1)
     node = Node(f"127.0.0.1:{port}", "127.0.0.1", port)
     topology = Topology((node,), servers=Settings(harness.binary(any_server)))
@@ -347,7 +347,7 @@ def test_keys_that_are_kept_outlive_all_but_a_plain_down(
     ask("CLUSTER", "ADDSLOTS", *map(str, range(16384)), password="s3 'cret\"")
     wait_until(lambda: ask("SET", "key", "value", password="s3 'cret\"") == "OK", "the key is written")
 
-    # One that cannot write to the disk goes on.
+    # A server that cannot write to disk keeps running.
     in_the_way = the_cluster().nodes[0].folder / f"temp-{the_cluster().nodes[0].process.pid}.rdb"
     in_the_way.mkdir()
     with pytest.raises(NodeFailed, match="has not saved its keys: ERR "):
@@ -358,7 +358,7 @@ def test_keys_that_are_kept_outlive_all_but_a_plain_down(
     assert left_running(state_folder) == []
     assert keep(topology, file) == ((), names(topology))
 
-    # After a reboot and a crash, with a server that reads nothing but its append-only file.
+    # Simulate a reboot and a crash, with a server that reads only its append-only file.
     monkeypatch.setattr(process, "boot", lambda: "the next")
     sweep()
     spawn(topology, file, password="other")
@@ -367,7 +367,7 @@ def test_keys_that_are_kept_outlive_all_but_a_plain_down(
     assert spawn(changed, file, password="other")[0] == names(topology)
     assert (ask("CLUSTER", "MYID"), ask("DBSIZE")) == (own_id, 1)
 
-    # What a server has logged is newer than what it has saved, whoever told it to.
+    # The append-only file is newer than the snapshot, no matter who enabled it.
     keep(changed, file)
     spawn(topology, file, password="other")
     ask("CONFIG", "SET", "appendonly", "yes")
@@ -377,7 +377,7 @@ def test_keys_that_are_kept_outlive_all_but_a_plain_down(
     spawn(changed, file, password="other")
     wait_until(lambda: ask("DBSIZE") == 2, "both are loaded")
 
-    # What was kept once is there after a crash too.
+    # Keys that were kept once also survive a crash.
     kill(the_cluster().nodes[0])
     with pytest.raises(NodeFailed, match="has them only in its append-only file"):
         spawn(topology, file, password="other")
@@ -513,7 +513,7 @@ nodes = tuple(Node(name, "127.0.0.1", int(name.partition(":")[2])) for name in {
 topology = Topology(nodes, servers=Servers({command!r}))
 clusters.spawn(topology, file=Path({file!r}), timeout=60, passwords={{}})
 """
-# The moment at which a signal comes.
+# The points at which a signal arrives.
 EXISTS = "process.identify = then_die(process.identify, calls=2)  # of the second server"
 ANSWERS = "clusters.start = then_die(clusters.start)"
 UNRECORDED = """
@@ -527,7 +527,7 @@ clusters.start = then_die(unrecorded)
 def spawning(
     topology: Topology, file: Path, fault: str = "", number: int = signal.SIGKILL
 ) -> subprocess.Popen[bytes]:
-    """Spawn in a process of its own, which gets a signal at the moment of `fault`."""
+    """Spawn in a separate process, which gets a signal at the point given by `fault`."""
     code = SPAWN.format(
         fault=fault,
         number=int(number),
@@ -539,7 +539,7 @@ def spawning(
 
 
 def test_servers_without_a_recorded_pid_are_found(make: Make, file: Path, state_folder: Path) -> None:
-    """As a killed run of an earlier version leaves them."""
+    """A killed run of an earlier version leaves such servers behind."""
     topology = make(2)
     assert spawning(topology, file, UNRECORDED).wait(60) == -signal.SIGKILL
     assert [node.running for node in the_cluster().nodes] == [True, True]
@@ -555,7 +555,7 @@ ENDING = [signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGKILL]
 def test_a_run_that_ends_before_its_servers_are_on_record_leaves_none(
     number: signal.Signals, make: Make, file: Path, tmp_path: Path, state_folder: Path, any_server: str
 ) -> None:
-    # A real one may end by itself when it finds its folder removed.
+    # A real server may exit on its own when it finds that its directory was removed.
     slow = fake(tmp_path / "server", '[ "$1" = --version ] || sleep 100')
     topology = make(2, slow)
     spawning(topology, file, EXISTS, number).wait(60)
@@ -592,7 +592,7 @@ def test_an_interrupted_spawn_leaves_nothing(
 
 @pytest.fixture
 def sleeper(tmp_path: Path) -> Iterator[Process]:
-    """A process in a session of its own like a server, so that only its identity can save it."""
+    """A process in its own session, like a server, so that only the identity check protects it."""
     with subprocess.Popen(["/bin/sleep", "1000"], start_new_session=True, cwd=tmp_path) as child:
         yield process.identify(child.pid, tmp_path)
         assert child.poll() is None
@@ -606,7 +606,7 @@ def test_a_process_with_its_pid_is_left_alone(
     put(file, sleeper._replace(**forged))
     (folder := the_cluster().nodes[0].folder).mkdir(parents=True)
     (folder / "server.pid").write_text(str(sleeper.pid))
-    if forged:  # macOS does not tell the folder of a process
+    if forged:  # macOS does not report a process's working directory
         monkeypatch.setattr(process, "runs", process._exists)
     assert not the_cluster().nodes[0].running
     assert stop(ONE, file) == ((), names(ONE))
@@ -658,7 +658,7 @@ def test_a_cluster_is_found_by_its_name_the_path_of_a_file_that_is_gone_or_its_n
     others = [ONE.nodes[0]._replace(port=2)]
     assert key_of(moved, others) == str(moved)
     assert key_of(first, others) == str(first), "of the one that ended nothing is left"
-    # 'up --spawn' has started its servers again since it was moved.
+    # 'up --spawn' has restarted the servers since the file was moved.
     moved.touch()
     put(first, ENDED, file=str(moved))
     assert key_of(moved, ONE.nodes) == str(first)

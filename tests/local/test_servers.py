@@ -1,4 +1,4 @@
-"""Starting servers: together, private, and nothing left when one fails."""
+"""Servers start together and privately, and nothing is left behind if one of them fails."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ NewServers = Callable[..., list[Server]]
 
 @pytest.fixture
 def begin(monkeypatch: pytest.MonkeyPatch) -> Iterator[Begin]:
-    """`launch.start`, whose servers end with the test."""
+    """Wrap `launch.start` so that its servers are stopped at the end of the test."""
     begun: list[Process] = []
 
     def start(binary: str | Path, servers: Sequence[Server], timeout: float = 20) -> list[Process]:
@@ -58,7 +58,7 @@ def new_servers(tmp_path: Path) -> NewServers:
 
 
 def left_running(folder: Path) -> list[str]:
-    """Return the processes whose working folder is in `folder`."""
+    """Return the processes whose working directory is in `folder`."""
     pids = []
     for entry in Path("/proc").glob("[0-9]*"):
         try:
@@ -155,7 +155,7 @@ def test_a_port_that_is_taken_at_the_last_moment_is_named_and_nothing_is_left(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """By another server of that kind, which would answer in its place, or on the bus port."""
+    """Either another such server takes the port and would answer instead, or the bus port is taken."""
     monkeypatch.setattr("clusterboot.local.launch.check_ports", lambda servers: None)
     first, second = new_servers(2)
     servers(server_kind, 1, ports=[first.port])
@@ -178,7 +178,7 @@ def test_a_port_that_is_taken_at_the_last_moment_is_named_and_nothing_is_left(
             "echo first; echo 'libssl.so.3: not found' >&2; exit 3",
             r"the server exited immediately \(exit status 3\): first / libssl\.so\.3: not found\.$",
         ),
-        # As a server does that refuses the line: it prints it.
+        # Like a real server, this one prints the line that it rejects.
         ("cat server.conf; echo bad password ge/heim; exit 1", r"requirepass \*+ / .*bad password \*+\.$"),
         ('[ "$1" = --version ] || { echo still loading; sleep 100; }', r"after 0.1 s; .*: still loading"),
     ],
@@ -227,7 +227,7 @@ def test_settings_that_a_server_cannot_have_are_refused() -> None:
     assert "cannot use the bus port 7002: before Redis 7.0" in caught.value.problems[1].message
     assert caught.value.problems[1].hint == "leave bus_port out, or use a newer server"
     assert caught.value.exit is Exit.USAGE
-    # Above 55535 no port + 10000 is left.
+    # Above 55535, port + 10000 is not a valid port.
     with pytest.raises(UsageError, match="cannot use the bus port 7002") as caught:
         check_able(Binary("", "Redis", "6.2.14"), [replace(server, port=56001, settings=())])
     assert caught.value.problems[0].hint == "use a port up to 55535, or use a newer server"
@@ -239,7 +239,7 @@ def test_a_process_is_identified_by_its_start_and_a_zombie_does_not_count() -> N
         identity = process.identify(child.pid, folder)
         assert identity is not None
         assert process.identify(child.pid, folder) == identity
-        # What the systems without /proc go by.
+        # The method used on systems without /proc.
         started = process._started_ps(child.pid)
         assert started
         assert process._started_ps(child.pid) == started

@@ -1,4 +1,4 @@
-"""Tests on separate hosts. CI sets CLUSTERBOOT_REQUIRE_NETNS=1, and fails where these cannot be made."""
+"""Tests on separate hosts. CI sets CLUSTERBOOT_REQUIRE_NETNS=1, so it fails if they cannot be created."""
 
 from __future__ import annotations
 

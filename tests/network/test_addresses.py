@@ -1,4 +1,4 @@
-"""Nodes behind NAT, and topologies with loopback and other addresses."""
+"""Nodes behind NAT, and topologies that mix loopback and other addresses."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from tests.conftest import need
 from tests.harness.netns import Hosts
 
 PORT, BUS = 30001, 31999
-PUBLIC = [f"198.51.100.{index + 1}" for index in range(4)]  # TEST-NET-2: nobody's
+PUBLIC = [f"198.51.100.{index + 1}" for index in range(4)]  # TEST-NET-2, not assigned to anyone
 
 
 def translate(hosts: Hosts) -> None:
-    """Give host i a public address that it does not have itself: its packets are translated on arrival."""
+    """Give host i a public address that is not on its interfaces. Packets are translated on arrival."""
     for index, (public, own) in enumerate(zip(PUBLIC, hosts.ips, strict=True)):
         for host in (*range(4), "console"):
             if host != index:
@@ -25,7 +25,7 @@ def translate(hosts: Hosts) -> None:
 
 
 def test_nodes_behind_nat_meet_at_their_announced_addresses() -> None:
-    """The topology may have these addresses, or other ones with `announce`."""
+    """The topology may list these addresses, or list other ones and set `announce`."""
     ports = ("--cluster-announce-port", str(PORT), "--cluster-announce-bus-port", str(BUS))
     extra = {index: ["--cluster-announce-ip", ip, *ports] for index, ip in enumerate(PUBLIC)}
     with Hosts(need("redis70"), 4, extra=extra) as hosts:
@@ -38,7 +38,7 @@ def test_nodes_behind_nat_meet_at_their_announced_addresses() -> None:
         for nodes in ([f"{ip}:{PORT}" for ip in PUBLIC], listed):
             file = hosts.file(nodes=nodes, replicas=1)
             steps = hosts.clusterboot("up", file, "-o", "json").json()["steps"]
-            # A topology may be silent about it: the nodes' own word on their bus ports is taken.
+            # The topology need not list bus ports, because clusterboot uses the ones that the nodes report.
             meets = [step for step in steps if step["kind"] == "meet"]
             assert {(meet["host"], meet["port"], meet["bus_port"]) for meet in meets} == {
                 (ip, PORT, BUS) for ip in PUBLIC[1:]
@@ -54,7 +54,7 @@ def test_among_other_addresses_only_the_first_one_may_be_loopback() -> None:
         refused = hosts.clusterboot("up", middle, "-o", "json", host=1, exit=3)
         assert refused.named() == [("loopback-among-others", "127.0.0.1:6379", a)]
         assert all("MEET" not in str(hosts.call(index, "SLOWLOG", "GET", "1000")) for index in range(3))
-        # The node on this host may be dialled so when it meets the others.
+        # The node on this host may be listed by its loopback address if it is the one that meets the others.
         file = hosts.file(nodes=["127.0.0.1:6379", b, c])
         for command in ("up", "status"):
             hosts.clusterboot(command, file, host=0)

@@ -1,8 +1,8 @@
-"""Hosts whose bus ports, client ports or addresses cannot be reached: the run stops in time and names them.
+"""If bus ports, client ports or addresses are unreachable, the run stops in time and names the hosts.
 
-Every case forms four nodes, a to d. tests/diagnosis asserts the sentences, from synthetic views; here real
-servers and probes must give what the sentences are made of. The cases mostly wait for deadlines, so they run
-at the same time, each on its own hosts.
+Every case forms four nodes, a to d. tests/diagnosis checks the wording against synthetic views. Here, real
+servers and probes must supply the facts for those messages. The cases spend most of their time waiting for
+timeouts, so they run concurrently, each on its own hosts.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.harness.cli import Outcome
 from tests.harness.netns import Hosts
 
 TIMEOUT = 4
-# What a node shows of a peer that it does not reach, and what a connection from here comes to.
+# How a node shows a peer that it cannot reach, and the result of connecting from this machine.
 LINKS, HANDSHAKE, FAIL = "CLUSTER LINKS", "handshake", "fail?"
 SILENT, OPEN = " not answer ", " connections: "
 BUS = "tcp dport 16379"
@@ -26,9 +26,10 @@ A, B, C, D = (f"10.213.0.{host}:16379" for host in (1, 2, 3, 4))
 
 
 class Case(NamedTuple):
-    """What hosts drop, and the only problem that `up` must name besides 'out of time'.
+    """The packets that hosts drop, and the only problem that `up` must report besides 'out of time'.
 
-    `shown` are words of the message: bus addresses, and what was observed. `options` are of the server of b.
+    `shown` lists words that the message must contain: bus addresses and observations. `options` are passed to
+    the server of node b.
     """
 
     drops: Mapping[int, str]
@@ -61,7 +62,7 @@ CASES = {
 
 @pytest.fixture(scope="module")
 def outcomes(request: pytest.FixtureRequest) -> Iterator[Mapping[str, Future[Outcome]]]:
-    """Every selected case, on its way."""
+    """Start every selected case in the background."""
     names = [
         item.callspec.params["name"]
         for item in request.session.items
@@ -78,10 +79,10 @@ def _form(case: Case) -> Outcome:
     with Hosts(need(case.kind), 4, extra={1: case.options}) as hosts:
         for index, match in case.drops.items():
             hosts.drop(index, match.removeprefix("out "), out=match.startswith("out "))
-        # At the servers' own timeout a handshake outlives the run: there is one to look at in the end.
+        # With the servers' original timeout, a handshake outlives the run, so it is still visible at the end.
         flags = [] if FAIL in case.shown else ["--no-boost"]
         words = ("up", hosts.file(), "-o", "json", f"--timeout={TIMEOUT}", *flags)
-        # Ten seconds more for a machine that is busy.
+        # Allow ten extra seconds for a busy machine.
         return hosts.clusterboot(*words, exit=4, timeout=TIMEOUT + 2 + 10)
 
 

@@ -1,4 +1,4 @@
-"""A network that breaks and heals, and what cannot be reached from here."""
+"""A network that breaks and recovers, and hosts that this machine cannot reach."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.harness.netns import Hosts
 
 
 def flags(hosts: Hosts, index: int, peer: int) -> set[str]:
-    """The flags with which host `index` lists host `peer`."""
+    """The flags that host `index` shows for host `peer`."""
     lines = [line.split(" ") for line in hosts.call(index, "CLUSTER", "NODES").splitlines()]
     return {
         flag for line in lines if line[1].startswith(f"{hosts.ips[peer]}:") for flag in line[2].split(",")
@@ -23,7 +23,7 @@ def flags(hosts: Hosts, index: int, peer: int) -> set[str]:
 
 def test_a_node_that_is_cut_off_during_a_run_joins_once_the_network_heals() -> None:
     with Hosts(need("redis70"), 3) as hosts:
-        # Without the last host the run cannot finish before the second one is cut off and missed.
+        # Block the last host, so that the run cannot finish before the second host is cut off and flagged.
         hosts.drop(2, "tcp dport 16379")
         with hosts.inside():
             process = launch("up", hosts.file(), "-o", "json", "--timeout", "90")
@@ -41,12 +41,12 @@ def test_a_node_that_is_cut_off_during_a_run_joins_once_the_network_heals() -> N
 
 
 def sent(hosts: Hosts) -> int:
-    """How many MEETs the first host was sent."""
+    """The number of MEET commands that the first host received."""
     return sum(command[:2] == ["CLUSTER", "MEET"] for command in hosts.changing(0))
 
 
 def test_all_hosts_that_do_not_answer_are_named_together() -> None:
-    # The last of several settings counts. Only from another host a server in protected mode refuses.
+    # The last of several settings wins. A server in protected mode only refuses clients on other hosts.
     with Hosts(need("redis70"), 4, extra={2: ["--protected-mode", "yes"]}) as hosts:
         hosts.drop(1, "tcp dport 6379")
         hosts.drop(3, "tcp dport 6379", verdict="reject with tcp reset")
@@ -61,11 +61,11 @@ def test_all_hosts_that_do_not_answer_are_named_together() -> None:
 
 
 def test_a_silent_name_server_does_not_delay_the_end_of_a_run(tmp_path: Path) -> None:
-    """The resolver of the system cannot be interrupted: here it tries for a minute and more."""
+    """The system resolver cannot be interrupted, and here it keeps trying for a minute or more."""
     file, resolver = tmp_path / "t.yaml", tmp_path / "resolv.conf"
     file.write_text("version: 1\nnodes: [a.example.test:6379, b.example.test:6379]\n")
     resolver.write_text("nameserver 10.99.0.53\noptions timeout:30\n")
-    # In its own mount namespace: the name server of this machine stays as it is.
+    # Use a separate mount namespace, so that this machine's name server setting is unchanged.
     script = f'mount --bind {resolver} /etc/resolv.conf && exec "$@"'
     command = ["unshare", "--mount", "sh", "-c", script, "sh", sys.executable, "-m", "clusterboot"]
     with Hosts("", 0) as hosts, hosts.inside():

@@ -1,6 +1,6 @@
-"""Nodes as Kubernetes runs them, and what its CronJob does about each thing that happens to pods.
+"""Nodes as Kubernetes runs them, and how the CronJob handles each thing that can happen to pods.
 
-clusterboot runs as there: without CONFIG, without rights, on a file system that it cannot write to.
+clusterboot runs as it would in Kubernetes: without CONFIG, unprivileged, and on a read-only file system.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.harness.pods import PASSWORD, Pods
 
 
 def new(*pods: int, base: int) -> dict[int, str]:
-    """Addresses that these pods never had."""
+    """Addresses that these pods have never had."""
     return {pod: f"10.213.0.{base + pod}" for pod in pods}
 
 
@@ -32,12 +32,12 @@ def test_pods_that_restart_with_new_addresses_form_one_cluster_again(kind: str) 
         for moved in (
             new(2, base=20),
             new(*everyone, base=40),
-            {1: replica_ip, 4: primary_ip},  # a primary and its replica, each at the address of the other
+            {1: replica_ip, 4: primary_ip},  # a primary and its replica swap addresses
         ):
             pods.stop(*moved)
             pods.start(*moved, at=moved)
             status = pods.contained("status", file, exit=None)
-            # After a restart of all each dials the others where they were, and calls that connected.
+            # After all pods restart, each node dials its peers' old addresses and reports them as connected.
             assert status.exit in ((0, 4) if len(moved) < 6 else (4,)), (moved, status)
             assert "firewall" not in status.out, (moved, status)
             steps = pods.contained("up", file, "--wait", "30", "-o", "json").json()["steps"]
@@ -47,7 +47,7 @@ def test_pods_that_restart_with_new_addresses_form_one_cluster_again(kind: str) 
 
 @pytest.mark.soak
 def test_a_replica_that_dials_the_old_address_of_its_primary_is_repaired() -> None:
-    """Redis keeps dialling the old address if it has heard of the new one from other nodes."""
+    """Redis keeps dialing the old address if it learned the new one from other nodes."""
     with Pods(need("redis70"), 6, node_timeout=1000) as pods:
         file = pods.file()
         pods.contained("up", file)
@@ -67,7 +67,7 @@ def test_a_replica_that_dials_the_old_address_of_its_primary_is_repaired() -> No
 
 @pytest.mark.usefixtures("redis_cli")
 def test_before_a_primary_stops_its_replica_takes_over() -> None:
-    """With the commands of the manifests, in the pods."""
+    """Runs the commands from the manifests inside the pods."""
     (node, *_) = yaml.safe_load_all((ROOT / "examples/kubernetes/redis.yaml").read_text())
     (container,) = node["spec"]["template"]["spec"]["containers"]
     with Pods(need("redis70"), 6) as pods:

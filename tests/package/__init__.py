@@ -1,1 +1,1 @@
-"""What a new user installs: `make package`."""
+"""Tests of the package as a new user installs it: `make package`."""

@@ -1,6 +1,6 @@
-"""The install commands of the README, the docs and the program, word for word, as a new user runs them.
+"""Run the install commands from the README, the docs and the program verbatim, as a new user would.
 
-`make package` runs this: each command in an empty folder and its own environment.
+`make package` runs this. Each command gets an empty directory and its own environment.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from tests.docs.test_docs import PAGES, README, TEXTS, blocks
 from tests.harness.cli import ROOT, program
 
 PYTHON = Path(sys.base_prefix, "bin")
-# How the README begins the URL of a local repository. Without a host in it, pip before 24 refuses the URL.
+# The README's URL prefix for a local repository. pip before 24 rejects a URL that has no host.
 (HOST,) = re.findall(r"`(file://\S*)/PATH` for a local", README)
-# Without a server: PATH of an environment is its own folder.
+# No server is available, because PATH contains only the environment's own directory.
 FORM = "clusterboot run --primaries 1 --replicas 0 -- python -c 'import os; print(os.environ[\"REDIS_URL\"])'"
 FORMED = re.compile(r"redis://127\.0\.0\.1:\d+\n$")
 
 
 def run(command: str, folder: Path, *, fails: bool = False, **env: str) -> str:
-    """Return all that a command line prints, without this project and its environment in the way."""
+    """Run a command line in isolation from this project and its environment, and return all its output."""
     variables = {name: value for name, value in os.environ.items() if name.startswith(("PIP_", "SSL_"))}
-    # Make has downloaded everything before.
+    # Make has already downloaded everything.
     variables |= {"PIP_CACHE_DIR": str(Path.home() / ".cache/pip"), "PIP_NO_COMPILE": "1"}
     variables |= {"HOME": str(folder), "PATH": f"{PYTHON}:/usr/bin:/bin", **env}
     done = subprocess.run(
@@ -48,7 +48,7 @@ def run(command: str, folder: Path, *, fails: bool = False, **env: str) -> str:
 
 @pytest.fixture(scope="session")
 def repository(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A repository with the files as they are now, and a release."""
+    """A repository with the current files and a release."""
     folder = tmp_path_factory.mktemp("host") / "OWNER" / "REPOSITORY"
     for name in subprocess.check_output(
         ["git", "ls-files", "-coz", "--exclude-standard"], cwd=ROOT, text=True
@@ -62,7 +62,7 @@ def repository(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def environment(folder: Path) -> dict[str, str]:
-    """Make an environment, and return the variables that activate it."""
+    """Create an environment, and return the variables that activate it."""
     run("python3 -m venv env", folder)
     return {"PATH": f"{folder}/env/bin:{PYTHON}:/usr/bin:/bin"}
 
@@ -76,7 +76,7 @@ def test_the_readme_from_its_first_command_to_a_cluster(repository: Path, tmp_pa
 
 
 def commands() -> list[tuple[str, str]]:
-    """Each install command of a page or an example, with the folder that its reader is in."""
+    """Every install command in a page or an example, with the directory where the reader would run it."""
     folders = {}
     for name, text in TEXTS.items():
         if name.endswith(".md") or name.startswith("examples/"):
@@ -86,7 +86,7 @@ def commands() -> list[tuple[str, str]]:
 
 
 def try_install(command: str, repository: Path, place: str, folder: Path) -> None:
-    """Run an install command in a new environment, and then a cluster with what it has installed."""
+    """Run an install command in a new environment, then start a cluster with that installation."""
     cwd = folder
     if re.search(r"install '?\.", command):  # from the clone
         cwd = folder / "clone" / place
@@ -98,14 +98,14 @@ def try_install(command: str, repository: Path, place: str, folder: Path) -> Non
         env |= {"PIPX_HOME": f"{folder}/pipx", "PIPX_BIN_DIR": f"{folder}/env/bin"}
     run(command.replace("git+URL", f"git+{HOST}{repository}"), cwd, **env)
     if "clusterboot" not in command and cwd == folder:
-        return  # packages of others
+        return  # third-party packages
     env["PATH"] = f"{folder}/env/bin"  # without a server
     if "embedded" not in command:
-        # The program says how to install one.
+        # clusterboot explains how to install a server.
         output = run(FORM, folder, fails=True, **env)
         assert "name one with --server PATH" in output
         run(output.splitlines()[-1], folder, **env)
-    # The only page that is installed.
+    # `explain` reads the only docs page that is installed.
     assert "nothing listens at" in run("clusterboot explain connection-refused", folder, **env)
     assert FORMED.search(run(FORM, folder, **env))
     if place != ".":

@@ -1,4 +1,4 @@
-"""What the tests of `backup` and `restore` share: serving clusters, and ways to compare and to hold them."""
+"""Shared by the `backup` and `restore` tests: live clusters, and ways to compare and pause them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ LIBRARY = "#!lua name=orders\nredis.register_function('answer', function() retur
 
 
 class Cluster(Nodes):
-    """Nodes with their topology in `path`."""
+    """Nodes whose topology file is at `path`."""
 
     path: Path
 
@@ -42,7 +42,7 @@ class Cluster(Nodes):
         return self.addresses[0]
 
     def on_key(self, key: str | bytes, *command: object) -> Any:
-        """Run a command at the owner of its key."""
+        """Run a command on the node that owns its key."""
         slot = self.ok(0, "CLUSTER", "KEYSLOT", key)
         owner = next(shard.address for shard in shards(self.address) if slot in shard.slots)
         reply = call(owner, *command, timeout=60.0)
@@ -61,23 +61,24 @@ class Cluster(Nodes):
         return run("backup", self.path, self.folder / name, "-o", "json", *flags, **options)
 
     def restoring(self, *arguments: str | Path) -> tuple[str | Path, ...]:
-        """Return the arguments of a restore; its own server reads the files."""
+        """Return the arguments for a restore that reads the files with this cluster's server binary."""
         return ("restore", *arguments, self.path, "--server", self.servers.binary, "-o", "json")
 
     def restore(self, *arguments: str | Path, **options: Any) -> Outcome:
         return run(*self.restoring(*arguments), **options)
 
     def held_restore(self, *arguments: str | Path, **options: Any) -> Any:
-        """Return a restore that has written its first keys, and waits for `release`."""
+        """Return a restore that has written its first keys and is waiting for `release`."""
         process = launch(*self.restoring(*arguments), module="tests.servers.held_restore", **options)
         read_until(process, process.stderr, "held\n")
         return process
 
 
 def release(process: Any, after: int = 0, again_after: int = 0) -> None:
-    """Let a held restore continue, as if it had been stopped for `after` more seconds.
+    """Resume a held restore, as if it had been paused for another `after` seconds.
 
-    It is held again `again_after` batches later, unless that is 0: between listing keys and reading them.
+    Unless `again_after` is 0, the restore pauses again that many batches later, between listing the keys and
+    reading them.
     """
     print(after, again_after, file=process.stdin, flush=True)
 
@@ -91,7 +92,7 @@ Clusters = Callable[..., Cluster]
 
 @pytest.fixture
 def cluster(start: Callable[..., Nodes], tmp_path: Path) -> Clusters:
-    """Start nodes that send their files at once: `cluster(6).form(replicas=1)`."""
+    """Start nodes that send their RDB files without delay: `cluster(6).form(replicas=1)`."""
 
     def started(count: int, *settings: str, **options: Any) -> Cluster:
         nodes = start(count, extra=(*SETTINGS, *settings), slowlog=False, **options)
@@ -101,7 +102,7 @@ def cluster(start: Callable[..., Nodes], tmp_path: Path) -> Clusters:
 
 
 def resuming(output: str) -> list[str]:
-    """Return the arguments of the command that a restore has printed for continuing it."""
+    """Return the arguments of the resume command that a restore printed."""
     match = re.search(r"continue with:\n\s*clusterboot (.*)", output)
     assert match, output
     return shlex.split(match[1])
@@ -120,7 +121,7 @@ def processes_in(folder: Path) -> list[int]:
 
 @contextmanager
 def load_balancer(ports: list[int]) -> Iterator[str]:
-    """Yield an address that passes each connection to the next of these local ports."""
+    """Yield an address that forwards each connection to the next of these local ports."""
     turns = cycle(ports)
 
     class Relay(BaseRequestHandler):

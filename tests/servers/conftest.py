@@ -1,4 +1,4 @@
-"""Fresh nodes for tests of whole commands: `nodes(6)` of each kind of server, or `any_nodes(6)` of one."""
+"""Fresh nodes for end-to-end tests: `nodes(6)` for each kind of server, `any_nodes(6)` for one kind."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ def nodes(server_kind: str, pool: Pool, tmp_path: Path) -> Take:
 
 @pytest.fixture
 def any_nodes(any_server: str, pool: Pool, tmp_path: Path) -> Take:
-    """Fresh nodes of one kind, for behaviour that is not the server's: `any_nodes(6)`, once per test."""
+    """Fresh nodes of one kind, for behavior independent of the server: `any_nodes(6)`, once per test."""
     return lambda count: pool.take(any_server, count, tmp_path)
 
 
 @pytest.fixture
 def start(any_server: str, servers: Callable[..., Servers], tmp_path: Path) -> Start:
-    """New servers, which a test may kill: `start(3, node_timeout=1000)`; `kind` may be another."""
+    """New servers that a test may kill: `start(3, node_timeout=1000)`. Pass `kind` for another kind."""
 
     def started(count: int, *, kind: str = any_server, **options: Any) -> Nodes:
         return Nodes(servers(need(kind), count, **options), count, tmp_path)

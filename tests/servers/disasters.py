@@ -1,6 +1,6 @@
-"""Disasters for a cluster of real servers: random ones by their seed, and cases that have cost keys before.
+"""Disasters for a cluster of real servers: seeded random ones, and cases that have lost keys before.
 
-They hit nodes by number, in whatever state these are, so a seed always leads to the same disasters.
+Disasters pick nodes by number, whatever their state, so a seed always produces the same disasters.
 """
 
 from __future__ import annotations
@@ -21,9 +21,10 @@ Disaster = Callable[[World], str]
 
 
 class Scenario(NamedTuple):
-    """A cluster, what happens to it at first and `later` during the repair, and how the advice is read.
+    """A cluster, its disasters (at first, and `later` during the repair), and how the advice is read.
 
-    Where two copies are merged, one of two values goes into a file. `exact`: the newest has to be served.
+    When two copies are merged, one of the two values is saved to a file. With `exact`, the cluster must serve
+    the newest value.
     """
 
     setup: Setup
@@ -34,7 +35,7 @@ class Scenario(NamedTuple):
 
 
 def _restart(world: World, indexes: Iterable[int], *options: str) -> None:
-    """Kill servers and start them again, as a supervisor does; those without a disk stay off."""
+    """Kill and restart servers, as a supervisor would. Servers without a disk stay down."""
     for index in (indexes := [*indexes]):
         world.servers.kill(index)
     for index in indexes:
@@ -73,7 +74,7 @@ def _moved(world: World, *, everyone: bool = False) -> str:
         else:
             servers.ports[index] += 100
             home.rename(servers.home(index))
-    # The operator knows which server had which address before.
+    # The operator knows each server's previous address.
     world.resolve()
     _restart(world, moved)
     world.write_file(world.clusters[0])
@@ -95,7 +96,7 @@ def _wrong_meet(world: World) -> str:
 def _reset(world: World) -> str:
     mode = world.random.choice(("HARD", "SOFT"))
     for index in world.random.sample(range(world.setup.size), world.setup.size):
-        # A primary with keys refuses it.
+        # A primary that has keys refuses the reset.
         if not isinstance(world.servers.call(index, "CLUSTER", "RESET", mode), Error):
             return f"CLUSTER RESET {mode} on {world.addresses_of([index])}"
     return "CLUSTER RESET was refused by all"
@@ -117,7 +118,7 @@ def _cloned(world: World) -> str:
 
 
 def _cut(world: World, side: Sequence[int], *, console: bool) -> str:
-    """Cut nodes off from the others, and with `console` from clusterboot too."""
+    """Cut nodes off from the rest of the cluster and, with `console`, from clusterboot as well."""
     servers = world.servers
     assert isinstance(servers, Hosts)
     others = {ip for index, ip in enumerate(servers.ips) if index not in side}
@@ -128,7 +129,7 @@ def _cut(world: World, side: Sequence[int], *, console: bool) -> str:
         lines = servers.call(index, "CLUSTER", "NODES").splitlines()
         return all("fail" in line for line in lines if any(f" {servers.ips[far]}:" in line for far in side))
 
-    # What a minority takes until it notices the cut is lost by design, whatever anybody does.
+    # Writes that a minority accepts before it notices the partition are lost by design. No tool can help.
     with world.writing:
         for index in side:
             servers.drop(index, f"ip saddr {{ {ips} }}")
@@ -143,7 +144,7 @@ def _partition(world: World) -> str:
 
 
 def _successor_dies(world: World) -> str:
-    """Both cut-off nodes learn of the failover from others, and the primary follows a node that is gone."""
+    """Both cut-off nodes learn of the failover from others, so the primary replicates a node that is gone."""
     shards = world.shards()
     primary, successor = shards[1][:2]
     cut = _cut(world, [primary, shards[2][1]], console=True)
@@ -211,7 +212,7 @@ def _damaged_aof(world: World) -> str:
     _kill(world, shard)
     for index in shard:
         world.on_disk(index)
-        file = max(world.servers.home(index).rglob("*.aof"))  # since Redis 7.0 the last incr file
+        file = max(world.servers.home(index).rglob("*.aof"))  # since Redis 7.0, the last incr file
         whole = file.read_bytes()
         file.write_bytes(whole + b"\0garbage\0\r\n*1\r\n$4\r\nPING\r\n")
         world.repairs[index] = partial(file.write_bytes, whole)
@@ -349,7 +350,7 @@ CASES = {
     "two-clusters-merged": Scenario(Setup(second_cluster=True), [_wrong_meet], exact=True),
     "successor-dies-behind-a-cut": Scenario(Setup(hosts=True), [_successor_dies], exact=True),
 }
-# In this order they happen: first those that need a working cluster, and the most urgent one last.
+# Disasters happen in this order: those that need a working cluster first, and the most urgent one last.
 _RANDOM = (
     *(_old_configuration, _moved, _cloned, _wrong_meet, _reset, _lost_configuration, _partition, _killed),
     *(_lost_disks, _power_loss, _quick_restart, _empty_restart),
@@ -357,7 +358,7 @@ _RANDOM = (
 
 
 def scenario(seed: int, kind: str) -> Scenario:
-    """Return the scenario of a seed: a case in another setup for one in five, or one or two disasters."""
+    """Return a seed's scenario: a known case in another setup (one seed in five), or one or two disasters."""
     dice = random.Random(seed)
     size, replicas = dice.choice(((6, 1), (6, 1), (6, 1), (9, 2), (12, 1), (12, 2)))
     persistence = dice.choice(("rdb", "rdb", "aof", "aof", "none"))
@@ -368,13 +369,13 @@ def scenario(seed: int, kind: str) -> Scenario:
         writes = writes and not (case.setup.second_cluster or case is CASES["appendonly-switched-on"])
         setup = case.setup._replace(password=password, writes=writes, **shape)
         return Scenario(setup, case.disasters, from_screen=from_screen)
-    # Servers of Redis 8 may hang forever when two of them replicate each other.
+    # Two Redis 8 servers that replicate each other may hang forever.
     possible = [
         disaster for disaster in _RANDOM if disaster is not _old_configuration or "redis8" not in kind
     ]
     disasters = sorted(dice.sample(possible, dice.choice((1, 2))), key=_RANDOM.index)
     merged, cloned = _wrong_meet in disasters, _cloned in disasters
-    # A client cannot tell which of two clusters, or of two servers with one id, it writes to.
+    # A client cannot tell which of two clusters, or which of two servers with the same ID, it writes to.
     writes = writes and not (merged or cloned)
     setup = Setup(persistence, size, replicas, password, writes, _partition in disasters)
     setup = setup._replace(spares=int(cloned), second_cluster=merged)

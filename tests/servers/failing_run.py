@@ -1,9 +1,9 @@
-"""clusterboot with something put in its way: a driver for tests of how a command ends.
+"""Run clusterboot with an injected fault, to test how a command exits.
 
     python -m tests.servers.failing_run defect|SIGINT|SIGTERM ARGUMENT…
 
-Whatever reads topology files, and whatever lists spawned clusters, raises an exception that nobody
-expects, or gets a signal at that very moment.
+The code that reads topology files, and the code that lists spawned clusters, either raises an unexpected
+exception or gets a signal at that exact point.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def install(what: str) -> None:
             time.sleep(30)
         raise RuntimeError("a defect")
 
-    clusterboot.disk.topology_file._in_time = end  # all reading goes through it
+    clusterboot.disk.topology_file._in_time = end  # every read goes through this function
     clusterboot.local.spawned.spawned_clusters = end
 
 

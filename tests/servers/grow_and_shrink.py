@@ -1,6 +1,6 @@
-"""A cluster that serves while its file changes, and checks of everything that `up --rebalance` must (not) do.
+"""A live cluster whose topology changes, and checks of what `up --rebalance` must and must not do.
 
-Node `n` of the servers has the name `n0`, `n1`, … in the topology files.
+In the topology files, the servers are named by their index: `n0`, `n1`, …
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from tests.harness.servers import parts
 from tests.harness.writer import Writers, writing
 from tests.servers.pool import Nodes
 
-# Low, so that new nodes are ok at once, and the first sync of a replica begins at once.
+# Low values, so that new nodes are ok immediately and a replica's first sync starts without delay.
 _QUICK = {"repl-diskless-sync-delay": "0", "cluster-node-timeout": "3000"}
-# Seconds for one run; a whole soak of 200,000 keys takes less.
+# Timeout for one run, in seconds. A whole soak with 200,000 keys takes less.
 _LIMIT = 120.0
-# How often a client may get ASK to a node that it does not know yet.
+# How many times a client may get an ASK redirect to a node that it does not know yet.
 _MAX_LOST = 4
 
 Entry = dict[str, Any]
 
 
 class FilledCluster:
-    """Nodes of a cluster, the data in it, and the file that it was last formed by."""
+    """A cluster's nodes, its data, and the topology file that was last applied to it."""
 
     def __init__(self, nodes: Nodes, data: Data) -> None:
         self.nodes = nodes
@@ -39,23 +39,23 @@ class FilledCluster:
         self._settings = [self._configuration(index) for index in range(nodes.count)]
 
     def quicken(self) -> None:
-        """Lower the timers, also after a restart of a server."""
+        """Lower the timers. Call this again after a server restarts."""
         self.nodes.configure(_QUICK)
 
     def _configuration(self, index: int) -> dict[str, str]:
-        """Return the settings of a node, except the address of its primary."""
+        """Return a node's settings, except its primary's address."""
         settings = self.nodes.settings(index)
         return {name: value for name, value in settings.items() if name not in ("slaveof", "replicaof")}
 
     def entry(self, index: int, **keys: object) -> Entry:
-        """Return one node of a topology in the long form."""
+        """Return a node's topology entry in the long form."""
         return {"name": f"n{index}", "host": "127.0.0.1", "port": self.nodes.ports[index], **keys}
 
     def primaries(self, *indexes: int, **keys: object) -> list[Entry]:
         return [self.entry(index, role="primary", **keys) for index in indexes]
 
     def replicas(self, of: Mapping[int, int]) -> list[Entry]:
-        """Return entries of replicas: index → index of the primary."""
+        """Return entries for replicas. `of` maps each replica's index to its primary's index."""
         return [self.entry(index, replica_of=f"n{primary}") for index, primary in of.items()]
 
     def file(self, entries: Sequence[Entry], **keys: object) -> Path:
@@ -72,13 +72,13 @@ class FilledCluster:
         wait_ready([f"127.0.0.1:{port}" for port in ports])
 
     def rebalance(self, file: Path, *flags: str, exit: int = 0, timeout: float = _LIMIT) -> Outcome:  # noqa: A002
-        """Run `up --rebalance`, as JSON, and check its exit status."""
+        """Run `up --rebalance` with JSON output, and check its exit status."""
         return self.nodes.up(file, "--rebalance", "-o", "json", *flags, exit=exit, timeout=timeout)
 
     def change(self, entries: Sequence[Entry], weights: Mapping[int, float], **keys: object) -> Outcome:
-        """Change the file, rebalance, and check everything; `weights` as in `settled`."""
+        """Change the topology, rebalance, and check everything. See `settled` for `weights`."""
         file = self.file(entries, **keys)
-        # A rebalance has a low priority: beside other tests it may take many times as long.
+        # A rebalance runs at low priority, so it may take many times longer alongside other tests.
         outcome = self.rebalance(file, timeout=900)
         self.settled(file, entries, weights, outcome)
         return outcome
@@ -86,9 +86,9 @@ class FilledCluster:
     def settled(
         self, file: Path, entries: Sequence[Entry], weights: Mapping[int, float], outcome: object = ""
     ) -> None:
-        """Check that the cluster is as its file says, right now, and that one more run sends nothing.
+        """Check that the cluster matches its topology right now, and that another run sends nothing.
 
-        `weights` are the shares of the primaries by index.
+        `weights` maps each primary's index to its share.
         """
         members = [f"127.0.0.1:{entry['port']}" for entry in entries]
         reason = why_not_ready(members)
@@ -101,7 +101,7 @@ class FilledCluster:
             *self.changed_settings(),
         ]
         assert not problems, f"{problems} {outcome!r}"
-        # The node timeout is short here: on a busy machine servers drop a link, and make it again.
+        # The node timeout is short here, so on a busy machine servers drop links and reconnect.
         self.nodes.until(lambda: clusterboot("status", file).exit == 0, "status finds it Ready", 10)
         before = shards.views(members)
         self.nodes.reset_slowlog()
@@ -115,9 +115,9 @@ class FilledCluster:
         assert not problems, f"{problems} {outcome!r}"
 
     def changed_settings(self, away: int | None = None) -> list[str]:
-        """Return every setting of a node that is not as it was before the cluster was formed.
+        """Return every node setting that differs from its value before the cluster was formed.
 
-        The node `away` is dead.
+        Node `away` is down.
         """
         return [
             f"{self.addresses[index]} {name}: {value}, it was {before[name]}"
@@ -128,7 +128,7 @@ class FilledCluster:
         ]
 
     def check_left(self, *indexes: int) -> None:
-        """Check that nodes have left: each is on its own, without slots and keys."""
+        """Check that nodes were removed from the cluster: each is alone and has no slots or keys."""
         for index in indexes:
             [line] = self.nodes.ok(index, "CLUSTER", "NODES").splitlines()
             assert len(line.split()) == 8, line
@@ -136,12 +136,13 @@ class FilledCluster:
 
     @contextmanager
     def writing(self, *libraries: str) -> Iterator[Writers]:
-        """Write for the length of the block; fails the test with every error and every wrong read.
+        """Keep writing during the block. Any error or wrong read fails the test.
 
-        Without `libraries` with the one of the server.
+        `libraries` defaults to the client library that matches the server.
         """
         with writing(self.addresses, libraries or [parts(self.nodes.kind)[0]]) as writers:
             yield writers
         assert writers.problems() == [], writers.reports
-        # A defect of the libraries (see the writer). It is rare because only a few slots move at first.
+        # This is a bug in the client libraries (see the writer). It is rare because only a few slots move at
+        # first.
         assert sum(report.lost for report in writers.reports) <= _MAX_LOST, writers.reports

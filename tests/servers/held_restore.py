@@ -1,9 +1,9 @@
-"""clusterboot, but the whole process pauses after the first batch of a restore, until a line comes on stdin.
+"""Run clusterboot, but pause the whole process after a restore's first batch until stdin has a line.
 
-The line has a number of seconds, by which the clock then jumps, and the number of the batch at which the
-process pauses again (0: never). That batch is then listed, but not yet read.
+The line contains two numbers: the seconds by which the clock jumps forward, and the batch at which the
+process pauses again (0 for never). At that pause, the batch has been listed but not yet read.
 
-Few keys are under way at once, so that most are still to come.
+Only a few keys are in flight at a time, so that most keys are still to be restored.
 """
 
 from __future__ import annotations

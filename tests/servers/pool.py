@@ -1,8 +1,8 @@
-"""Nodes that many tests use one after the other, each time as fresh as just started.
+"""Nodes that many tests use in turn. Each test gets them in a freshly started state.
 
-A server that has just started keeps `cluster_state:fail` for two seconds, so starting six for each test
-would take most of the time of all tests together. These are started once per kind and made fresh again:
-emptied, reset HARD, with every setting back that a test may have changed.
+A new server stays in `cluster_state:fail` for two seconds, so starting six per test would take up most of the
+total test time. Instead, these servers start once per kind. Between tests they are emptied and reset with
+HARD, and every setting that a test may have changed is restored.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from tests.harness.servers import Servers
 
 SIZE = 7
 
-# Different from all defaults, so that tests notice if defaults are set instead of the old values.
+# These differ from all defaults, so that tests notice if a default is set instead of the original value.
 OLD = {
     **TIMERS,
     "cluster-node-timeout": "12345",
@@ -62,13 +62,13 @@ _CLEANUP = (
     ("ACL", "DELUSER", "ops"),
     ("FUNCTION", "FLUSH"),
     ("CONFIG", "RESETSTAT"),
-    ("DEBUG", "CHANGE-REPL-ID"),  # else a former replica looks as if it had been promoted
+    ("DEBUG", "CHANGE-REPL-ID"),  # otherwise a former replica looks as if it had been promoted
     ("SLOWLOG", "RESET"),
 )
 
 
 class Nodes:
-    """The first `count` nodes of some servers, what tests do with them, and a folder for topology files."""
+    """The first `count` nodes of a set of servers, with test helpers and a directory for topology files."""
 
     def __init__(self, servers: Servers, count: int, folder: Path) -> None:
         self.servers = servers
@@ -81,7 +81,7 @@ class Nodes:
 
     @property
     def addresses(self) -> list[str]:
-        """`host:port` of every node; also the names that clusterboot gives them."""
+        """Every node's `host:port`, which is also its name in clusterboot."""
         return self.servers.addresses[: self.count]
 
     @property
@@ -92,7 +92,7 @@ class Nodes:
         return self.servers.call(index, *command)
 
     def ok(self, index: int, *command: object) -> Any:
-        """Call, and fail the test on an error reply."""
+        """Send a command, and fail the test on an error reply."""
         reply = self.call(index, *command)
         assert not isinstance(reply, Error), f"{self.addresses[index]} answers {command!r} with {reply!r}"
         return reply
@@ -105,9 +105,10 @@ class Nodes:
         return self.servers.entries(count or self.count, **lists)
 
     def file(self, name: str = "topology.yaml", **keys: object) -> Path:
-        """Write a topology of these nodes and return where it is; `keys` are added, or replace keys.
+        """Write a topology for these nodes and return its path. `keys` add or override topology keys.
 
-        Where clients use TLS, clusterboot gets the ports for it. Tests use the plain ones, also in names.
+        If clients use TLS, clusterboot gets the TLS ports. Tests use the plain ports, including in node
+        names.
         """
         path = self.folder / name
         document: dict[str, Any] = {"version": 1, "nodes": self.addresses, **keys}
@@ -120,28 +121,28 @@ class Nodes:
 
     def _with_tls(self, entry: str | dict[str, Any]) -> str | dict[str, Any]:
         if isinstance(entry, str):
-            if ":" not in entry:  # an id
+            if ":" not in entry:  # a node ID
                 return entry
             host, _, port = entry.rpartition(":")
             entry = {"name": entry, "host": host, "port": int(port)}
         return {**entry, "port": self.servers.tls_ports[entry["port"]]}
 
     def changes(self) -> dict[int, list[list[str]]]:
-        """Changing commands since the last `reset_slowlog`, in order, by the index of the node."""
+        """The changing commands since the last `reset_slowlog`, in order, by node index."""
         return {index: commands for index in range(self.count) if (commands := self.servers.changing(index))}
 
     def sent(self, *start: str) -> list[list[str]]:
-        """The changing commands of all nodes that begin with `start`, as in `sent("CLUSTER", "MEET")`."""
+        """All nodes' changing commands that begin with `start`, as in `sent("CLUSTER", "MEET")`."""
         commands = (command for commands in self.changes().values() for command in commands)
         return [command for command in commands if command[: len(start)] == [*start]]
 
     def reset_slowlog(self) -> None:
-        """Let `changes` and `sent` start from now."""
+        """Make `changes` and `sent` ignore all earlier commands."""
         for index in range(self.count):
             self.ok(index, "SLOWLOG", "RESET")
 
     def configure(self, settings: Mapping[str, str]) -> None:
-        """CONFIG SET on every node; the pool puts the timers back."""
+        """Run CONFIG SET on every node. The pool restores the timers."""
         for index in range(self.count):
             for name, value in settings.items():
                 self.ok(index, "CONFIG", "SET", name, value)
@@ -160,11 +161,11 @@ class Nodes:
         return [self.timers(index) for index in range(self.count)]
 
     def wait_restored(self, own: Mapping[str, str] | None = None) -> None:
-        """Wait until all nodes have their own timers again, by default `OLD`."""
+        """Wait until all nodes have their original timers again (`OLD` by default)."""
         self.until(lambda: self.all_timers() == [own or OLD] * self.count, "all settings are restored")
 
     def user(self, *rules: str) -> dict[str, str]:
-        """Give every node a user with these rules, and return the `auth` for it."""
+        """Create a user with these rules on every node, and return its `auth` entry."""
         for index in range(self.count):
             self.ok(index, "ACL", "SETUSER", "ops", "reset", "on", ">pw", *rules)
         return {"username": "ops", "password": "pw"}
@@ -173,19 +174,19 @@ class Nodes:
         return why_not_ready(self.addresses, mesh_only=mesh_only)
 
     def join(self, members: Sequence[int], slots: Sequence[tuple[int, int]] = ()) -> None:
-        """Make one cluster of `members` by hand; `slots` are one range for each of the first ones."""
+        """Join `members` into a cluster by hand. The first members each get one range from `slots`."""
         for index, (low, high) in zip(members, slots, strict=False):
             self.ok(index, "CLUSTER", "ADDSLOTS", *range(low, high + 1))
-        # A MEET for every pair is quick at any timeout. With fewer, nodes would wait for gossip.
+        # One MEET per pair is quick at any timeout. With fewer, nodes would have to wait for gossip.
         for index, peer in combinations(members, 2):
             self.ok(index, "CLUSTER", "MEET", "127.0.0.1", self.ports[peer])
         addresses = [self.addresses[index] for index in members]
         self.until(lambda: why_not_ready(addresses, mesh_only=True) is None, "the nodes know each other")
 
     def wait_serving(self) -> None:
-        """Wait until all nodes serve.
+        """Wait until all nodes serve clients.
 
-        A primary that was alone waits for its cluster-node-timeout first, at most 5 s (clusterUpdateState).
+        A primary that was alone first waits for its cluster-node-timeout, up to 5 s (clusterUpdateState).
         """
         before = [self.timers(index)["cluster-node-timeout"] for index in range(self.count)]
         self.configure({"cluster-node-timeout": "1000"})
@@ -198,9 +199,9 @@ class Nodes:
             self.ok(index, "CONFIG", "SET", "cluster-node-timeout", timeout)
 
     def wait_replicated(self, index: int, replicas: int = 1) -> None:
-        """Wait until this number of replicas have confirmed all that a primary has now.
+        """Wait until this many replicas have acknowledged all of a primary's writes so far.
 
-        WAIT does not do that: it only covers the writes of its own connection.
+        WAIT is not enough, because it only covers writes made on its own connection.
         """
         written = int(self.info(index, "replication")["master_repl_offset"])
 
@@ -211,7 +212,7 @@ class Nodes:
         self.until(confirmed, "the replicas have all writes")
 
     def until(self, condition: Callable[[], object], what: str, seconds: float = 30.0) -> None:
-        """Wait for a condition; fails the test with `what` when it does not come true."""
+        """Wait for a condition. If it never becomes true, fail the test with `what`."""
         wait_until(condition, what, seconds)
 
     def up(self, file: Path, *flags: str | Path, exit: int = 0, **options: Any) -> Outcome:  # noqa: A002
@@ -219,7 +220,7 @@ class Nodes:
         return run("up", file, *flags, exit=exit, **options)
 
     def obey(self, file: Path, problem: Mapping[str, Any]) -> None:
-        """Do what a problem says: add its ids to `retire`, then run its commands."""
+        """Follow a problem's advice: add its node IDs to `retire`, then run its commands."""
         assert problem["commands"], f"only a person can do this: {problem!r}"
         if problem["retire"]:
             text, _, listed = file.read_text().partition("retire: ")
@@ -235,7 +236,7 @@ class Nodes:
                 call(f"{words[1]}:{words[3]}", *words[4:])
 
     def follow(self, file: Path, limit: int = 5) -> None:
-        """Do what the first problem of `status` says until the cluster is Ready, at most `limit` times."""
+        """Follow the first problem that `status` reports until the cluster is Ready, up to `limit` times."""
         codes: list[str] = []
 
         def ready() -> bool:
@@ -250,7 +251,7 @@ class Nodes:
         self.until(ready, "the cluster is Ready after what `status` says first", 90.0)
 
     def ready_up(self, file: Path, *flags: str | Path, **options: Any) -> Outcome:
-        """Run `up` to Ready, which the independent probe must confirm at once."""
+        """Run `up` until Ready, which the independent probe must confirm immediately."""
         outcome = self.up(file, *flags, **options)
         reason = self.why_not_ready()
         assert reason is None, f"{reason}: {outcome!r}"
@@ -258,7 +259,7 @@ class Nodes:
 
 
 class Pool:
-    """Servers by kind, started when first asked for."""
+    """Servers by kind, started on first use."""
 
     def __init__(self) -> None:
         self._stack = ExitStack()
@@ -272,7 +273,7 @@ class Pool:
         self._stack.close()
 
     def take(self, kind: str, count: int, folder: Path) -> Nodes:
-        """Return `count` fresh nodes; the nodes that an earlier test got are the same ones."""
+        """Return `count` fresh nodes. They are the same nodes that earlier tests used."""
         servers = self._servers.get(kind)
         if servers is not None and any(process.poll() is not None for process in servers.processes):
             raise AssertionError(f"a server of the pool has died:\n{servers.log(0)[-2000:]}")
@@ -284,13 +285,14 @@ class Pool:
 
 
 def freshen(addresses: Iterable[str]) -> None:
-    """Make nodes as fresh as just started: alone, empty, no slots, epoch 0, settings and slowlog as new."""
+    """Reset nodes to their initial state: alone, no keys or slots, epoch 0, original settings, no slowlog."""
     connections = [Connection(address) for address in addresses]
     try:
         end = time.monotonic() + 30
         calm = 0
         while calm < 2:
-            # All must be alone at the same moment: a node that is reset later could still bring others back.
+            # All nodes must be alone at the same time, because a node that is reset later could still bring
+            # others back.
             alone = [_alone(connection) for connection in connections]
             calm = calm + 1 if all(alone) else 0
             if not all(alone):
@@ -313,20 +315,20 @@ def _alone(connection: Connection) -> bool:
 
 
 def up_with_signal(file: Path, k: int, moment: str, *flags: str, with_helper: bool = False) -> Outcome:
-    """Run `up`, which gets a signal at its k-th changing command (see `tests.servers.signalled_run`)."""
+    """Run `up` with a signal at its k-th changing command (see `tests.servers.signalled_run`)."""
     words = [str(k), moment, *(["with-helper"] if with_helper else []), "up", file, *flags]
     return clusterboot(*words, module="tests.servers.signalled_run")
 
 
 def problems(outcome: Outcome, kind: str = "errors", code: str = "") -> list[Mapping[str, Any]]:
-    """The errors (or warnings, or reasons) of a JSON document; with a `code`, those that have it."""
+    """A JSON document's errors (or warnings, or reasons), filtered by `code` if given."""
     return [problem for problem in outcome.json()[kind] if code in ("", problem["code"])]
 
 
 def read_until(
     process: subprocess.Popen[str] | Forked, stream: IO[str] | None, words: str, seconds: float = 120.0
 ) -> str:
-    """Read lines of a running command until `words` are among them; it is killed when they never come."""
+    """Read a running command's output until `words` appear. Kill the command if they never do."""
     assert stream is not None
     output = ""
     deadline = threading.Timer(seconds, process.kill)
@@ -342,14 +344,14 @@ def read_until(
 
 
 def finish(process: subprocess.Popen[str] | Forked, seconds: float = 60.0) -> Outcome:
-    """Wait for the end of a command that was launched."""
+    """Wait for a launched command to exit."""
     out, err = process.communicate(timeout=seconds)
     assert process.returncode is not None
     return Outcome(tuple(map(str, process.args)), process.returncode, out, err)
 
 
 def interrupted(words: str, number: signal.Signals, *args: str | Path) -> Outcome:
-    """Run a command that gets a signal as soon as it has printed `words` to stderr."""
+    """Run a command, and send it a signal as soon as it prints `words` to stderr."""
     with launch(*args) as process:
         output = read_until(process, process.stderr, words)
         process.send_signal(number)

@@ -1,4 +1,4 @@
-"""clusterboot with short waits: half a second for slots that others move, not three; 2 s for load, not 60."""
+"""Run clusterboot with shorter waits: 0.5 s (not 3) for slots that others move, 2 s (not 60) for load."""
 
 from __future__ import annotations
 

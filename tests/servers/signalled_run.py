@@ -1,19 +1,19 @@
-"""clusterboot that gets a signal at its k-th changing command: a driver for tests of what comes after.
+"""Run clusterboot with a signal at its k-th changing command, to test what happens afterward.
 
     python -m tests.servers.signalled_run K MOMENT [with-helper] up TOPOLOGY …
 
 MOMENT is one of these:
 
-- `answered`: the run is killed when the reply to the k-th changing command has come.
-- `sent`: the run is killed when that command has been sent, before its reply is read.
-- the name of a signal, which the run gets with the reply.
-- PID: the process with this id is stopped, and the run continues.
-- `kill:PID`: that process is killed. Only commands count that move slots, or follow a task of Redis, which
-  moves all slots on its own.
+- `answered`: the run is killed once the reply to the k-th changing command has arrived.
+- `sent`: the run is killed after that command is sent, but before its reply is read.
+- a signal name: the run gets this signal when the reply arrives.
+- PID: the process with this ID is stopped, and the run continues.
+- `kill:PID`: that process is killed. A command only counts if it moves slots or polls a Redis migration task,
+  which moves all slots on its own.
 
-`with-helper` also kills the helper process, just before the run; stderr has its pid. Commands that the run
-would send together are sent one by one, so that each can be the k-th, but for a few (`units`). A run with
-fewer changing commands ends as usual.
+`with-helper` also kills the helper process, just before the run, and prints its PID to stderr. With a few
+exceptions (see `units`), commands that the run would batch are sent one at a time, so that any of them can be
+the k-th. A run with fewer than k changing commands finishes normally.
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ def moving(commands: Sequence[Command]) -> bool:
 
 
 def units(commands: Sequence[Command]) -> Iterator[tuple[Command, ...]]:
-    """Yield commands one by one, but transactions as a whole, and `SETSLOT n STABLE` with the next command.
+    """Yield commands one at a time, but keep transactions whole and `SETSLOT n STABLE` with the next one.
 
-    Between these two, a slot that is to change its owner redirects clients in a loop. No client notices that
-    if both come in one packet.
+    Between those two commands, a slot that is changing owners redirects clients in a loop. Clients never
+    notice if both commands arrive in one packet.
     """
     unit: list[Command] = []
     for command in commands:
@@ -70,7 +70,7 @@ class Striker:
         self.strikes_after_sending = False
 
     def is_due(self, commands: Sequence[Command]) -> bool:
-        """Count commands that are sent next; return whether the signal comes with them."""
+        """Count the commands that are about to be sent, and return whether the signal is due with them."""
         counts = moving(commands) if self._moment.startswith("kill:") else changing(commands)
         self._count += counts
         due = counts and self._count == self._last
@@ -78,7 +78,7 @@ class Striker:
         return due
 
     def strike(self) -> None:
-        """Send the signal to the process that it is for."""
+        """Send the signal to its target process."""
         if self._moment.isdigit():
             os.kill(int(self._moment), signal.SIGSTOP)
         elif self._moment.startswith("kill:"):
@@ -92,7 +92,7 @@ class Striker:
 
 
 def install(striker: Striker) -> None:
-    """Replace how a fleet sends commands, so that the signal comes at the right one."""
+    """Patch how a fleet sends commands, so that the signal arrives at the right command."""
     ask, send, start = Fleet.ask, Connection.send, HelperClient.start
 
     async def start_and_tell(self: HelperClient) -> None:

@@ -1,6 +1,6 @@
-"""A cluster of real servers for disasters to strike, with a client that writes, and what each server has.
+"""A cluster of real servers for disaster tests, with a writing client and a view of each server's keys.
 
-The length of a value is its version, so that a newer value can be told from an older one on any server.
+A value's length is its version, so newer and older values can be told apart on any server.
 """
 
 from __future__ import annotations
@@ -31,8 +31,9 @@ PERSISTENCE = {
     "none": (),
 }
 PASSWORD_VARIABLE, _PASSWORD = "CLUSTER_PASSWORD", "not for the screen"
-# A copy of some gigabytes takes this long. Servers that come back before anybody looks get this delay: within
-# the default of 5 s no person is in time. All others keep the default, so wrong advice does cost keys.
+# A full sync of a few gigabytes takes this long. Servers that come back before the operator checks get this
+# delay, because no operator can react within the default of 5 s. All other servers keep the default, so wrong
+# advice really does lose keys.
 SLOW_COPY = ("--repl-diskless-sync", "yes", "--repl-diskless-sync-delay", "45")
 _MAX_NEW_KEYS = 600
 
@@ -40,7 +41,7 @@ Versions = dict[str, int]
 
 
 class Setup(NamedTuple):
-    """How a cluster is built. With `hosts` each server has its own network, with `names` a host name."""
+    """How a cluster is built. `hosts` gives each server its own network, and `names` gives it a hostname."""
 
     persistence: str = "aof"
     size: int = 6
@@ -54,7 +55,7 @@ class Setup(NamedTuple):
 
 
 class Cluster(NamedTuple):
-    """A cluster with a topology file: its servers by their numbers, and the prefix of its keys."""
+    """A cluster with a topology file: its server numbers and its key prefix."""
 
     file: Path
     members: Sequence[int]
@@ -71,7 +72,7 @@ def newest(copies: Iterable[Mapping[str, int]]) -> Versions:
 
 
 class World:
-    """The servers, the writes that they have confirmed, and a journal."""
+    """The servers, the writes that they have acknowledged, and a journal."""
 
     def __init__(self, kind: str, setup: Setup, seed: int) -> None:
         self.kind, self.setup, self.random = kind, setup, random.Random(seed)
@@ -84,7 +85,7 @@ class World:
         self.overlooked: Versions = {}  # in files that running servers have not loaded
         self.retire: defaultdict[Cluster, list[str]] = defaultdict(list)
         self.lost_disks: set[int] = set()
-        # Servers that exit at their start, each with what its log asks for.
+        # Servers that exit on startup, each with the repair that its log asks for.
         self.repairs: dict[int, Callable[[], object]] = {}
         self.binaries: dict[int, str] = {}
         self.writing = threading.Lock()  # holding it pauses the client
@@ -129,7 +130,7 @@ class World:
             stack.enter_context(servers.inside())
             return servers
         ports = None
-        # Root can have a separate loopback, where nobody takes the port of a server that is down.
+        # Root can create a separate loopback, where no other process takes a stopped server's port.
         with suppress(netns.Unavailable):
             netns.check()
             stack.enter_context(stack.enter_context(Hosts("", 0)).inside())
@@ -140,12 +141,12 @@ class World:
         )
 
     def name(self, index: int) -> str:
-        """Return the name of a server in its topology."""
+        """Return a server's name in its topology."""
         address = self.servers.addresses[index]
         return f"n{index}.test:{address.rpartition(':')[2]}" if self.setup.names else address
 
     def resolve(self, without: Collection[int] = ()) -> None:
-        """Let the names of all servers resolve, except these."""
+        """Make all server names resolve, except those in `without`."""
         self.unresolved = without
         ips = [address.rpartition(":")[0] for address in self.servers.addresses]
         hosts = {f"n{index}.test": [] if index in without else [ip] for index, ip in enumerate(ips)}
@@ -153,7 +154,7 @@ class World:
         self.numbers |= {self.name(index): index for index in range(len(ips))}
 
     def write_file(self, cluster: Cluster, *, by_name: bool = True) -> None:
-        """Write the file of a cluster, with its members to retire."""
+        """Write a cluster's topology file, including the members to retire."""
         nodes = [self.name(index) if by_name else self.servers.addresses[index] for index in cluster.members]
         keys: dict[str, object] = {"retire": self.retire[cluster]} if self.retire[cluster] else {}
         keys |= {"auth": {"password_env": PASSWORD_VARIABLE}} if self.password else {}
@@ -166,7 +167,7 @@ class World:
         assert len(self.confirmed) == len(self.sent), "the cluster takes writes"
         self.settle()
         if self.setup.persistence == "rdb":
-            # Every node saves at its own time, and the latest writes are in no file.
+            # Each node saves at a different time, and the latest writes are not in any file.
             self.save(cluster.members)
             for wave, members in enumerate((self.choose(0, self.setup.size), ()), 1):
                 self.write(cluster, [f"{cluster.prefix}:{number}" for number in range(250, 300 + 50 * wave)])
@@ -178,7 +179,7 @@ class World:
             assert self.servers.call(index, "SAVE") == "OK"
 
     def settle(self) -> None:
-        """Wait until the replicas have all writes, also in their append-only files."""
+        """Wait until all writes have reached the replicas and their append-only files."""
 
         def settled(index: int) -> bool:
             info = self.servers.call(index, "INFO")
@@ -192,7 +193,7 @@ class World:
             wait_until(lambda: settled(index), "the replicas have all writes")  # noqa: B023
 
     def owners(self, cluster: Cluster) -> dict[int, str]:
-        """Return the address of the owner of each slot, as the first node that serves has it."""
+        """Return the address of each slot's owner, according to the first node that serves clients."""
         for index in cluster.members:
             with suppress(OSError):
                 if index not in self.cut and "cluster_state:ok" in self.servers.call(
@@ -207,7 +208,10 @@ class World:
         return {}
 
     def address_now(self, address: str) -> str:
-        """Return where a server is that once had this address; it may still list that as its own."""
+        """Return the current address of the server that once had this address.
+
+        It may still list the old one as its own.
+        """
         return self.servers.addresses[self.numbers[address]] if address in self.numbers else address
 
     def ask_owners(self, cluster: Cluster, commands: Sequence[Sequence[str]]) -> dict[str, object]:
@@ -220,7 +224,7 @@ class World:
         return replies
 
     def write(self, cluster: Cluster, keys: Sequence[str]) -> None:
-        """Give keys their next version, and note the writes that are confirmed."""
+        """Write the next version of these keys, and record the acknowledged writes."""
         self.sent |= {key: self.sent.get(key, 0) + 1 for key in keys}
         replies = self.ask_owners(cluster, [("SET", key, "x" * self.sent[key]) for key in keys])
         self.confirmed |= {key: self.sent[key] for key, reply in replies.items() if reply == "OK"}
@@ -240,14 +244,14 @@ class World:
     def _has(self, index: int) -> Versions:
         if not self.runs(index):
             return self.on_disk(index)
-        with suppress(OSError):  # it hangs, or has just died
+        with suppress(OSError):  # the server hangs or has just died
             keys = self._read(self.servers, index)
             if "\nloading:1" not in self.servers.call(index, "INFO", "persistence"):
                 self._seen[index] = keys
         return self._seen.get(index, {})
 
     def _read(self, servers: Servers, index: int) -> Versions:
-        """Return the keys of a server; DEBUG is the only command that no cluster state refuses."""
+        """Return a server's keys. DEBUG is the only command that works in every cluster state."""
         keys = [*self.sent]
         with ExitStack() as stack:
             address = servers.addresses[index]
@@ -260,7 +264,7 @@ class World:
         return {key: int(size[1]) for key, size in zip(keys, sizes, strict=True) if size}
 
     def on_disk(self, index: int) -> Versions:
-        """Return the keys with which a stopped server would start."""
+        """Return the keys that a stopped server would load on startup."""
         if index not in self._disks:
             copy = self.servers.folder / "copy"
             shutil.copytree(self.servers.home(index), copy)
@@ -271,11 +275,11 @@ class World:
         return self._disks[index]
 
     def runs(self, index: int) -> bool:
-        """Whether the server runs."""
+        """Whether the server is running."""
         return self.servers.processes[index].poll() is None
 
     def start(self, index: int, options: Sequence[str] = ()) -> bool:
-        """Start a server with more options; returns False if it exits at once."""
+        """Start a server with extra options. Return False if it exits immediately."""
         usual, own = self.servers.binary, [*self.options[index]]
         self.servers.binary = self.binaries.get(index, usual)
         self.options[index] += options
@@ -312,7 +316,7 @@ class World:
         self.cut = []
 
     def split(self) -> bool:
-        """Return whether both sides of a partition serve: clients write to two clusters."""
+        """Return whether both sides of a partition are live, so that clients write to two clusters."""
         serving = [
             index
             for index in range(self.setup.size)
@@ -321,7 +325,7 @@ class World:
         return len({index in self.cut for index in serving}) == 2
 
     def shards(self) -> list[list[int]]:
-        """Return the numbers of the members of each shard, the primary first."""
+        """Return each shard's member numbers, primary first."""
         lines = [line.split() for line in self.servers.call(0, "CLUSTER", "NODES").splitlines()]
         numbers = {line[0]: self.numbers[line[1].partition("@")[0]] for line in lines}
         shards = (
@@ -332,7 +336,7 @@ class World:
         return sorted(shards)
 
     def choose(self, low: int = 1, high: int = 1) -> list[int]:
-        """Return a random choice of nodes, between `low` and `high` of them."""
+        """Return between `low` and `high` random nodes."""
         return sorted(self.random.sample(range(self.setup.size), self.random.randint(low, high)))
 
     def addresses_of(self, indexes: Collection[int]) -> str:

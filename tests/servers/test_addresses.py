@@ -1,6 +1,6 @@
-"""The addresses by which nodes are dialled, met and known: host names, and what nodes announce.
+"""The addresses used to dial, meet and identify nodes: hostnames and announced addresses.
 
-Nodes with other bus ports: test_init. Nodes that have moved: tests/network/test_pods.
+See test_init for nodes with other bus ports, and tests/network/test_pods for nodes that have moved.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tests.servers.pool import Nodes, problems, run
 
 
 def met(nodes: Nodes) -> list[list[str]]:
-    """The arguments of each CLUSTER MEET, in the order of the nodes that got it."""
+    """The arguments of each CLUSTER MEET, ordered by the node that received it."""
     return [command[2:] for meets in nodes.servers.meets().values() for command in meets]
 
 
@@ -27,7 +27,7 @@ def test_all_addresses_of_a_host_name_are_tried(any_nodes: Take) -> None:
     listed = [f"many.test:{port}" for port in three.ports]
 
     def up(*more: str, status: int) -> Outcome:
-        """Run `up` where `hosts` have these addresses."""
+        """Run `up` with `hosts` resolving to these addresses."""
         file = three.file(nodes=[*listed, *more])
         words = (json.dumps(hosts), "up", file, "-o", "json")
         return run(*words, exit=status, module="tests.harness.host_names")

@@ -1,4 +1,4 @@
-"""Atomic moves by jobs of Valkey and tasks of Redis."""
+"""Atomic slot migration with Valkey's jobs and Redis's tasks."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ from tests.servers.trio import fill, keys_in
 on_both = pytest.mark.parametrize("server_kind", ["valkey91", "redis810"], indirect=True)
 on_valkey = pytest.mark.parametrize("server_kind", ["valkey91"], indirect=True)
 
-# The third one has no slots.
+# The third node has no slots.
 SOURCE, TARGET, THIRD = range(3)
 
 
 class Cluster(Nodes):
-    """Three primaries, whose jobs can be held before their end."""
+    """Three primaries whose jobs can be held just before they finish."""
 
     @property
     def valkey(self) -> bool:
@@ -53,12 +53,12 @@ class Cluster(Nodes):
         assert self.ok(SOURCE, "DEBUG", *arguments) == "OK"
 
     def start(self, target: int, *ends: int) -> None:
-        """Start a job that is not clusterboot's."""
+        """Start a job outside of clusterboot."""
         if self.valkey:
             self.ok(SOURCE, "CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", *ends, "NODE", self.id(target))
             return
         task = self.ok(target, "CLUSTER", "MIGRATION", "IMPORT", *ends)
-        if not self.running(SOURCE):  # a node of Redis has one task at a time
+        if not self.running(SOURCE):  # a Redis node runs one task at a time
             self.until(lambda: task in [job.id for job in self.jobs(SOURCE)], "the source has begun")
 
     def cancel(self) -> None:
@@ -92,7 +92,7 @@ def move(
     then: Callable[[asyncio.Task[int]], object] = lambda moving: None,
     pace: JobPace | None = None,
 ) -> int:
-    """Move slots of the first node by jobs; call `then` as soon as `until` is true."""
+    """Move slots from the first node with jobs. Call `then` as soon as `until` is true."""
 
     async def run(fleet: Fleet, views: Views) -> int:
         source, target = (views[cluster.addresses[index]] for index in (SOURCE, TARGET))
@@ -107,7 +107,7 @@ def move(
 
 
 def mover(cluster: Cluster, method: Method, target: int, *moves: tuple[int, str]) -> None:
-    """Move slots as a rebalance does, as (source, slots)."""
+    """Move slots the way a rebalance does. Each move is a (source, slots) pair."""
     names = cluster.addresses
     steps = [MoveSlots(names[source], names[target], Slots.parse(slots)) for source, slots in moves]
 
@@ -116,7 +116,7 @@ def mover(cluster: Cluster, method: Method, target: int, *moves: tuple[int, str]
 
 
 def refused(run: Callable[[], object]) -> str:
-    """Return why slots are not moved."""
+    """Return the reason why the slots are not moved."""
     with pytest.raises(Refused) as caught:
         run()
     assert caught.value.problems[0].code == "slots-moving"
@@ -162,7 +162,7 @@ def test_slots_that_somebody_else_moves_are_refused(cluster: Cluster) -> None:
 
 @on_both
 def test_a_job_that_runs_already_is_followed(cluster: Cluster) -> None:
-    """A killed run and a lost reply leave such a job."""
+    """A killed run or a lost reply leaves such a job behind."""
     cluster.start(TARGET, 0, 9)
     before = len(cluster.jobs(SOURCE))
     move(cluster, "0-9")
@@ -187,7 +187,7 @@ def test_a_job_that_cannot_pause_is_split(cluster: Cluster, monkeypatch: pytest.
 
 @on_valkey
 def test_what_jobs_cannot_move_is_copied(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The other source has jobs to the same target, which do not begin while that has half moved slots."""
+    """The other source has jobs for the same target. They do not start while the target has open slots."""
     keys = [*fill(cluster, SOURCE, range(16), 10), *fill(cluster, TARGET, range(9000, 9500), 100)]
     monkeypatch.setattr(valkey, "MAX_WAITING_TO_PAUSE", 0.3)
     cluster.hold(on=True)
@@ -219,7 +219,7 @@ def test_a_snapshot_waits_for_the_child_that_saves_and_needs_no_log_of_its_end(c
     ("server_kind", "held", "foreign_job", "running", "owner"),
     [
         *((kind, True, False, 0, SOURCE) for kind in ("valkey91", "redis810")),
-        ("valkey91", True, True, 2, SOURCE),  # a node of Redis has one at a time
+        ("valkey91", True, True, 2, SOURCE),  # a Redis node runs one at a time
         *((kind, False, False, 0, TARGET) for kind in ("valkey91", "redis810")),
     ],
     indirect=["server_kind"],
@@ -248,7 +248,7 @@ def test_a_cancelled_run_cancels_only_its_own_job(
 
 
 def settle(cluster: Cluster, during: Callable[[], None]) -> bool:
-    """Settle jobs, and do something `during` that; returns whether there were any."""
+    """Settle jobs, and call `during` while that is in progress. Return whether there were any jobs."""
 
     async def run(fleet: Fleet, views: Views) -> bool:
         settling = asyncio.create_task(settle_jobs(fleet, views))
@@ -265,7 +265,7 @@ def test_jobs_of_a_killed_run_are_waited_for_unless_they_make_no_progress(cluste
         cluster.hold(on=True)
         cluster.start(TARGET, *slots)
         if not (going_on or cluster.valkey):
-            # The task fails, and its target starts it again each second.
+            # The task fails, and its target restarts it every second.
             cluster.ok(TARGET, "DEBUG", "ASM-FAILPOINT", "import-main-channel", "auth-reply")
             cluster.ok(SOURCE, "CLUSTER", "MIGRATION", "CANCEL", "ALL")
         assert settle(cluster, lambda held=not going_on: cluster.hold(on=held))
@@ -281,7 +281,7 @@ def test_jobs_of_a_killed_run_are_waited_for_unless_they_make_no_progress(cluste
 def test_status_names_the_slots_that_move(cluster: Cluster) -> None:
     cluster.hold(on=True)
     cluster.start(TARGET, 100, 119)
-    if cluster.valkey:  # INFO shows a job from its snapshot on, up to 100 ms later
+    if cluster.valkey:  # INFO only shows a job once its snapshot starts, up to 100 ms later
         idle = "mem_cluster_slot_export:0\r\n"
         cluster.until(lambda: idle not in cluster.ok(SOURCE, "INFO", "memory"), "the source shows the job")
     outcome = run("status", cluster.file(), "-o", "json")

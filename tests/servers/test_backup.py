@@ -70,7 +70,7 @@ def test_replicas_send_the_files_and_a_dead_node_matters_only_if_it_has_slots(cl
 
 def test_a_replica_that_lags_behind_is_not_asked(cluster):
     source = cluster(2).form(replicas=1)
-    source.ok(1, "CLIENT", "PAUSE", 60_000, "WRITE")  # it does not run the commands of its primary either
+    source.ok(1, "CLIENT", "PAUSE", 60_000, "WRITE")  # also pauses the commands from its primary
     source.ok(0, "SET", "late", "write")
     assert [(shard["node"], shard["keys"]) for shard in source.backup().json()["shards"]] == [
         (source.address, 1)
@@ -183,7 +183,7 @@ def test_a_node_that_only_has_older_data_is_not_asked_forever(cluster, tmp_path)
     nodes = cluster(1).form()
 
     async def receive(fleet, view):
-        # As if the node had restarted since this look.
+        # Simulate a node restart since this look.
         before = replace(view, info={**view.info, "master_repl_offset": "1000000"})
         session = Session(Topology(()), fleet, lambda event: None, Deadline())
         with NewBackup(tmp_path / "backup") as folder:

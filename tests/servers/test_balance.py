@@ -25,7 +25,7 @@ from tests.servers.trio import fill, on
 
 # Each tenant has its own hash tag, and most of them are on the first of three primaries.
 _TENANTS = (*range(100, 5400, 300), 6000, 9000, 12000, 16000)
-# The verifying writer and `Data.compare` leave keys with this in their name alone.
+# The verifying writer and `Data.compare` ignore keys whose names contain this.
 _OTHERS = "w:"
 _NOT_KEYS = (
     *("used_memory_startup", "mem_replication_backlog", "mem_aof_buffer"),
@@ -34,13 +34,13 @@ _NOT_KEYS = (
 
 
 def only(*kinds: str, soak: Sequence[str] = ()) -> pytest.MarkDecorator:
-    """Run a test only on these kinds of server, and in the soak also on others."""
+    """Run a test only on these kinds of server. The soak adds the kinds in `soak`."""
     soak_kinds = [pytest.param(kind, marks=pytest.mark.soak) for kind in soak]
     return pytest.mark.parametrize("server_kind", [*kinds, *soak_kinds], indirect=True)
 
 
 def _send(address: str, commands: Sequence[Sequence[object]]) -> list[object]:
-    """Send commands to a node in one go; errors fail the test."""
+    """Send commands to a node in one batch. Errors fail the test."""
     with Connection(address, timeout=60.0) as connection:
         replies = connection.call_all(commands)
     assert not (errors := [reply for reply in replies if isinstance(reply, Error)]), errors[:3]
@@ -48,14 +48,14 @@ def _send(address: str, commands: Sequence[Sequence[object]]) -> list[object]:
 
 
 def _used(nodes: Nodes, index: int) -> int:
-    """The memory that the keys of a node take."""
-    nodes.ok(index, "SLOWLOG", "RESET")  # it takes more than the keys here
+    """The memory used by a node's keys."""
+    nodes.ok(index, "SLOWLOG", "RESET")  # the slowlog uses more memory than the keys here
     info = nodes.info(index, "memory")
     return int(info["used_memory"]) - sum(int(info.get(name, 0)) for name in _NOT_KEYS)
 
 
 def _shares(cluster: FilledCluster, by: str, members: Sequence[int]) -> dict[int, float]:
-    """The share of each primary, where 1 is an even share."""
+    """Each primary's share, where 1 is an even share."""
     sizes = {
         index: _used(cluster.nodes, index) if by == "memory" else cluster.nodes.ok(index, "DBSIZE")
         for index in members
@@ -65,7 +65,7 @@ def _shares(cluster: FilledCluster, by: str, members: Sequence[int]) -> dict[int
 
 
 def _balance(cluster: FilledCluster, by: str, members: Sequence[int], **keys: object) -> Mapping[str, object]:
-    """Change the measure, rebalance, and check everything; returns what has moved."""
+    """Change the balance measure, rebalance, and check everything. Return what was moved."""
     entries = cluster.primaries(*members)
     file = cluster.file(entries, balance=by, **keys)
     outcome = cluster.rebalance(file)
@@ -86,7 +86,7 @@ def test_tenants_are_shared_out_by_keys_and_by_memory(nodes: Take) -> None:
     assert max(before.values()) > 1.5, before
     with cluster.writing():
         moved = _balance(cluster, "keys", (0, 1, 2))
-        # Only what is above an even share has moved.
+        # Only the excess over an even share was moved.
         assert moved["keys"] < 1.3 * (max(before.values()) - 1) * 4000 / 3 + 100
 
         owner_of = owners(cluster.addresses[0])
@@ -103,7 +103,7 @@ def test_tenants_are_shared_out_by_keys_and_by_memory(nodes: Take) -> None:
 
 @contextmanager
 def _clients(cluster: FilledCluster, times: Mapping[str, int]) -> Iterator[None]:
-    """Read each key this many times per round, until the end of the block."""
+    """Read each key the given number of times per round until the block ends."""
     keys = [key for key, number in times.items() for _ in range(number)]
     random.Random(1).shuffle(keys)
     commands = b"".join(packed("GET", key) for key in keys)
@@ -111,7 +111,7 @@ def _clients(cluster: FilledCluster, times: Mapping[str, int]) -> Iterator[None]
         nodes = [stack.enter_context(Connection(address)) for address in cluster.addresses]
 
         def read() -> None:
-            # All nodes get all commands, but only those for a node's own keys take time.
+            # Every node gets every command, but only commands for a node's own keys take time.
             for node in nodes:
                 node.socket.sendall(commands)
             for node in nodes:
@@ -124,11 +124,12 @@ def _clients(cluster: FilledCluster, times: Mapping[str, int]) -> Iterator[None]
 
 @only("redis810", "valkey91", soak=("redis82", "redis86", "valkey80", "valkey81"))
 def test_load_is_counted_for_a_short_time_and_shared_out(nodes: Take) -> None:
-    """One key gets most of the commands: its primary keeps it, and almost nothing else."""
+    """One key gets most of the commands, so its primary keeps that key and almost nothing else."""
     cluster = FilledCluster(nodes(3), Data(300))
     cluster.form(cluster.primaries(0, 1, 2))
     word = "cpu" if cluster.nodes.kind in NEW_REDIS else "yes"
-    # Its neighbours get a fifth: on a busy machine, a smaller part can vanish in the noise of the CPU times.
+    # The hot key's neighbors get a fifth, because on a busy machine a smaller share can be lost in the noise
+    # of the CPU times.
     calls = {f"{{{tag(slot).decode()}}}{_OTHERS}": 10 if slot < 5461 else 1 for slot in range(0, 16384, 250)}
     calls[hot := f"{{{tag(77).decode()}}}{_OTHERS}hot"] = 3 * sum(calls.values())
     owner_of = owners(cluster.addresses[0])
@@ -147,12 +148,12 @@ def test_load_is_counted_for_a_short_time_and_shared_out(nodes: Take) -> None:
         assert moved.json()["moved"]["slots"] > 0
         [slot_too_big] = problems(moved, "warnings", "slot-too-big")
         assert hot in slot_too_big["message"]
-        # The measured load depends on what else the machine does, but the other keys always leave.
+        # The measured load depends on what else the machine is doing, but the other keys always move away.
         owner_of = owners(cluster.addresses[0])
         beside = [key for key in calls if owner_of[slot_of(key)] == owner_of[slot_of(hot)]]
         assert len(beside) < 10 < sum(slot_of(key) < 5461 for key in calls), beside
 
-        # If the user has switched counting on, it stays on, and a dry run can use it.
+        # If the user has enabled counting, it stays enabled, and a dry run can use it.
         cluster.nodes.obey(file, load_unknown)
         again = cluster.nodes.up(
             file, "--rebalance", "--dry-run", "-o", "json", module="tests.servers.short_waits"
@@ -188,7 +189,7 @@ def test_load_is_refused_where_a_server_cannot_count_it(trio: Nodes) -> None:
 
 @on("redis70", "redis810", "valkey91")
 def test_the_documented_rules_are_enough_to_measure(trio: Nodes) -> None:
-    """Keys in several databases count too."""
+    """Keys in multiple databases are also counted."""
     allow(trio, for_rebalance(trio.kind))
     file = trio.file(auth=OPS, balance="memory")
     sizes = {"0": 10_000, "3": 20_000} if trio.kind == "valkey91" else {"0": 10_000}
@@ -215,7 +216,7 @@ def _many(number: int, command: str, *words: object) -> Iterator[tuple[object, .
     return ((command, f"{_OTHERS}{index}", *words) for index in range(number))
 
 
-# Commands that write data of one kind. The last one has huge keys in slots that are full of small ones.
+# Commands that each write one kind of data. The last one puts huge keys in slots full of small ones.
 _KINDS = {
     "small strings": lambda: _many(100_000, "SET", "x"),
     "that expire": lambda: _many(50_000, "SET", "x" * 100, "EX", 100_000),
@@ -232,7 +233,7 @@ _KINDS = {
 }
 
 
-# Other kinds have modules, which need some more megabytes after the start.
+# Other kinds of server have modules, which allocate a few more megabytes after startup.
 @only("redis70", soak=("redis810", "valkey91"))
 @pytest.mark.parametrize("kind", _KINDS)
 def test_estimated_memory_explains_what_a_node_uses(trio: Nodes, kind: str) -> None:
@@ -247,7 +248,7 @@ def test_estimated_memory_explains_what_a_node_uses(trio: Nodes, kind: str) -> N
     contents = with_views(
         trio.addresses, lambda fleet, views: read_contents(fleet, views.primaries, "memory")
     )
-    # A member of a cluster needs some hundred kilobytes for itself, which `used` has too.
+    # A cluster member needs a few hundred kilobytes for itself, and `used` includes them.
     assert contents.of(range(16384)) == pytest.approx(used, rel=0.06, abs=800_000)
     if kind == "huge among small":
         [first, *others] = sorted(contents.memory.values(), reverse=True)[:5]

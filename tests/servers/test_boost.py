@@ -1,6 +1,6 @@
-"""Lowered settings are restored however a run ends. test_killed_runs also kills the helper.
+"""Lowered settings are restored no matter how a run exits. test_killed_runs also kills the helper.
 
-The order of the commands and the reports: tests/loop.
+tests/loop covers the order of the commands and the reports.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1")
 
 
 def _lowered(nodes: Nodes) -> dict[str, str]:
-    """The lowered settings of a node whose own settings are OLD."""
+    """The lowered settings of a node whose original settings are OLD."""
     valkey = nodes.kind.startswith("valkey")
     return {
         TIMEOUT: "337",
@@ -61,7 +61,7 @@ def test_settings_are_lowered_on_all_nodes_in_one_step_and_restored(nodes: Take)
             first, *_, last = map(pairs, sets)
             assert (first, last) == (changed, {name: OLD[name] for name in changed})
         names = [name for words in sets for name in words[::2]]
-        # The mark is set, and elections are off, before the timeout is lowered and until it is restored.
+        # The mark is set and elections are disabled from before the timeout is lowered until it is restored.
         assert (names[:2], names[-2:]) == ([BARRIER, FLAG], [FLAG, BARRIER])
         assert names.index(TIMEOUT) > 1
 
@@ -99,7 +99,7 @@ def test_a_run_whose_output_nobody_reads_stops_in_time(nodes: Take) -> None:
     three = nodes(3)
     three.configure(OLD)
     with launch("up", three.file(), "--verbose", "--timeout", "2") as process:
-        fcntl.fcntl(process.stderr, fcntl.F_SETPIPE_SZ, 4096)  # soon full
+        fcntl.fcntl(process.stderr, fcntl.F_SETPIPE_SZ, 4096)  # fills up quickly
         read_until(process, process.stderr, "cluster-replica-no-failover yes")
         assert process.wait(20) == 4
         assert three.all_timers() == [OLD] * 3
@@ -109,7 +109,7 @@ def test_a_signal_during_a_reset_restores_everything(any_nodes: Take) -> None:
     three = _old(any_nodes(3))
     three.ready_up(three.file())
     with launch("down", three.file(), "--reset", "--yes") as process:
-        # The timers are lowered while it waits for every handshake to expire.
+        # The timers stay lowered while the run waits for every handshake to expire.
         three.until(lambda: three.all_timers() == [_lowered(three)] * 3, "the timers are lowered")
         process.send_signal(signal.SIGINT)
         assert finish(process).exit == 130
@@ -118,7 +118,7 @@ def test_a_signal_during_a_reset_restores_everything(any_nodes: Take) -> None:
 
 def test_the_helper_restores_what_a_killed_run_has_lowered(nodes: Take) -> None:
     three = nodes(3)
-    # While lowering, and with the timeouts of two nodes restored.
+    # Once while the timers are being lowered, and once after two nodes' timeouts are restored.
     for k, moment in ((1, "sent"), (3 + 3 + 3 + 2 + 2, "answered")):
         assert up_with_signal(_old(three).file(), k, moment).exit == -signal.SIGKILL
         three.wait_restored()
@@ -144,7 +144,7 @@ def test_lowered_settings_are_named_by_a_dry_run_and_restored_by_refused_runs_an
 
 
 def test_a_cluster_is_checked_again_if_restoring_its_settings_had_to_wait(any_nodes: Take) -> None:
-    """A primary hangs while only restoring is left to do; the result describes the cluster after that."""
+    """A primary hangs when only the settings remain to be restored. The result shows the state afterward."""
     six = any_nodes(6)
     own = OLD | {TIMEOUT: "1000"}
     six.configure(own)
@@ -163,7 +163,7 @@ def test_a_cluster_is_checked_again_if_restoring_its_settings_had_to_wait(any_no
 
 
 def test_a_user_without_multi_is_boosted_too(start: Start) -> None:
-    """Servers before 7.0 take one setting per command, so the run restores in two stages, elections last."""
+    """Servers before 7.0 accept one setting per command, so restoring has two stages, elections last."""
     two = start(2, kind="redis62")
     two.configure(OLD)
     file = two.file(auth=two.user("+@all", "-multi", "-exec"))
@@ -175,7 +175,10 @@ def test_a_user_without_multi_is_boosted_too(start: Start) -> None:
 def test_settings_that_an_early_version_lowered_are_restored_from_its_record(
     any_nodes: Take, state_folder: Path
 ) -> None:
-    """Commit 24958711 wrote such records. Refused runs and resets use them; `status` and dry runs do not."""
+    """Commit 24958711 wrote such records.
+
+    Refused runs and resets use them, but `status` and dry runs do not.
+    """
     three = any_nodes(3)
     three.join((0, 1, 2))
     lowered = {FLAG: "yes", "repl-diskless-sync-delay": "0", TIMEOUT: "337"}
@@ -208,7 +211,7 @@ os.execv(sys.executable, [sys.executable, "-m", "clusterboot", "up", sys.argv[1]
 
 
 def test_a_run_with_more_connections_than_select_takes_has_a_helper(any_nodes: Take) -> None:
-    """A run has one descriptor for each node, and select takes none above 1,023."""
+    """A run has one descriptor per node, and select does not accept descriptors above 1,023."""
     if resource.getrlimit(resource.RLIMIT_NOFILE)[1] < 1300:
         pytest.skip("this process may not have 1,300 open files")
     two = any_nodes(2)
@@ -225,7 +228,7 @@ def test_the_helper_of_a_long_run_needs_no_install(any_nodes: Take, tmp_path: Pa
     """`uvx` or a CI job may delete the installation when the run is killed."""
     two = any_nodes(2)
     two.configure(OLD)
-    # Nothing listens there, so the cluster never becomes Ready, and with --wait the run continues.
+    # Nothing listens on this port, so the cluster never becomes Ready, and --wait keeps the run going.
     two.ok(1, "CONFIG", "SET", "cluster-announce-bus-port", "1")
     install = tmp_path / "an install"
     shutil.copytree(ROOT / "clusterboot", install / "clusterboot")
@@ -236,7 +239,7 @@ def test_the_helper_of_a_long_run_needs_no_install(any_nodes: Take, tmp_path: Pa
         of_helper = Path(f"/proc/{helper}")
 
         def state() -> str:
-            """How much the helper has read, or nothing while it is not asleep."""
+            """How much the helper has read, or an empty string while it is not asleep."""
             sleeps = (of_helper / "stat").read_text().rpartition(")")[2].split()[0] == "S"
             return (of_helper / "io").read_text() if sleeps else ""
 
@@ -247,7 +250,7 @@ def test_the_helper_of_a_long_run_needs_no_install(any_nodes: Take, tmp_path: Pa
 
         two.until(lambda: "_hashlib" in (of_helper / "maps").read_text(), "it imports what it needs")
         two.until(waits, "it has read all")
-        # `pkill clusterboot` does not kill it.
+        # `pkill clusterboot` does not kill the helper.
         assert b"clusterboot" not in (of_helper / "cmdline").read_bytes()
         shutil.rmtree(install)
         process.kill()

@@ -1,4 +1,4 @@
-"""`clusterboot call`: one command for all nodes, or some."""
+"""`clusterboot call` sends one command to all nodes, or to some of them."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_a_dead_node_is_an_error_and_the_others_answer(start: Start) -> None:
         run("call", file, "--primaries", "-o", "json", "--", "PING", exit=5).json()["answers"]
         == (outcome.json()["answers"])
     )
-    # SHUTDOWN has no answer when it works, and the next one cannot connect.
+    # A successful SHUTDOWN has no reply, and the next call cannot connect.
     first_node = ("call", file, "--node", two.addresses[0])
     assert "refuses SHUTDOWN" in run(*first_node, "--", "SHUTDOWN", "SOON", exit=5).err
     assert run(*first_node, "--", "shutdown", "nosave").out == "(closed the connection)\n"

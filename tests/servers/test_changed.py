@@ -1,4 +1,4 @@
-"""`changed` in the JSON of each command: true if, and only if, something was changed or would be."""
+"""`changed` in each command's JSON is true if and only if something was or would be changed."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_commands_say_whether_they_change_something(any_nodes, tmp_path):
     assert not call("config", "get", "maxmemory")
     assert not call("CONFIG", "SET", "no-such-setting", "0", exit=5)
 
-    # A mark is cleared, without any step or move.
+    # An open slot is cleared without any step or move.
     nodes.ok(1, "CLUSTER", "SETSLOT", 7, "IMPORTING", nodes.id(0))
     assert changed("up", file, "--rebalance", module="tests.servers.short_waits")
     nodes.ok(0, "SET", "b", "1")

@@ -1,4 +1,4 @@
-"""Redis 7.0.13 to 7.0.15 can lose slots that a target has just taken; clusterboot prevents it."""
+"""Redis 7.0.13 to 7.0.15 can lose slots that a target has just taken over. clusterboot prevents this."""
 
 from __future__ import annotations
 
@@ -20,18 +20,18 @@ SLOT = 16_000
 
 
 def _lists(nodes: Nodes, index: int, owner: int) -> bool:
-    """Whether a node lists another one, or itself, as the owner of the slot."""
+    """Whether node `index` lists node `owner`, which may be itself, as the slot's owner."""
     return shards.owners(nodes.addresses[index]).get(SLOT) == nodes.addresses[owner]
 
 
 def _speaks(nodes: Nodes, index: int, peer: int) -> None:
-    """Let a node send its claims to another one at once."""
+    """Make a node send its slot claims to a peer immediately."""
     nodes.ok(index, "CLUSTER", "MEET", "127.0.0.1", nodes.ports[peer])
     _heard(nodes, index)
 
 
 def _heard(nodes: Nodes, *senders: int) -> None:
-    """Wait until the handshakes after a MEET are over."""
+    """Wait until the handshakes that follow a MEET have finished."""
     for index in senders:
         nodes.until(
             lambda index=index: len(nodes.ok(index, "CLUSTER", "NODES").splitlines()) == nodes.count,
@@ -44,7 +44,7 @@ def _own(nodes: Nodes, index: int, owner: int) -> None:
 
 
 def _taken_and_kept(nodes: Nodes, *, guarded: bool) -> bool:
-    """Whether node 1 keeps a slot that it takes from node 0, after it heard of that owner too early."""
+    """Whether node 1 keeps a slot that it takes over from node 0, after learning of that owner too early."""
     nodes.ok(2, "CLUSTER", "SETSLOT", SLOT, "STABLE")
     nodes.ok(2, "CLUSTER", "BUMPEPOCH")
     for index in (2, 0, 1):
@@ -79,7 +79,7 @@ def _guard(nodes: Nodes) -> None:
 def test_a_target_keeps_what_it_takes_and_its_source_keeps_its_keys(nodes: Take) -> None:
     three = nodes(3)
     three.ready_up(three.file())
-    # Not in every round: node 2 may speak in between.
+    # The slot is not lost in every round, because node 2 may send a message in between.
     assert not all(_taken_and_kept(three, guarded=False) for _ in range(10)), "the server has no such defect"
     assert all(_taken_and_kept(three, guarded=True) for _ in range(3))
 
@@ -89,7 +89,7 @@ def test_a_target_keeps_what_it_takes_and_its_source_keeps_its_keys(nodes: Take)
         three.ok(0, "CLUSTER", "BUMPEPOCH")
         _speaks(three, 0, 2)
         _speaks(three, 0, 1)
-        # Node 0 does not know the newest epoch of the third one, unless that has just spoken.
+        # Node 0 does not know the third node's latest epoch, unless that node has just sent a message.
         three.ok(2, "CLUSTER", "BUMPEPOCH")
         _speaks(three, 2, 1)
         _guard(three)

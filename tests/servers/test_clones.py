@@ -1,4 +1,4 @@
-"""A copied server, which has the id of a node of the cluster, as after a restored snapshot."""
+"""A cloned server that has the same ID as a cluster node, for example after a snapshot is restored."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.servers.trio import fill
 
 
 def copied(servers: Servers, original: int, copy: int) -> None:
-    """Restart a server with the nodes.conf of another one, and wait until others list it in its place."""
+    """Restart a server with another server's nodes.conf, and wait until peers list it in that one's place."""
     servers.kill(copy)
     shutil.copy(servers.home(original) / "nodes.conf", servers.home(copy))
     servers.restart(copy)
@@ -41,7 +41,7 @@ def test_the_hint_stops_a_copied_server_and_saves_its_data(
     three.reset_slowlog()
 
     name, copy = four.addresses[0], four.addresses[3]
-    # Without CLUSTER LINKS a look may miss the copy.
+    # Without CLUSTER LINKS, a look may miss the clone.
     three.until(lambda: "same-id" in run("status", file, exit=None).out, "status names the copy")
     if server_kind != "redis62":
         assert run("status", file, "-o", "json", exit=4).named("reasons") == [("same-id", name, copy)]
@@ -56,7 +56,7 @@ def test_the_hint_stops_a_copied_server_and_saves_its_data(
     with suppress(ConnectionError):
         four.call(3, "SHUTDOWN", "SAVE")
     assert four.processes[3].wait(10) == 0
-    # Before Redis 7.0 the others dial the address of the copy for 0.3 s more, which counts as a link.
+    # Before Redis 7.0, peers keep dialing the clone's address for another 0.3 s, which counts as a link.
     three.until(
         lambda: all(f"{name}@" in four.call(index, "CLUSTER", "NODES") for index in (1, 2)), "its place back"
     )
@@ -80,7 +80,7 @@ def test_every_command_refuses_to_act_while_copied_servers_run(start: Start) -> 
     for words in (["up", file, "--rebalance"], ["roll", file, "--", "true", "{name}"], reset):
         assert run(*words[:2], "-o", "json", *words[2:], exit=3).named() == expected
     assert len(run("init", "-", "--from", six.addresses[0], "-o", "json").named("warnings")) == 2
-    # If the file lists the copies, they also look like another cluster, but no reason says so.
+    # If the topology lists the clones, they also look like another cluster, but that is not reported.
     listed = run("status", six.file("all.yaml"), "-o", "json", exit=4).codes("reasons")
     assert {*listed} == {"same-id"}
     assert four.changes() == {}

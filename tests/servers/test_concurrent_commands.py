@@ -1,7 +1,7 @@
-"""Commands of clusterboot start at random moments on one cluster, and clients write: no key is lost.
+"""No key is lost when clusterboot commands start at random times on one cluster while clients write.
 
-Four primaries have neither replicas nor persistence, so a server that is restarted while it serves slots
-loses their keys. A seed repeats everything but how long servers and commands take.
+The four primaries have no replicas and no persistence, so a server that restarts while it owns slots loses
+their keys. A seed reproduces everything except how long servers and commands take.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from tests.servers.pool import Nodes, finish
 from tests.servers.test_roll import Unit
 
 _NODES = 4
-# Seconds for one command: a roll moves all slots away from each node, and back.
+# Timeout for one command, in seconds. A roll moves all slots off each node and back again.
 _LIMIT = 180.0
-# How the nodes share the slots; with "three" the last one is not a member.
+# The slot distributions. With "three", the last node is not a member.
 _SHAPES = ("even", "weights", "slots", "three")
 _SLOTS = ("0-999", "1000-8191", "8192-8200", "8201-16383")
-# The commands without their topology, and how often each is chosen to run next to the first one.
+# The commands (without their topology), and how often each is chosen to run alongside the first command.
 _COMMANDS = {
     "roll": ("roll",),
     "rebalance": ("up", "--rebalance"),
@@ -43,22 +43,22 @@ _COMMANDS = {
     "call": ("call", "--", "DBSIZE"),
 }
 _OFTEN = (1, 5, 1, 1, 1)
-# How often the first command is tried if it is refused or fails.
+# The number of attempts for the first command if it is refused or fails.
 _TRIES = 3
 
 
 class Round:
-    """One cluster: while a command runs, others start at random moments.
+    """One cluster on which other commands start at random times while a first command runs.
 
-    `story` tells what has happened, `problems` what is wrong. With CLUSTERBOOT_LOG=FILE, which slows it down,
-    all commands write what they send to that file.
+    `story` records what happened, and `problems` records what is wrong. With CLUSTERBOOT_LOG=FILE, all
+    commands log what they send to that file, which slows the round down.
     """
 
     def __init__(self, kind: str, seed: int, folder: Path) -> None:
         self._seed = seed
         self._random = random.Random(seed)
         self._folder = folder
-        # Seconds until the servers close idle connections; 0: never.
+        # Seconds until the servers close idle connections, or 0 for never.
         self._timeout = self._random.choice((0, 0, 2))
         self._servers = Servers(kind, _NODES, node_timeout=1500, extra=self._settings)
         self._restarting = threading.Lock()
@@ -85,10 +85,10 @@ class Round:
             data.fill(nodes.addresses[0])
             leaving = nodes.addresses[3:] if after == "three" != before else []
             self._file = nodes.file("after.yaml", nodes=self._entries(after), retire=leaving)
-            # The first three are members all the time.
+            # The first three nodes are always members.
             witness = Witness(nodes.addresses[:3], [500, 5000, 8195, 16000], replicas=0)
             with witness.writing():
-                # `roll` refuses a cluster that is not as its file says.
+                # `roll` refuses a cluster that does not match its topology.
                 self._run("roll" if after == before else "rebalance")
             self.story.append(f"{len(witness.errors)} failed calls of clients: {witness.errors[:2]}")
             self._timeout = 0
@@ -103,7 +103,7 @@ class Round:
             self.problems += data.compare(nodes.addresses[0])
 
     def _spare_all_but_one(self) -> None:
-        """Let each `roll` restart the first node only, which makes a round shorter."""
+        """Make each `roll` restart only the first node, which shortens the round."""
         # Servers report their uptime in whole seconds, so it may be off by one.
         time.sleep(2.1)
         self._since = ("--since", (datetime.now(UTC) - timedelta(seconds=1)).isoformat())
@@ -140,12 +140,12 @@ class Round:
         while not over.wait(chance.random() * chance.choice((0.1, 1, 3))):
             number += 1
             [name] = chance.choices([*_COMMANDS], _OFTEN)
-            # Somebody may still use the old file.
+            # Another user may still have the old topology file.
             file = chance.choice((self._file, self._file, self._file, self._old))
             self._command(name, file, chance, f"beside{lane}-{number}")
 
     def _command(self, name: str, file: Path, chance: random.Random, label: str) -> int:
-        """Run a command to its end, and return its exit status."""
+        """Run a command to completion, and return its exit status."""
         verb, *flags = _COMMANDS[name]
         with ExitStack() as stack:
             if name == "roll":
@@ -168,7 +168,10 @@ class Round:
         return outcome.exit
 
     def _unit(self, chance: random.Random, label: str) -> Unit:
-        """Return what restarts servers for one `roll`; some restarts take seconds, as in an upgrade."""
+        """Return the unit that restarts servers for one `roll`.
+
+        Some restarts take seconds, as in an upgrade.
+        """
         folder = self._folder / label
         folder.mkdir()
         unit = Unit(Nodes(self._servers, _NODES, folder))
@@ -177,7 +180,7 @@ class Round:
         def restart(index: int) -> None:
             with self._restarting:
                 time.sleep(before)
-                with suppress(OSError):  # it closes the connection
+                with suppress(OSError):  # the server closes the connection
                     self._nodes.call(index, "SHUTDOWN", "NOSAVE")
                 self._servers.processes[index].wait(20)
                 time.sleep(between)
@@ -187,7 +190,7 @@ class Round:
         return unit
 
     def _judge(self, members: Sequence[str]) -> None:
-        """Note what is wrong with the cluster after all commands have ended."""
+        """Record what is wrong with the cluster after all commands have exited."""
         clients = "".join(self._nodes.call(index, "CLIENT", "LIST") for index in range(_NODES))
         self.problems += [line for line in clients.splitlines() if " name=clusterboot:" in line]
         again = clusterboot("-o", "json", "up", self._file, "--rebalance", timeout=_LIMIT)
@@ -199,14 +202,14 @@ class Round:
 
 
 def play(kind: str, seed: int, folder: Path) -> None:
-    """Play a round; fails the test with its story and everything that is wrong."""
+    """Play a round. If there are problems, fail the test with the story and all of the problems."""
     folder.mkdir(exist_ok=True)
     played = Round(kind, seed, folder)
     played.play()
     assert not played.problems, "\n".join([*played.story, *played.problems])
 
 
-# With these seeds `roll` restarts one node, while other commands want to move slots.
+# With these seeds, `roll` restarts one node while other commands try to move slots.
 @pytest.mark.parametrize(
     ("server_kind", "seed"), [("redis810", 151), ("valkey91", 280)], indirect=["server_kind"]
 )
@@ -216,7 +219,7 @@ def test_concurrent_commands_lose_no_key(server_kind: str, seed: int, tmp_path: 
 
 @pytest.mark.soak
 def test_many_rounds_of_concurrent_commands_lose_no_key(server_kind: str, tmp_path: Path) -> None:
-    """CLUSTERBOOT_TEST_ROUNDS is the number of rounds."""
+    """CLUSTERBOOT_TEST_ROUNDS sets the number of rounds."""
     for _ in range(int(os.environ.get("CLUSTERBOOT_TEST_ROUNDS", "10"))):
         seed = random.randrange(10**6)
         print("seed", seed, flush=True)

@@ -1,6 +1,6 @@
-"""Every command with -o json prints exactly one document to stdout, which has the exit status.
+"""With -o json, every command prints exactly one document to stdout, and it includes the exit status.
 
-The other keys of documents: tests/render/test_json; all exit statuses: tests/promises.
+tests/render/test_json covers the documents' other keys, and tests/promises covers all exit statuses.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ COMMANDS = ("validate", "plan", "up", "status", "down", "ls")
 COMMON = {"schema", "command", "ok", "exit", "errors", "warnings"}
 PROBLEM = {"code", "message", "node", "peer", "hint"}
 FILE = "version: 1\nnodes: [127.0.0.1:1]\n"
-# The commands that connect to nodes, with the flags that they need for that.
+# The commands that connect to nodes, with the flags that they need in order to connect.
 ASKING = {"up": (), "status": (), "down": ("--reset", "--yes")}
 
 
 def holds(outcome: Outcome, command: str, status: int) -> Any:
-    """Check what every document promises, and return it."""
+    """Check the guarantees that apply to every document, and return the document."""
     document = outcome.json()
     assert outcome.exit == status, outcome
     assert document.keys() >= COMMON, outcome

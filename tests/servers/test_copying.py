@@ -1,6 +1,6 @@
-"""Checks before slots move, and comparisons of keys that both the source and the target have.
+"""Checks before slots move, and comparisons of keys that exist on both the source and the target.
 
-test_grow_and_shrink shows that every key arrives as it was.
+test_grow_and_shrink shows that every key arrives unchanged.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from tests.servers.trio import fill, keys_in, layout, marks, on, send_asking
 
 pytestmark = pytest.mark.about("clusterboot")
 
-# For each type a command with a big value, the same value again, and a different one.
+# For each type: a command that writes a big value, the same value again, and a different value.
 _BIG = "x" * 3_000_000
 _MEMBERS = [f"m{number}" for number in range(900)]
 _FIELDS = [word for member in _MEMBERS for word in (member, 1)]
@@ -56,7 +56,7 @@ _VALUES: tuple[tuple[str, list[object], list[object], list[object]], ...] = (
 def test_the_documented_rules_are_enough_to_compare_values_of_every_type(
     trio: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A copy that a killed run has left is replaced only if it is the same."""
+    """A copy left behind by a killed run is replaced only if it is identical."""
     trio.ok(2, "CLUSTER", "SETSLOT", slot_of("{0}"), "IMPORTING", trio.id(1))
     allow(trio, for_rebalance(trio.kind))
 
@@ -79,7 +79,7 @@ def test_the_documented_rules_are_enough_to_compare_values_of_every_type(
 
 @pytest.mark.about("clusterboot copying")
 def test_the_source_logs_in_with_a_password_alone(trio: Nodes) -> None:
-    """With a user: test_credentials."""
+    """test_credentials covers logging in with a username."""
     fill(trio, 0, range(100), 10)
     trio.configure({"requirepass": SECRET})
     trio.servers.password = SECRET
@@ -96,7 +96,7 @@ def test_the_source_logs_in_with_a_password_alone(trio: Nodes) -> None:
     ("bus", "listed", "port"), [("yes", 7001, 8001), ("no", 8001, 7001), ("no", 7001, 7001)]
 )
 def test_with_tls_the_source_dials_the_port_that_it_can_talk_to(bus: str, listed: int, port: int) -> None:
-    """MIGRATE uses TLS if the bus does. Which port is listed depends on the connection that asks."""
+    """MIGRATE uses TLS if the bus does. The port that a node lists depends on the connection that asks."""
     world = World(Server("a"), Server("b", port=listed))
     world.join("a", "b")
     source = replace(world.view("a"), config={"tls-cluster": bus})
@@ -191,7 +191,7 @@ def test_functions_that_the_target_lacks_are_copied_and_others_refused(trio: Nod
 
     assert [with_views(trio.addresses, copy) for _ in range(2)] == [1, 0]
     assert trio.ok(2, "FUNCTION", "LIST", "WITHCODE") == trio.ok(0, "FUNCTION", "LIST", "WITHCODE")
-    # Two sources of one target must agree too.
+    # Two sources with the same target must also agree.
     trio.ok(2, "FUNCTION", "FLUSH")
     trio.ok(1, "FUNCTION", "LOAD", _library("mine", "1"))
     problem = refused(trio, moving, step(trio, 1, 2, "9000-9099"))
@@ -202,7 +202,7 @@ def test_functions_that_the_target_lacks_are_copied_and_others_refused(trio: Nod
 def test_a_key_that_would_block_its_node_too_long_is_refused(
     trio: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only copied keys block their nodes, atomic moves do not."""
+    """Only copying keys blocks the nodes. Atomic moves do not."""
     small, big = keys_in(range(100), 2)
     trio.ok(0, "SET", small, "x" * 1000)
     trio.ok(0, "SETRANGE", big, 12_000_000, "x")
@@ -217,7 +217,7 @@ def test_a_key_that_would_block_its_node_too_long_is_refused(
     assert problem.code == "key-too-big"
     assert repr(big) in problem.message
     assert measured(trio, step(trio, 0, 2, f"{slot_of(small)}"))
-    # A slot with very many keys is scanned.
+    # A slot with a very large number of keys is scanned.
     monkeypatch.setattr("clusterboot.loop.node_keys._MAX_LISTED", 3)
     for number in range(10):
         trio.ok(0, "SET", f"{big}{number}", "x")
@@ -225,7 +225,7 @@ def test_a_key_that_would_block_its_node_too_long_is_refused(
 
 
 def _copied(nodes: Nodes, moving: MoveSlots, node_timeout: int) -> list[Problem]:
-    """Copy without a look at the keys before, as if they had grown since; returns why slots are stuck."""
+    """Copy without checking the keys first, as if they grew after the check. Return why slots are stuck."""
 
     async def move(fleet: Fleet, views: Views) -> list[Problem]:
         mover = Mover(fleet, lambda event: None)
@@ -239,7 +239,7 @@ def _copied(nodes: Nodes, moving: MoveSlots, node_timeout: int) -> list[Problem]
 
 @on("redis70")
 def test_a_set_with_many_small_members_moves_as_the_hint_says(trio: Nodes) -> None:
-    """The target adds members one by one, which blocks both ends for longer than one value of that size."""
+    """The target adds members one by one, which blocks both ends longer than a single value of that size."""
     if trio.kind in (*NEW_REDIS, "valkey91"):
         pytest.skip("atomic moves block nobody")
     [key], members = keys_in(range(100, 101), 1), 600_000
@@ -253,7 +253,7 @@ def test_a_set_with_many_small_members_moves_as_the_hint_says(trio: Nodes) -> No
     trio.configure({"cluster-node-timeout": "15000"})
     assert (problem.code, "600,000 members" in problem.message) == ("key-too-big", True)
     assert marks(trio, range(3)) == 0
-    # If the set grows after the check, MIGRATE fails. It is not repeated, not even by the next run.
+    # If the set grows after the check, MIGRATE fails. It is not retried, not even by the next run.
     for _ in range(2):
         [repeated] = _copied(trio, moving, 600)
         assert (repeated.code, repeated.node) == (problem.code, problem.node)
@@ -269,7 +269,7 @@ def test_a_set_with_many_small_members_moves_as_the_hint_says(trio: Nodes) -> No
 
 @pytest.mark.parametrize("server_kind", ["redis810"], indirect=True)
 def test_arrays_are_weighed_and_compared(trio: Nodes) -> None:
-    """Their elements take 8 bytes, and the target adds them one by one."""
+    """Array elements use 8 bytes each, and the target adds them one by one."""
     [key] = keys_in(range(100, 101), 1)
     trio.ok(2, "CLUSTER", "SETSLOT", 100, "IMPORTING", trio.id(0))
     trio.ok(0, "ARINSERT", key, *range(10_000))

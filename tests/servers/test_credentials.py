@@ -1,4 +1,4 @@
-"""Users with few rules, and every source of a password."""
+"""Users with few ACL rules, and every way to supply a password."""
 
 from __future__ import annotations
 
@@ -22,24 +22,24 @@ SECURITY = (ROOT / "docs" / "security.md").read_text()
 
 
 def documented(kind: str) -> list[str]:
-    """The smallest set of rules as docs/security.md has it."""
+    """The minimal set of rules from docs/security.md."""
     sets = re.findall(r"^ACL SETUSER clusterboot on >PASSWORD -@all (.+)$", SECURITY, re.MULTILINE)
     assert len(sets) == 2
     return sets[kind == "redis62"].split()
 
 
 def for_rebalance(kind: str) -> list[str]:
-    """The documented rules of a user that may move slots too: all servers, functions, atomic jobs."""
+    """The documented rules for a user that also moves slots: for all servers, functions and atomic jobs."""
     every, functions, jobs = re.findall(r"^ACL SETUSER clusterboot ([~+].+)$", SECURITY, re.MULTILINE)
     optional = {"redis62": "", "valkey91": f" {functions} {jobs}"}.get(kind, f" {functions}")
     return [*documented(kind), *f"{every}{optional}".split()]
 
 
 def quoted(pattern: str) -> list[str]:
-    """The rules in docs/security.md that `…` in the pattern stands for, word for word."""
+    """The rules in docs/security.md that match `…` in the pattern, verbatim."""
     match = re.search(re.escape(pattern).replace("…", "([^`]+)"), " ".join(SECURITY.split()))
     assert match, pattern
-    # Tables in Markdown need a backslash before a bar.
+    # Markdown tables need a backslash before a pipe character.
     return [rule for group in match.groups() for rule in group.replace("\\|", "|").split()]
 
 
@@ -79,7 +79,7 @@ def test_without_info_a_cluster_forms_with_role_and_dbsize(nodes: Take) -> None:
     two.ok(0, "CLUSTER", "DELSLOTS", *range(16384))
     allow(two, without)
     file = two.file(auth=OPS, replicas=1)
-    if two.ok(0, "DBSIZE"):  # newer servers drop the keys of a slot together with it
+    if two.ok(0, "DBSIZE"):  # newer servers drop a slot's keys along with the slot
         assert two.up(file, "-o", "json", exit=3).codes() == ["keys-without-slots"]
         assert two.changes() == {}
         two.ok(0, "FLUSHALL")
@@ -136,7 +136,7 @@ def test_without_a_rule_for_atomic_moves_slots_are_copied_and_the_reason_names_a
 
 @pytest.mark.usefixtures("redis_cli")
 def test_up_says_how_to_connect_with_a_password(start: Start) -> None:
-    """On any node: the client follows to the one that has the key."""
+    """Any node works, because the client follows the redirect to the node that has the key."""
     three = start(3, password=SECRET)
     for index in range(3):
         three.ok(index, "ACL", "SETUSER", "o'ps", "on", f">{SECRET}", "~*", "+@all")
@@ -188,10 +188,10 @@ _WRITES = (
     "server_kind", ["valkey91", pytest.param("redis810", marks=pytest.mark.soak)], indirect=True
 )
 def test_a_user_without_needed_rules_gets_lines_to_paste(nodes: Take) -> None:
-    """With the first line clusterboot can look at the nodes. The second one has all other rules."""
+    """The first line lets clusterboot query the nodes. The second line has all the other rules."""
     four = nodes(4)
     first, second, replica, new = [{"host": "127.0.0.1", "port": port} for port in four.ports]
-    # The new shard gets few slots, which takes less time.
+    # The new shard gets only a few slots, to save time.
     for heavy in (first, second):
         heavy |= {"role": "primary", "weight": 50}
     three = [first, second, replica | {"replica_of": four.addresses[0]}]
@@ -199,9 +199,9 @@ def test_a_user_without_needed_rules_gets_lines_to_paste(nodes: Take) -> None:
 
     def run(command: str, members: list[dict[str, object]], *flags: str, **keys: object) -> None:
         file = four.file(auth=OPS, nodes=members, **keys)
-        # Without these optional rules everything takes as long as the servers' own timers.
+        # Without these optional rules, everything has to wait for the servers' original timers.
         allow(four, ["+config|get", "+config|set"])
-        # A dry run of forming only warns.
+        # A dry run that would form the cluster only warns.
         next_runs = {"up": [(("--dry-run",), 5 if flags else 0)], "down": [((), 5)], "status": []}[command]
         for extra_flags, status in (((), 5), *next_runs):
             outcome = clusterboot(command, file, *flags, *extra_flags)
@@ -224,7 +224,7 @@ def test_a_user_without_needed_rules_gets_lines_to_paste(nodes: Take) -> None:
 
 
 def _paste(nodes: Nodes, outcome: Outcome) -> str:
-    """Run the command line that an outcome shows on all nodes, and return it."""
+    """Run the command line from an outcome on all nodes, and return that line."""
     [line] = dict.fromkeys(LINE.findall(outcome.err + outcome.out))
     for index in range(nodes.count):
         nodes.ok(index, *shlex.split(line))
@@ -234,7 +234,10 @@ def _paste(nodes: Nodes, outcome: Outcome) -> str:
 @pytest.mark.parametrize("user", ["default", "ops"])
 @pytest.mark.parametrize("server_kind", ["valkey91"], indirect=True)
 def test_the_user_of_valkeys_jobs_gets_a_line_before_a_slot_moves(user: str, trio: Nodes) -> None:
-    """A dry run shows it only to a user that may run ACL DRYRUN. For others the first job fails."""
+    """A dry run shows the line only to a user that may run ACL DRYRUN.
+
+    For other users, the first job fails.
+    """
     for command in _WRITES:
         trio.ok(1, *command.split())
     replicating, jobs = re.findall(r"^ACL SETUSER replication (.+)$", SECURITY, re.MULTILINE)

@@ -1,4 +1,4 @@
-"""A node that comes back empty: the hints, followed word for word, make the cluster Ready again."""
+"""When a node comes back empty, following the hints verbatim makes the cluster Ready again."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ def test_the_hints_repair_a_cluster_whose_primary_lost_its_disk(start: Start, se
     four.ready_up(file)
     old = four.id(B)
     four.servers.wipe(B)
-    # With two primaries no replica is elected, not even on Valkey, which notices at once that b is gone.
+    # With two primaries, no replica is elected, not even on Valkey, which notices immediately that b is gone.
     four.until(lambda: all("noaddr" in four.ok(i, "CLUSTER", "NODES") for i in (A, C, D)), "all miss b")
-    # A replica copies from the server that answers at the address of its primary.
+    # A replica syncs from any server that answers at its primary's address.
     four.until(lambda: "master_link_status:up" in four.ok(D, "INFO", "replication"), "d follows the new b")
     for command, kind in (("status", "reasons"), ("up", "errors")):
         outcome = run(command, file, "-o", "json", exit=None)
         assert outcome.named(kind)[0] == ("ghost", "a", "b"), outcome
         ghost, *others = problems(outcome, kind)
-        # No other hint is about passwords of the replica, or `up`, which would be refused.
+        # No other hint mentions the replica's passwords or suggests `up`, which would be refused.
         assert not any(re.search("masterauth|^run ", problem["hint"] or "") for problem in others)
     assert str(ghost["unless"]).startswith("if there is a backup of its data")
     four.follow(file)
@@ -41,7 +41,7 @@ def test_the_hints_repair_a_cluster_whose_primary_lost_its_disk(start: Start, se
 def test_the_hints_repair_a_cluster_whose_primary_is_replaced_during_a_run(
     start: Start, server_kind: str
 ) -> None:
-    # The first sync waits five seconds, so that the run is not over before b is replaced.
+    # The first sync waits five seconds, so that the run does not finish before b is replaced.
     four = start(4, kind=server_kind, node_timeout=1000, extra=("--repl-diskless-sync", "yes"))
     file = four.file(nodes=four.entries(), replicas=1)
     with launch("up", file, "-o", "json", "--no-boost", "--timeout", "30") as process:

@@ -1,4 +1,4 @@
-"""Nodes that hang, die, restart or refuse commands before or during `up` are named in time."""
+"""Nodes that hang, die, restart or refuse commands before or during `up` are reported in time."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from tests.servers.pool import TIMERS, Nodes, finish, run
 
 
 def got(nodes: Nodes, index: int, *words: str) -> bool:
-    """Whether a node got a changing command that starts with `words`."""
+    """Whether a node received a changing command that starts with `words`."""
     return any(command[: len(words)] == [*words] for command in nodes.servers.changing(index))
 
 
 @pytest.mark.parametrize("timeout", [0.3, 2])
 def test_a_stopped_and_a_dead_node_are_named_within_any_timeout(start: Start, timeout: float) -> None:
-    """On a busy machine a healthy node may be too slow for a short timeout too."""
+    """On a busy machine, even a healthy node may be too slow for a short timeout."""
     three = start(3, password="secret")
     three.servers.stop(1)
     three.servers.kill(2)
@@ -48,7 +48,7 @@ def test_slow_nodes_are_not_said_to_be_behind_a_firewall(any_nodes: Take) -> Non
             expected = f"(not Ready within|Ready only after the limit of) {timeout} s"
             assert re.match(expected, first["message"]), first
             assert "--timeout" in first["hint"]
-        # What another user sees of the cluster that is being formed.
+        # This is what another user sees while the cluster is being formed.
         looked = run("status", file, "-o", "json", "--timeout", timeout, exit=None)
         codes = {*ended.codes(), *looked.codes("reasons")}
         blocked = [code for code in codes if code.startswith("bus-") or code == "handshake-stuck"]
@@ -80,7 +80,7 @@ def test_a_node_that_is_lost_during_a_run_is_named_at_the_deadline(
 ) -> None:
     three = start(3)
     lost = three.addresses[1]
-    # Primaries with their own timers are Ready 5 s after they have got slots. The node is lost before that.
+    # With their original timers, primaries are Ready 5 s after they get slots. The node is lost before then.
     with launch("up", three.file(), "-o", "json", "--timeout", "4", *flags) as process:
         three.until(lambda: got(three, 1, "CLUSTER", "ADDSLOTSRANGE"), "it has its slots")
         getattr(three.servers, way)(1)
@@ -88,7 +88,7 @@ def test_a_node_that_is_lost_during_a_run_is_named_at_the_deadline(
     assert ended.exit == 5, ended
     assert len(ended.json()["errors"]) > 1, ended
     timeout, error, *_ = ended.json()["errors"]
-    # On a busy machine it is lost before any node serves slots, and the message says that too.
+    # On a busy machine, the node is lost before any node serves slots, and the message also reports that.
     assert (timeout["code"], timeout["message"][:20]) == ("out-of-time", "not Ready within 4 s")
     assert (error["code"], error["node"], error["message"]) == (code, lost, message.format(lost))
 

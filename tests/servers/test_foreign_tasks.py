@@ -1,4 +1,4 @@
-"""Atomic moves of Redis that others have started: `up --rebalance` never competes with them."""
+"""`up --rebalance` never competes with Redis atomic slot migrations that were started outside of it."""
 
 from __future__ import annotations
 
@@ -22,19 +22,19 @@ from tests.servers.trio import layout
 
 
 class Tasks(FilledCluster):
-    """Four primaries with data, and a foreign task that moves slots of the first one to the second one."""
+    """Four primaries with data, and a foreign task that moves slots from the first to the second."""
 
     last = 5000
 
     def file_for(self, last: int) -> Path:
-        """Write a file: the first node serves slots up to `last`, and the fourth node the next ones."""
+        """Write a topology where the first node owns slots up to `last` and the fourth the next ones."""
         return layout(self.nodes, f"0-{last}", "5461-10922", "10923-16383", f"{last + 1}-5460")
 
     def next_file(self) -> Path:
         return self.file_for(self.last - 400)
 
     def start(self, delay: int = 1_000_000) -> str:
-        """Move slots, `delay` microseconds for each key; return the task once both ends work on it."""
+        """Move slots at `delay` microseconds per key. Return the task once both ends are working on it."""
         self.nodes.ok(0, "CONFIG", "SET", "rdb-key-save-delay", delay)
         task = self.nodes.ok(1, "CLUSTER", "MIGRATION", "IMPORT", self.last - 399, self.last - 300)
         if delay:
@@ -42,11 +42,11 @@ class Tasks(FilledCluster):
         return str(task)
 
     def until(self, index: int, words: str) -> None:
-        """Wait until a node says so in CLUSTER INFO."""
+        """Wait until a node's CLUSTER INFO contains `words`."""
         self.nodes.until(lambda: words in self.nodes.ok(index, "CLUSTER", "INFO"), words)
 
     def follow(self, hint: str | None) -> None:
-        """Do what a hint says, word for word, and rebalance."""
+        """Follow a hint verbatim, and rebalance."""
         match = re.search(r"'(CLUSTER [^']+)' on (.+?),", hint or "")
         assert match is not None, hint
         self.nodes.ok(0, "CONFIG", "SET", "rdb-key-save-delay", 0)
@@ -97,7 +97,7 @@ def test_a_foreign_task_that_begins_during_a_run_stops_it_without_half_moved_slo
 
 
 def test_slots_return_to_a_node_after_it_has_deleted_their_old_keys(cluster: Tasks) -> None:
-    """Until then the node refuses SETSLOT for these slots."""
+    """Until the old keys are deleted, the node refuses SETSLOT for these slots."""
     cluster.nodes.ok(0, "DEBUG", "ASM-TRIM-METHOD", "active", -1)
     cluster.start(0)
     cluster.until(0, "active_trim_running:1")

@@ -1,4 +1,4 @@
-"""A node that others were told to forget less than a minute ago is met again, or the run says why not."""
+"""A node that peers were told to forget less than a minute ago is met again, or the run says why not."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def test_a_node_that_only_one_primary_has_forgotten_is_met_again(nodes: Take) ->
     four.configure({"cluster-node-timeout": "1000"})
     file = four.file(replicas=1)
     four.ready_up(file)
-    # A primary that serves, but not the node's own one: without slots it would look like a new node.
+    # Pick a primary that owns slots, other than the node's own. Without slots it would look like a new node.
     _, _, own, *_ = four.ok(3, "ROLE")
     primary = next(index for index in (0, 1) if four.ports[index] != own)
     four.ok(primary, "CLUSTER", "FORGET", four.id(3))
@@ -26,9 +26,9 @@ def test_a_node_that_only_one_primary_has_forgotten_is_met_again(nodes: Take) ->
 
 @pytest.mark.parametrize("server_kind", ["valkey91"], indirect=True)
 def test_a_node_that_the_others_were_told_to_forget_is_named_and_no_firewall(nodes: Take) -> None:
-    """Here a MEET does not help, because every ping says which nodes are to be forgotten."""
+    """A MEET does not help here, because every ping lists the nodes to forget."""
     four = nodes(4)
-    # The node joins and is dropped once a second. Without slots the cluster could be Ready for a moment.
+    # The node joins and is dropped every second. If it had no slots, the cluster could briefly be Ready.
     file = four.file(replicas=1)
     four.ready_up(file)
     forgotten_id = four.id(3)
@@ -38,7 +38,7 @@ def test_a_node_that_the_others_were_told_to_forget_is_named_and_no_firewall(nod
     for _ in range(3):
         outcome = four.up(file, "-o", "json", "--timeout", "3", exit=4)
         if "forgotten" in outcome.codes():
-            break  # all looks of a run may fall between two drops
+            break  # all of a run's looks may fall between two drops
     codes = [(code, peer) for code, _, peer in outcome.named()]
     assert codes == [("out-of-time", None), ("forgotten", four.addresses[3])], outcome
     assert (

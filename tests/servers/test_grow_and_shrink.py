@@ -1,6 +1,6 @@
 """Grow, shrink, replace: `up --rebalance` on real servers, while a verifying client writes and reads.
 
-After each change every key is compared, and one more run sends nothing.
+After each change, every key is compared, and another run must send nothing.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def test_a_primary_is_added_gets_its_share_and_leaves_again(nodes: Take) -> None
     four = cluster.primaries(0, 1, 2) + cluster.replicas({3: 0})
     cluster.form(four)
     for index in range(3):
-        cluster.nodes.call(index, "FUNCTION", "LOAD", _LIBRARY)  # Redis 6.2 has none
+        cluster.nodes.call(index, "FUNCTION", "LOAD", _LIBRARY)  # Redis 6.2 has no functions
     with cluster.writing():
         grown = cluster.change([*four, *cluster.primaries(4, weight=0.5)], {**_EVEN, 4: 0.5}).json()
         assert (grown["moved"]["slots"], grown["retired"]) == (2341, [])
@@ -43,7 +43,10 @@ def test_a_primary_is_added_gets_its_share_and_leaves_again(nodes: Take) -> None
 
 @pytest.mark.about("moving")
 def test_primaries_that_give_each_other_slots_lose_no_key(nodes: Take) -> None:
-    """They form a ring: each gives and takes slots, and gets a new epoch with each slot that it takes."""
+    """The primaries form a ring.
+
+    Each one gives and receives slots, and gets a new epoch per slot received.
+    """
     cluster = FilledCluster(nodes(3), Data(2000))
     cluster.form(cluster.primaries(0, 1, 2))
     ring = ("10923-11300,400-5460", "0-399,5800-10922", "5461-5799,11301-16383")
@@ -69,7 +72,7 @@ def test_without_rebalance_no_slot_moves_and_the_flag_is_named(trio: Nodes) -> N
 @pytest.mark.about("clusterboot", "ports")
 def test_a_replica_goes_to_another_primary_and_a_primary_changes_places_with_its_replica(nodes: Take) -> None:
     five = nodes(5)
-    # Else servers move one of two replicas to a primary that has lost its own, after 5 s.
+    # Otherwise, after 5 s, the servers move one of two replicas to a primary that has lost its replica.
     five.configure({"cluster-migration-barrier": "5"})
     cluster = FilledCluster(five, Data(1000))
     cluster.form(cluster.primaries(0, 1, 2) + cluster.replicas({3: 0, 4: 1}))
@@ -77,7 +80,7 @@ def test_a_replica_goes_to_another_primary_and_a_primary_changes_places_with_its
     with cluster.writing():
         cluster.rebalance(cluster.file(cluster.primaries(0, 1, 2) + cluster.replicas({3: 0, 4: 0})))
         assert _replicas(cluster, 0) == {*cluster.addresses[3:]}
-        # The replica must not be elected before its sync, because it has the data of another shard.
+        # The replica must not be elected before its sync, because it still has another shard's data.
         sent = [" ".join(words) for words in cluster.nodes.servers.changing(4)]
         steps = (f"{NO_FAILOVER} yes", "CLUSTER REPLICATE", f"{NO_FAILOVER} no")
         assert [step for words in sent for step in steps if step in words] == [*steps]
@@ -97,7 +100,7 @@ def _replicas(cluster: FilledCluster, index: int) -> set[str]:
 @pytest.mark.about("atomic")
 @pytest.mark.parametrize("lost_disk", [False, pytest.param(True, marks=pytest.mark.soak)])
 def test_a_newcomer_replaces_a_killed_primary(server_kind: str, start: Start, lost_disk: bool) -> None:
-    """The new node may be the same server, after the loss of its disk."""
+    """The new node may be the same server after it lost its disk."""
     five = start(5, kind=server_kind, node_timeout=1000)
     cluster = FilledCluster(five, Data(1000))
     cluster.form(cluster.primaries(0, 1, 2) + cluster.replicas({3: 0}))
@@ -115,7 +118,7 @@ def test_a_newcomer_replaces_a_killed_primary(server_kind: str, start: Start, lo
 
 
 def _serves(cluster: FilledCluster, index: int, members: Sequence[int]) -> bool:
-    """Whether all members agree that a node serves the first slot, and the cluster is ok."""
+    """Whether all members agree that a node owns the first slot and that the cluster is ok."""
     return all(
         shards.owners(cluster.addresses[member]).get(0) == cluster.addresses[index]
         and "cluster_state:ok" in cluster.nodes.ok(member, "CLUSTER", "INFO")
@@ -131,7 +134,7 @@ def test_after_a_signal_no_slot_is_half_moved_and_the_next_run_continues(nodes: 
     cluster.form(four[:3])
     file = cluster.file(four)
     cluster.nodes.up(file)
-    # Atomic moves need few commands.
+    # Atomic moves need only a few commands.
     last = {"valkey91": 4, **dict.fromkeys(NEW_REDIS, 2)}.get(cluster.nodes.kind, 40)
     outcome = up_with_signal(file, last, name, "--rebalance", "-o", "json")
     assert outcome.exit == 128 + signal.Signals[name], outcome
@@ -154,7 +157,7 @@ def test_200_000_keys_from_three_nodes_to_six_and_back(
     cluster = FilledCluster(start(count, kind=server_kind), Data(200_000, megabytes=50))
 
     def shape(primaries: int) -> list[Entry]:
-        """The first nodes as primaries; the index of a replica is that of its primary plus six."""
+        """The first nodes are primaries. A replica's index is its primary's index plus six."""
         of = {index + 6: index for index in range(primaries)} if replicas else {}
         return cluster.primaries(*range(primaries)) + cluster.replicas(of)
 

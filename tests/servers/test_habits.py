@@ -1,4 +1,4 @@
-"""What users expect from other tools: a default file, and a line on stderr when a JSON command fails."""
+"""Conventions from other tools: a default file, and a line on stderr when a JSON command fails."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def test_with_json_one_line_on_stderr_says_why_a_command_failed(any_nodes: Take)
 def test_with_json_one_line_says_that_up_is_out_of_time(start: Start) -> None:
     two = start(2)
     file = two.file(replicas=1)
-    # The replica cannot be in sync before this delay is over.
+    # The replica cannot be in sync until this delay has passed.
     two.configure({"repl-diskless-sync": "yes", "repl-diskless-sync-delay": "100"})
     outcome = run("up", file, "--no-boost", "--timeout", "4", "-q", "-o", "json", exit=4)
     [line] = outcome.err.splitlines()

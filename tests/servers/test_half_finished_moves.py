@@ -20,7 +20,8 @@ def test_half_finished_moves_end_with_each_slot_where_its_keys_are(trio: Nodes) 
     keys = fill(trio, 0, range(_TO_SOURCE, _SLOTS[-1] + 1), 70)
     begin_moves(trio, 0, 2, _SLOTS)
     migrate(trio, 0, 2, keys)
-    # Redis 7.0.15 may lose a slot that its target takes while the source claims it (`claims.may_lose_slots`).
+    # Redis 7.0.15 may lose a slot that the target takes over while the source still claims it
+    # (`claims.may_lose_slots`).
     informed = {_TO_TARGET: 0 if trio.kind == "redis70" else 2, _TO_NOBODY: None, _TO_ANOTHER: 1}
     for slot in _SLOTS:
         if (node := informed.get(slot, 0)) is not None:
@@ -28,8 +29,8 @@ def test_half_finished_moves_end_with_each_slot_where_its_keys_are(trio: Nodes) 
     trio.ok(2, "CLUSTER", "SETSLOT", _UNMARKED, "STABLE")
     shared_keys = [key for key in keys if trio.ok(0, "CLUSTER", "KEYSLOT", key) == _BOTH]
     only = f"{shared_keys[0]}only"
-    if trio.kind.startswith("redis"):  # a target of Valkey may take the slot on its own
-        # A source that has failed over during the move has old keys, and maybe new ones.
+    if trio.kind.startswith("redis"):  # a Valkey target may take over the slot on its own
+        # A source that failed over during the move has old keys, and possibly new ones.
         trio.ok(0, "CLUSTER", "SETSLOT", _BOTH, "IMPORTING", trio.id(1))
         send_asking(trio, 0, *(("SET", key, f"value of {key}") for key in (shared_keys[0], only)))
         trio.ok(0, "CLUSTER", "SETSLOT", _BOTH, "STABLE")

@@ -1,4 +1,4 @@
-"""Nodes or slots are not where the file says: the hints, followed word for word, bring back all keys."""
+"""When nodes or slots do not match the topology, following the hints verbatim recovers all keys."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ KEYS = [f"key:{number}" for number in range(60)]
 
 
 def ask(nodes: Nodes, members: Sequence[int], *command: str) -> list[list[Any]]:
-    """What each member answers to a command, once for each key."""
+    """Each member's reply to a command, sent once per key."""
     with ExitStack() as stack:
         connections = [stack.enter_context(Connection(nodes.addresses[index])) for index in members]
         words = ([word.replace("KEY", key) for word in command] for key in KEYS)
@@ -29,7 +29,7 @@ def ask(nodes: Nodes, members: Sequence[int], *command: str) -> list[list[Any]]:
 
 
 def lost(nodes: Nodes, members: Sequence[int]) -> list[str]:
-    """The keys that no client finds with their values."""
+    """The keys that clients cannot read with the right values."""
     answers = ask(nodes, members, "GET", "KEY")
     return [key for key, replies in zip(KEYS, answers, strict=True) if f"value of {key}" not in replies]
 
@@ -39,13 +39,13 @@ def listing(nodes: Nodes, members: Sequence[int], **keys: object) -> Path:
 
 
 def serving(nodes: Nodes, members: Sequence[int]) -> None:
-    """Let `members` be a cluster that has all keys."""
+    """Join `members` into a cluster that has all the keys."""
     nodes.up(listing(nodes, members))
     assert all("OK" in replies for replies in ask(nodes, members, "SET", "KEY", "value of KEY"))
 
 
 def fill_memory(nodes: Nodes) -> None:
-    """Give the first node 5 MB in 50 keys, and less maxmemory than it uses."""
+    """Write 5 MB in 50 keys to the first node, and set its maxmemory below its memory usage."""
     for number in range(50):
         nodes.ok(0, "SET", f"big:{number}", "x" * 100_000)
     nodes.ok(0, "CONFIG", "SET", "maxmemory", int(nodes.info(0, "memory")["used_memory"]) - 200_000)
@@ -53,14 +53,14 @@ def fill_memory(nodes: Nodes) -> None:
 
 
 def refused(nodes: Nodes, file: Path, *flags: str) -> list[str]:
-    """The different hints of a run that changes nothing; all messages are short."""
+    """The distinct hints from a run that changes nothing. All messages must be short."""
     errors = problems(nodes.up(file, "-o", "json", *flags, exit=3))
     assert max(len(error["message"]) for error in errors) < 600, errors
     return list(dict.fromkeys(error["hint"] for error in errors))
 
 
 def retire(file: Path, hint: str) -> Path:
-    """Write the line of a hint into the topology, and check that the hint has the next command."""
+    """Add a hint's line to the topology, and check that the hint includes the next command."""
     (line,) = re.findall(
         r"write '(retire: \[.*?\])' into the topology and run 'clusterboot up [^']+ --rebalance'", hint
     )
@@ -69,7 +69,7 @@ def retire(file: Path, hint: str) -> Path:
 
 
 def load(nodes: Nodes, index: int, backup: bytes | None) -> None:
-    """Start a new node with a backup, or without any data."""
+    """Start a new node from a backup, or without any data."""
     nodes.servers.kill(index)
     folder = nodes.servers.folder / str(nodes.ports[index])
     for name in ("nodes.conf", "dump.rdb"):
@@ -85,7 +85,7 @@ def backup(nodes: Nodes, index: int) -> bytes:
 
 
 def missed(nodes: Nodes, lost_id: str, flags: str) -> None:
-    """Wait until the first two nodes list a lost one with one of these flags."""
+    """Wait until the first two nodes show one of these flags for a lost node."""
     line = re.compile(f"{lost_id} .*({flags})[, ]")
     nodes.until(lambda: all(line.search(nodes.ok(i, "CLUSTER", "NODES")) for i in (0, 1)), "they miss it")
 
@@ -93,7 +93,7 @@ def missed(nodes: Nodes, lost_id: str, flags: str) -> None:
 def test_members_that_were_deleted_from_the_file_leave_as_the_hints_say(nodes: Take) -> None:
     five = nodes(5)
     serving(five, range(4))
-    file = listing(five, (0, 1, 4))  # a new node takes the place of two members
+    file = listing(five, (0, 1, 4))  # a new node replaces two members
     (hint,) = refused(five, file)
     assert refused(five, file, "--rebalance") == refused(five, file, "--dry-run") == [hint]
     status = run("status", file, "-o", "json", exit=4)
@@ -168,7 +168,7 @@ def test_a_whole_cluster_that_was_restored_keeps_all_keys(server_kind: str, star
 
 @pytest.mark.about("moving")
 def test_a_full_node_takes_writes_again_once_slots_have_moved_away(server_kind: str, start: Start) -> None:
-    two = start(2, kind=server_kind, node_timeout=1000, slowlog=False)  # the log would take more memory
+    two = start(2, kind=server_kind, node_timeout=1000, slowlog=False)  # the log would use more memory
     serving(two, [0])
     fill_memory(two)
     for command, kind in (("status", "reasons"), ("up", "errors")):
@@ -180,7 +180,7 @@ def test_a_full_node_takes_writes_again_once_slots_have_moved_away(server_kind: 
 
 
 def test_a_node_whose_slots_were_taken_away_serves_its_keys_after_a_restart(start: Start) -> None:
-    nodes = start(3, kind="redis70", node_timeout=500)  # newer servers drop the keys of a slot with it
+    nodes = start(3, kind="redis70", node_timeout=500)  # newer servers drop a slot's keys along with it
     serving(nodes, (0,))
     nodes.ok(0, "CLUSTER", "DELSLOTS", *range(16384))
     file = nodes.file()
@@ -193,7 +193,7 @@ def test_a_node_whose_slots_were_taken_away_serves_its_keys_after_a_restart(star
 
 
 def test_of_two_replicas_the_one_with_the_keys_takes_over(start: Start) -> None:
-    """The other replica has come back empty: if it took over, this one would be emptied too."""
+    """The other replica came back empty. If it took over, this replica would also be emptied."""
     four = start(4, node_timeout=1000)
     four.ready_up(layout(four, "0-8191", "8192-16383", 0, 0))
     keys = fill(four, 0, range(100), 100)

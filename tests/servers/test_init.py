@@ -1,4 +1,4 @@
-"""`clusterboot init --from` a running cluster: with its file there is nothing left to do."""
+"""`clusterboot init --from` a running cluster writes a topology that leaves nothing to do."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from tests.servers.pool import run
 
 
 def describes(folder: Path, address: str, *options: str | Path) -> str:
-    """Write the file of a cluster, and return its text: valid, Ready, nothing to send and no slot to move."""
+    """Write a cluster's topology file, and return its text.
+
+    The topology must be valid and the cluster Ready, with no command to send and no slot to move.
+    """
     file = folder / "found.yaml"
     assert run("init", file, "--from", address, *options).err == ""
     assert run("validate", file).err == ""
@@ -47,7 +50,7 @@ def test_init_describes_a_cluster_with_uneven_slots_and_an_empty_primary(nodes: 
 
 
 def test_init_describes_a_cluster_with_tls_and_other_bus_ports(start: Start, tmp_path: Path) -> None:
-    """The certificate is only valid for a host name, so all members are found at the given host."""
+    """The certificate is only valid for a hostname, so all members are reached at the given host."""
     pki = Pki(tmp_path / "pki")
     pki.issue("node", names=["localhost"])
     ports = free_ports(9)

@@ -1,6 +1,6 @@
-"""clusterboot is killed at its k-th changing command and run again: Ready, and nothing is lost or done twice.
+"""Kill clusterboot at its k-th changing command, and rerun it.
 
-`test_killed_servers` kills servers.
+The cluster must become Ready, with nothing lost or done twice. `test_killed_servers` kills servers instead.
 """
 
 from __future__ import annotations
@@ -44,12 +44,13 @@ def test_the_next_run_completes_a_killed_one(
     last = first
     while _killed_at(six, file, last, moment, with_helper):
         last += step
-    # 6 epochs, 3 slot ranges, 5 MEETs, 3 REPLICATEs; settings lowered, timeouts restored, then the rest.
+    # 6 epochs, 3 slot ranges, 5 MEETs and 3 REPLICATEs. In addition, the settings are lowered, the timeouts
+    # are restored, and then the other settings are restored.
     assert last > 6 + 3 + 5 + 3 + 3 * 6, f"a whole run has only {last - step} changing commands"
 
 
 def _killed_at(six: Nodes, file: Path, k: int, moment: str, with_helper: bool) -> bool:
-    """Kill a run at its k-th changing command and run again; False when it had fewer than k."""
+    """Kill a run at its k-th changing command, and rerun it. Return False if it had fewer than k."""
     freshen(six.addresses)
     six.configure(OLD)
     six.reset_slowlog()
@@ -59,7 +60,7 @@ def _killed_at(six: Nodes, file: Path, k: int, moment: str, with_helper: bool) -
     outcome = six.ready_up(file, "-o", "json")
     assert six.all_timers() == [OLD] * 6, f"{story}: {outcome!r}"
     _nothing_twice(six, outcome.json(), story)
-    # Otherwise it would restore settings that the next run has lowered.
+    # Otherwise the helper would restore settings that the next run has lowered.
     helper = int(re.search(r"^helper (\d+)$", died.err, re.MULTILINE)[1])
     six.until(lambda: identify(helper, Path()) is None, "the helper has ended")
     return died.exit != 0
@@ -68,11 +69,11 @@ def _killed_at(six: Nodes, file: Path, k: int, moment: str, with_helper: bool) -
 def _nothing_twice(six: Nodes, document: Any, story: str) -> None:
     meets = [step for step in document["steps"] if step["kind"] == "meet"]
     if any(step["extra"] for step in meets):
-        # The three primaries serve already, before this run or when it planned again because a handshake was
-        # lost: the rest are newcomers, and a pair may be hurried twice.
+        # The three primaries were already live, either before this run or when it replanned after a lost
+        # handshake. The other nodes are therefore newcomers, and a pair may get an extra MEET twice.
         served = "already serves" in (document["boost"]["reason"] or "")
         assert served or document["repaired"], f"{story}: {document}"
-    # A MEET may be sent once more if its handshake was not over, and again if that was lost.
+    # A MEET may be resent if its handshake had not finished, and resent again if that handshake was lost.
     planned = Counter((step["node"], step["peer"]) for step in meets if not step["extra"])
     assert sum(count - 1 for count in planned.values()) <= document["repaired"], f"{story}: {planned}"
     for index, commands in six.changes().items():
@@ -82,8 +83,8 @@ def _nothing_twice(six: Nodes, document: Any, story: str) -> None:
         assert counts == ((1, 1, 0) if index < 3 else (1, 0, 1)), f"{story}: {index}: {commands}"
 
 
-# The slots that a new primary gets from two others: few slots with many keys, so that a run has few commands.
-# The target begins with an empty slot: without any its replica would not be promoted.
+# The slots that a new primary gets from two others. There are few slots with many keys, so that a run has few
+# commands. The target starts with one empty slot, because its replica would not be promoted if it had none.
 _MOVED = (*range(5455, 5460), *range(10917, 10922))
 _SLOTS = {
     False: ("0-5460", "5461-10922", "10923-16383"),
@@ -93,7 +94,7 @@ _SHARES = {False: (5461, 5462, 5461), True: (5455, 5456, 5461, 12)}
 
 
 def _file(cluster: FilledCluster, grown: bool) -> tuple[Path, list[Entry]]:
-    """Write the file of three primaries, or of four with a replica for the fourth."""
+    """Write a topology with three primaries, or with four primaries and a replica for the fourth."""
     entries = [cluster.entry(index, role="primary", slots=slots) for index, slots in enumerate(_SLOTS[grown])]
     if grown:
         return cluster.file(entries := [*entries, *cluster.replicas({4: 3})]), entries
@@ -107,7 +108,7 @@ def _formed(nodes: Nodes, keys: int = 1000) -> FilledCluster:
 
 
 def _goes_on(cluster: FilledCluster, grown: bool, story: str) -> None:
-    """Run again, and check everything."""
+    """Rerun, and check everything."""
     file, entries = _file(cluster, grown)
     again = cluster.rebalance(file)
     cluster.settled(file, entries, dict(enumerate(_SHARES[grown])), f"{story}: {again}")
@@ -116,9 +117,9 @@ def _goes_on(cluster: FilledCluster, grown: bool, story: str) -> None:
 
 
 def _every(cluster: FilledCluster, moment: str, ks: Sequence[int], with_helper: bool) -> int:
-    """Kill a growth and a retirement at each of these changing commands; return the last that a run had.
+    """Kill a run that adds a shard, and a run that retires it, at each of these changing commands.
 
-    Clients write all the time.
+    Return the last command number that a run reached. Clients write throughout.
     """
     last = 0
     witness = Witness(cluster.addresses[:3], _MOVED, replicas=0)
@@ -143,11 +144,11 @@ def _every(cluster: FilledCluster, moment: str, ks: Sequence[int], with_helper: 
 @pytest.mark.about("moving")
 def test_the_next_run_completes_a_killed_rebalance(nodes: Take) -> None:
     cluster = _formed(nodes(5))
-    # In the middle of the moves: atomic ones need few commands.
+    # Kill the run in the middle of the moves. Atomic moves need only a few commands.
     assert _every(cluster, "answered", (30 if cluster.nodes.kind == "redis70" else 12,), with_helper=True)
 
 
-# On Valkey 8 one run takes longer than all runs on the other kinds.
+# On Valkey 8, one run takes longer than all runs on the other kinds of server.
 @pytest.mark.soak
 @pytest.mark.parametrize("server_kind", [kind for kind in KINDS if "valkey8" not in kind], indirect=True)
 @pytest.mark.parametrize("moment", ["answered", "sent"])

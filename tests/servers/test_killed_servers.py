@@ -3,9 +3,9 @@
     VICTIM                                                  WAY
     source, target, replica-of-source, replica-of-target    at-once, later, never: when it starts again
 
-A moment is the number of a command that moves slots. Clients write and read all the time. clusterboot goes on
-when a server has died; if its run does not end as it should, there is a second one. `later` is when the
-others agree that the server is dead and has no slots. test_killed_runs kills clusterboot itself.
+A moment is the number of a command that moves slots. Clients write and read throughout. clusterboot continues
+after a server dies. If the run does not finish as it should, a second run follows. `later` means once the
+other nodes agree that the server is down and has no slots. test_killed_runs kills clusterboot itself.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tests.servers.grow_and_shrink import FilledCluster
 from tests.servers.pool import Nodes, up_with_signal
 from tests.servers.trio import layout
 
-# The index of a replica is that of its primary plus three. The third shard moves no slots.
+# A replica's index is its primary's index plus three. The third shard moves no slots.
 VICTIMS = {"source": 0, "target": 1, "replica-of-source": 3, "replica-of-target": 4}
 _ONLOOKER = 2
 
@@ -39,10 +39,10 @@ _KEYS = 4000
 
 _SETTINGS = (*AOF, "--repl-diskless-sync-delay", "0")
 _FLAGS = ("--rebalance", "-o", "json", "--timeout", "25")
-# Seconds for what servers do on their own, and until this program has noticed a death.
+# Seconds allowed for the servers to act on their own, and for this program to notice that one has died.
 _SERVERS, _NOTICED = 20.0, 0.2
-# A new primary gets the marks of half moved slots after it has taken over. Until then, at most for so many
-# seconds, it may say that keys which have moved do not exist.
+# A new primary learns about open slots only after it has taken over. Until then, for at most this many
+# seconds, it may reply that keys that have already moved do not exist.
 _GAP = 0.25
 
 
@@ -50,13 +50,13 @@ pytestmark = pytest.mark.server
 
 
 class Cluster:
-    """Three primaries with a replica each, keys of all types, and clients; made without clusterboot."""
+    """Three primaries with one replica each, keys of all types, and clients. Built without clusterboot."""
 
     def __init__(self, servers: Servers, folder: Path) -> None:
         self._servers = servers
         self._nodes = Nodes(servers, 6, folder)
         if servers.kind in NEW_REDIS:
-            # With this delay a task takes some tenths of a second, so the run asks for its state many times.
+            # With this delay, a task takes a few tenths of a second, so the run polls its state many times.
             self._nodes.configure({"rdb-key-save-delay": "200"})
         self._filled = FilledCluster(self._nodes, Data(_KEYS, crowded=tuple(_MOVED), restarted=True))
         self._nodes.join(range(6), ((0, 5460), (5461, 10922), (10923, 16383)))
@@ -70,7 +70,10 @@ class Cluster:
         self._file = layout(self._nodes, "16-5460", "0-15,5461-10922", "10923-16383", 0, 1, 2)
 
     def kill_server(self, victim: str, way: str, k: int) -> list[str] | None:
-        """Kill a server while slots move; return what was wrong, None if there were fewer commands."""
+        """Kill a server while slots move.
+
+        Return the problems, or None if there were fewer than k commands.
+        """
         index = VICTIMS[victim]
         away = index if way == "never" else None
         process = self._servers.processes[index]
@@ -92,13 +95,13 @@ class Cluster:
         return self._judge(outcomes, died, away)
 
     def _is_replaced(self, index: int) -> bool:
-        """Whether the others agree that a node is dead, and it has no slots any more."""
+        """Whether the other nodes agree that a node is down and no longer owns any slots."""
         lines = [line.split() for line in self._nodes.ok(_ONLOOKER, "CLUSTER", "NODES").splitlines()]
         line = next(line for line in lines if line[0] == self._ids[index])
         return "fail" in line[2].split(",") and len(line) == 8
 
     def _judge(self, outcomes: Sequence[Outcome], died: float, away: int | None) -> list[str]:
-        """Compare everything with what must be there; the node `away` is dead."""
+        """Compare everything with the expected state. Node `away` is down."""
         living = [address for index, address in enumerate(self._nodes.addresses) if index != away]
         dead_id = None if away is None else self._ids[away]
         _until(lambda: why_not_ready(living, away=dead_id) is None)
@@ -123,7 +126,7 @@ class Cluster:
 
 
 def _named(outcomes: Iterable[Outcome]) -> set[bytes]:
-    """Return the keys with two values, one of which was saved in a file or folder that a result names."""
+    """Return the keys with two values, one of which was saved in a file or directory named in a result."""
     keys = set()
     for outcome in outcomes:
         for warning in outcome.json()["warnings"]:
@@ -136,10 +139,10 @@ def _named(outcomes: Iterable[Outcome]) -> set[bytes]:
 
 
 def _wrong_end(outcome: Outcome, away: int | None) -> list[str]:
-    """Return what is wrong with the end of a run; a server that stays away must be its only reason."""
+    """Return what is wrong with a run's result. It may only fail because of a server that stays down."""
     errors = outcome.json()["errors"]
     others = {error["node"] for error in errors} - {None, f"n{away}"}
-    # With an older file it would overwrite the keys of its replica.
+    # Restarted from an older file, the server would overwrite its replica's keys.
     others |= {error["node"] for error in errors if re.match("start |look at its log", error["hint"] or "")}
     if outcome.exit == (0 if away is None else 4) and not others:
         return []
@@ -151,7 +154,7 @@ def _brief(what: str, items: Sequence[str]) -> list[str]:
 
 
 def _until(condition: Callable[[], bool]) -> None:
-    """Wait for a condition; if it does not come true, the checks after this fail."""
+    """Wait for a condition. If it never becomes true, the checks that follow will fail."""
     end = time.monotonic() + _SERVERS
     while not condition() and time.monotonic() < end:
         time.sleep(0.01)
@@ -164,8 +167,8 @@ def play(kind: str, victim: str, way: str, k: int, folder: Path) -> list[str] | 
 
 
 _KINDS = ("redis70", "redis82", "redis810")
-# Commands that move slots, of more than 120. Valkey has few, each of them a whole job; new Redis has one, and
-# is asked how far it is.
+# A selection from more than 120 commands that move slots. Valkey needs only a few, each of them a whole job.
+# Newer Redis versions need one, and are then polled for progress.
 _MOMENTS = (1, 2, 3, 15, 30, 45, 60, 75, 90, 110)
 
 

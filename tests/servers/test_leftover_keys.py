@@ -1,7 +1,7 @@
-"""Keys on a node that does not serve their slots are deleted, saved or moved, so that none is lost.
+"""Keys on a node that does not own their slots are deleted, saved or moved, so that no key is lost.
 
-Redis 8.4 and later hides such keys, and deletes them when it starts. Valkey 8 only deletes them, Redis
-8.2 does neither.
+Redis 8.4 and later hides such keys, and deletes them on startup. Valkey 8 only deletes them, and Redis 8.2
+does neither.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ pytestmark = pytest.mark.about("clusterboot copying")
 QUICK = "tests.servers.short_waits"
 
 _SLOTS = range(8000, 8010)
-# One slot that many tests give to another node.
+# A slot that many tests move to another node.
 _SLOT = range(1584, 1585)
 _HALVES, _ELSEWHERE = ("0-8191", "8192-16383", "none"), ("0-1583,1585-8191", "1584,8192-16383", "none")
 
 
 def left_over(nodes: Nodes, holder: int, slots: range, *commands: tuple[object, ...]) -> None:
-    """Let node `holder` have keys of slots that node 0 serves, without a mark."""
+    """Put keys on node `holder` in slots that node 0 owns, without leaving the slots open."""
     for slot in slots:
         nodes.ok(holder, "CLUSTER", "SETSLOT", slot, "IMPORTING", nodes.id(0))
     send_asking(nodes, holder, *commands)
@@ -42,7 +42,7 @@ def left_over(nodes: Nodes, holder: int, slots: range, *commands: tuple[object, 
 
 
 def copies(keys: list[str]) -> list[tuple[object, ...]]:
-    """Return the commands that set what `fill` has set."""
+    """Return commands that write the same values as `fill`."""
     return [("SET", key, f"value of {key}") for key in keys]
 
 
@@ -90,7 +90,7 @@ def test_the_hint_restores_a_leftover_key_that_no_other_node_has(trio: Nodes, st
     indirect=["server_kind"],
 )
 def test_the_keys_of_an_unassigned_slot_move_to_its_new_owner(trio: Nodes, info: str) -> None:
-    """They move even if the user may not use INFO, and so cannot see them."""
+    """The keys move even if the user is not allowed to run INFO and so cannot see them."""
     keys = fill(trio, 0, _SLOT, 5)
     for index in range(3):
         trio.ok(index, "CLUSTER", "DELSLOTS", *_SLOT)
@@ -104,7 +104,7 @@ def test_the_keys_of_an_unassigned_slot_move_to_its_new_owner(trio: Nodes, info:
 @pytest.mark.about("hiding")
 def test_a_leftover_key_does_not_reappear_when_its_slot_moves(trio: Nodes) -> None:
     keys = fill(trio, 0, _SLOT, 5)
-    trio.ok(1, "CLUSTER", "BUMPEPOCH")  # as if it had served the slot
+    trio.ok(1, "CLUSTER", "BUMPEPOCH")  # as if it had owned the slot
     left_over(trio, 1, _SLOT, ("SET", f"{keys[0]}old", "x"))
     for command in ("status", "up"):
         codes = clusterboot(command, trio.file(), "-o", "json").codes("warnings")

@@ -18,7 +18,8 @@ from tests.servers.backups import LIBRARY, SETTINGS, STANDALONE, Cluster, load_b
 from tests.servers.backups import cluster as cluster
 from tests.servers.pool import problems
 
-# What a source may be sent, as INFO commandstats names it. Not CLIENT NO-TOUCH: see docs/decisions.md.
+# The commands that a source may receive, as named in INFO commandstats. See docs/decisions.md for why CLIENT
+# NO-TOUCH is not among them.
 READS = {"info", "scan", "dump", "pttl", "pexpiretime", "select", "memory", "memory|usage", "function|list"}
 READS |= {
     "cluster",
@@ -38,7 +39,7 @@ def commands_run(nodes):
 
 @contextmanager
 def changing_keys(address):
-    """Let a client of a standalone server create, change, expire and delete keys during the block."""
+    """Have a client create, change, expire and delete keys on a standalone server during the block."""
     replies, done = set(), threading.Event()
 
     def write(connection):
@@ -69,7 +70,7 @@ def test_a_standalone_server_with_several_databases_is_copied_while_clients_writ
     data.fill(source.address, standalone=True)
     source.ok(0, "SET", "w:exact", "x", "PXAT", YEAR_2100)
     with changing_keys(source.address), writing(target.addresses, ["redis"]) as writers:
-        # Without a server program: a live source needs none.
+        # A live source does not need a server binary.
         arguments = (source.address, target.path, "--existing", "keep", "--server", "no-such-server")
         document = run("restore", *arguments, "-o", "json").json()
     assert writers.problems() == []
@@ -151,7 +152,7 @@ def test_members_are_reached_at_their_announced_addresses(start, cluster, tmp_pa
     data.fill(source.form().address)
     for index in (1, 2):
         source.ok(index, "CONFIG", "SET", "bind", f"127.0.0.{index + 2}")
-    # The file has addresses at which two of the nodes no longer listen.
+    # Two of the nodes no longer listen at their addresses in the topology file.
     for given in (source.path, source.address, source.file("one.yaml", nodes=source.addresses[:1])):
         target.on_primaries("FLUSHALL")
         assert target.restore(given).json()["warnings"] == []

@@ -21,7 +21,7 @@ def rebalance(nodes, count, **keys):
 
 
 def assert_copied(outcome, data, target):
-    """Every key is there, and was counted once."""
+    """Check that every key arrived and was counted once."""
     assert outcome.codes() == []
     assert data.compare(target.address) == []
     assert [outcome.json()[field] for field in ("keys", "kept", "expired")] == [data.keys, 0, 0]

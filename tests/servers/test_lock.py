@@ -16,7 +16,7 @@ pytestmark = pytest.mark.about("clusterboot")
 
 def test_a_second_run_is_refused_until_the_first_has_ended(trio: Nodes) -> None:
     def lock_connections() -> list[tuple[int, str]]:
-        """The connections whose name is the lock: index of the node, and id."""
+        """The connections whose name is the lock, as (node index, client ID)."""
         lists = [str(trio.ok(index, "CLIENT", "LIST")) for index in range(3)]
         connections = [re.findall(r"id=(\d+) .*name=clusterboot:moves", text) for text in lists]
         return [(index, id_) for index, ids in enumerate(connections) for id_ in ids]

@@ -1,4 +1,4 @@
-"""Servers that have only `requirepass`: each hint, followed word for word, leads to a Ready cluster."""
+"""For servers that have only `requirepass`, following each hint verbatim leads to a Ready cluster."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def only_requirepass(start: Start, count: int) -> Nodes:
 
 
 def script(hint: str, folder: Path) -> str:
-    """Return the lines below a hint as a script that finds clusterboot."""
+    """Return the lines below a hint as a script that can find clusterboot."""
     assert "secret" not in hint.replace(str(folder), "")
     program(folder / "bin/clusterboot", f'exec "{sys.executable}" -m clusterboot "$@"')
     _, *lines = hint.splitlines()

@@ -1,4 +1,4 @@
-"""A new primary gets a low timeout for a second, to serve sooner: no replica takes over because of that."""
+"""A new primary gets a low timeout for a second so that it is live sooner. This causes no failover."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from tests.servers.pool import OLD, Nodes, freshen, up_with_signal
 from tests.servers.trio import layout
 
 _SIX = ("0-5460", "5461-10922", "10923-16383", 0, 1, 2)
-# The changing commands: its timers are lowered, it is met, and its timeout is lowered.
+# The changing commands lower the new primary's timers, meet it, and lower its timeout.
 _LOW = 3
 _STOPPED_SECONDS = 1.5
 _WAYS = ("killed", "killed with its helper", "primary stopped")
 
 
 def _stop_primary(nodes: Nodes, file: Path) -> Outcome:
-    """Stop a serving primary while the timeout of the newcomer is low, and let it continue a little later."""
+    """Pause a live primary while the newcomer's timeout is low, and resume it shortly afterward."""
     process = nodes.servers.processes[1]
     with ThreadPoolExecutor(1) as pool:
         run = pool.submit(up_with_signal, file, _LOW, str(process.pid), "--rebalance")

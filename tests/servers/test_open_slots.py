@@ -1,4 +1,4 @@
-"""Half moved slots are finished on real servers, unless somebody else is still moving them."""
+"""Moves that left open slots are finished on real servers, unless they are still in progress."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ Settle = Callable[..., bool]
 
 @pytest.fixture
 def settled(monkeypatch: pytest.MonkeyPatch) -> Settle:
-    """Finish the half moved slots of some nodes; returns whether there were any.
+    """Finish moving the open slots of some nodes, and return whether there were any.
 
-    `saved` gets the values that had to give way; without it there must be none.
+    `saved` receives the values that were displaced. Without it, no value may be displaced.
     """
     monkeypatch.setattr(module, "WATCH_SECONDS", 1.0)
     monkeypatch.setattr(module, "_LOOK_SECONDS", 0.2)
@@ -55,7 +55,7 @@ def settled(monkeypatch: pytest.MonkeyPatch) -> Settle:
 
 
 def refused(settled: Settle, addresses: list[str]) -> Problem:
-    """Return why no slot is finished."""
+    """Return the reason why no open slot is finished."""
     with pytest.raises(Refused) as caught:
         settled(addresses)
     problem = caught.value.problems[0]
@@ -122,14 +122,14 @@ def test_the_hint_keeps_all_keys_of_a_slot_that_two_other_nodes_have(trio: Nodes
 
 
 def test_a_source_that_fails_over_loses_no_key(server_kind: str, start: Start, settled: Settle) -> None:
-    """Its replica still has an old value of a key that clients have changed since."""
+    """The source's replica still has an old value for a key that clients have since changed."""
     four = start(4, kind=server_kind, node_timeout=1500, extra=["--repl-diskless-sync-delay", "0"])
     four.ready_up(layout(four, "0-5460", "5461-10922", "10923-16383", 0))
     keys = fill(four, 0, range(5000, 5010), 200)
     begin_moves(four, 0, 1, range(5000, 5010))
     migrate(four, 0, 1, keys[:100])
     send_asking(four, 1, ("SET", keys[-1], "newer"))
-    # Redis 8.4 does not count all of them in DBSIZE.
+    # Redis 8.4 does not count all of these keys in DBSIZE.
     four.until(lambda: "keys=100," in four.ok(3, "INFO", "keyspace"), "the replica has them")
     four.servers.kill(0)
     assert four.ok(3, "CLUSTER", "FAILOVER", "TAKEOVER") == "OK"
@@ -144,7 +144,7 @@ def test_a_source_that_fails_over_loses_no_key(server_kind: str, start: Start, s
     "server_kind", ["valkey80", pytest.param("valkey91", marks=pytest.mark.soak)], indirect=True
 )
 def test_a_mark_that_only_a_replica_has_is_cleared(server_kind: str, start: Start, settled: Settle) -> None:
-    """With the mark, the replica would redirect clients in a loop after its promotion."""
+    """With the slot still open, the replica would redirect clients in a loop after its promotion."""
     three = start(3, kind=server_kind, node_timeout=3000)
     three.ready_up(file := layout(three, "0-8191", "8192-16383", 0))
     begin_moves(three, 0, 1, range(7, 8))

@@ -1,4 +1,4 @@
-"""Unusable nodes are named before anything is changed, and the hints solve the problems."""
+"""Unusable nodes are reported before anything is changed, and the hints solve the problems."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.servers.pool import problems, run
 
 @pytest.mark.parametrize(("kind", "others"), [("redis70", 0), ("valkey91", 1)])
 def test_the_hint_keeps_the_keys_of_a_standalone_server(kind: str, others: int, start: Start) -> None:
-    """They are in memory only; `others` of them are outside of database 0."""
+    """The keys are only in memory. `others` is the number of keys outside database 0."""
     settings = {"cluster-enabled": "no"}
 
     def extra(index: int) -> list[str]:
@@ -67,7 +67,7 @@ def test_the_hint_restores_a_slot_that_only_its_owner_gave_away(nodes: Take) -> 
     three.ready_up(file)
     other = three.id(1)
     three.ok(0, "CLUSTER", "SETSLOT", 7, "NODE", other)
-    # A second slot, which is half moved, does not hide the problem of this one.
+    # A second slot, which is open, does not hide this slot's problem.
     three.ok(0, "CLUSTER", "SETSLOT", 9, "MIGRATING", other)
     (hint,) = {problem["hint"] for problem in problems(three.up(file, "-o", "json", exit=3))}
     assert hint == f"clear them with CLUSTER DELSLOTS on {three.addresses[0]}; then run this again"
@@ -76,7 +76,7 @@ def test_the_hint_restores_a_slot_that_only_its_owner_gave_away(nodes: Take) -> 
 
 
 def test_a_replica_with_too_few_databases_mixes_up_keys_and_is_not_ready(start: Start) -> None:
-    """Its link is up all the time. After the hint, word for word, it has the right data."""
+    """The replica's link is always up. After the hint is followed verbatim, it has the right data."""
     options = {0: ["--cluster-databases", "2"], 1: []}
     pair = start(2, kind="valkey91", extra=lambda index: [*options[index], "--repl-diskless-sync-delay", "0"])
     file = pair.file(replicas=1)

@@ -1,4 +1,4 @@
-"""More and fewer primaries on real servers, while a verifying client writes and reads."""
+"""Add and remove primaries on real servers, while a verifying client writes and reads."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def entries(cluster):
 
 
 def shares(cluster):
-    """Return an equal weight for each node that serves slots, by index."""
+    """Return an equal weight for each node that owns slots, by index."""
     counts = shards.counts(cluster.addresses[0])
     return {index: 1 for index, address in enumerate(cluster.addresses) if counts.get(address)}
 
@@ -43,7 +43,7 @@ def check(cluster, file, primaries):
     assert len(shares(cluster)) == len(shards.counts(cluster.addresses[0])) == primaries
     cluster.settled(file, entries(cluster), shares(cluster))
     if cluster.nodes.kind != "redis62":
-        # Some clients take their slots from this command.
+        # Some clients get their slot map from this command.
         assert len(cluster.nodes.ok(0, "CLUSTER", "SHARDS")) == primaries
 
 
@@ -78,8 +78,8 @@ def test_with_two_replicas_each_and_in_stages(server_kind, start):
         resize(cluster, 3, 2)
 
 
-# The changing commands of a run begin with those that detach the replicas: on Redis 8, five FORGETs and a
-# RESET for the first one.
+# A run's first changing commands detach the replicas. On Redis 8, the first replica needs five FORGETs and a
+# RESET.
 @pytest.mark.parametrize(
     ("primaries", "commands"),
     [
@@ -95,7 +95,7 @@ def test_a_run_that_is_killed_is_finished_by_the_next(nodes, primaries, commands
     for k in commands:
         killed = up_with_signal(file, k, "answered", "--rebalance")
         assert killed.exit in (0, -signal.SIGKILL), killed
-    # Less than the minute for which members refuse a node that they were told to forget.
+    # Less than the one minute during which members reject a node that they were told to forget.
     cluster.rebalance(file, "--timeout", "55")
     cluster.nodes.until(lambda: not cluster.changed_settings(), "all settings are restored")
     check(cluster, file, primaries)
@@ -194,7 +194,7 @@ def test_the_nodes_of_a_shard_without_slots_swap_roles(nodes):
 
 
 def dispute(nodes):
-    """Give the last slot of the second primary to the first, and tell only these two."""
+    """Assign the second primary's last slot to the first primary, and tell only these two."""
     cluster = formed(nodes, 0, replicas=1)
     for index in (1, 0):
         nodes.ok(index, "CLUSTER", "SETSLOT", 10922, "NODE", nodes.id(0))
@@ -228,7 +228,7 @@ def test_the_epoch_stays_while_another_node_has_a_key_in_any_slot_of_the_owner(n
     with pytest.raises(NodeFailed, match="slot 7 too"):
         with_views(six.addresses, lambda fleet, views: end_disputes(fleet, Actor(fleet, print), [*views]))
     assert six.changes() == {}
-    # A whole run first saves the key, which no client finds.
+    # A full run first saves the key, which clients cannot reach.
     six.ready_up(file, "--rebalance")
     [kept] = (state_folder / "kept").iterdir()
     assert json.loads(kept.read_text())["key"] == key

@@ -1,4 +1,4 @@
-"""A primary dies while slots move, and stays away: its replica takes over, and the same run continues."""
+"""A primary dies while slots move and stays down. Its replica takes over, and the same run continues."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from tests.servers.conftest import Start
 from tests.servers.pool import Nodes
 from tests.servers.trio import fill, layout
 
-# The slots that each of two sources gives, and the keys in them. A snapshot of them takes a second.
+# The number of slots that each of two sources gives up, and the keys in them. Their snapshot takes a second.
 _GIVEN, _KEYS, _DELAY = 200, 100, "10000"
 _BEFORE = ("0-7999", "8000-15999", "16000-16383")
 _AFTER = ("200-7999", "8200-15999", "0-199,8000-8199,16000-16383")
 
 
 def _sends(nodes: Nodes, index: int) -> bool:
-    """Whether a node works on an atomic move, or has half moved slots."""
+    """Whether a node has an atomic move in progress or has open slots."""
     fields = parse_fields(nodes.ok(index, "CLUSTER", "INFO")) | nodes.info(index, "memory")
     active = ("cluster_slot_migration_active_tasks", "mem_cluster_slot_export")
     return "[" in nodes.ok(index, "CLUSTER", "NODES") or any(fields.get(name, "0") != "0" for name in active)
@@ -42,7 +42,8 @@ def test_all_slots_arrive_although_a_source_dies(server_kind: str, start: Start,
     target = six.addresses[2]
     up = ("up", layout(six, *_AFTER, 0, 1, 2), "--rebalance", "-o", "json")
     process = six.servers.processes[victim]
-    # Copies may be over before the test notices them. There the run kills its source at the 30th command.
+    # Moves that copy keys may finish before the test notices them, so in that case the run kills its source
+    # at the 30th command.
     atomic = server_kind in (*NEW_REDIS, "valkey91")
     driven = ("30", f"kill:{process.pid}", *up)
     with launch(*up) if atomic else launch(*driven, module="tests.servers.signalled_run") as run:

@@ -1,4 +1,4 @@
-"""Random changes of a file, while servers save, pause and fail over, and others cancel atomic moves."""
+"""Random topology changes, while servers save, pause and fail over, and others cancel atomic moves."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.servers.grow_and_shrink import FilledCluster
 from tests.servers.pool import Nodes, up_with_signal
 
 _SHARDS = 5
-# What happens to a primary. None of these events deletes data.
+# Events that can happen to a primary. None of them deletes data.
 _EVENTS: tuple[Callable[[Nodes, int], object], ...] = (
     lambda nodes, index: nodes.call(index, "BGSAVE"),
     lambda nodes, index: nodes.call(index, "CLIENT", "PAUSE", "300", "WRITE"),
@@ -29,7 +29,7 @@ def _disturb(nodes: Nodes, chance: random.Random) -> None:
 
 
 def _change_often(cluster: FilledCluster, chance: random.Random, changes: int) -> None:
-    """Change the number of shards and their weights at random, each time while other things happen."""
+    """Randomly change the number of shards and their weights, with other events during each change."""
     old_count = 3
     for _ in range(changes):
         count = chance.randint(3, _SHARDS)

@@ -1,4 +1,4 @@
-"""After `up`, the cluster is Ready for an independent probe, and at once for an application."""
+"""After `up`, an independent probe finds the cluster Ready, and an application can use it immediately."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ _REFUSALS = {"MOVED", "ASK", "TRYAGAIN", "CLUSTERDOWN", "READONLY"}
 
 
 def write_and_read(nodes: Nodes) -> None:
-    """Write and read keys of all shards.
+    """Write and read keys in all shards.
 
-    A redirection that the client hides is seen on the nodes: they count the error replies that they give.
+    Even if the client hides a redirect, it shows up on the nodes, because they count their error replies.
     """
     for index in range(nodes.count):
         nodes.ok(index, "CONFIG", "RESETSTAT")
@@ -33,7 +33,7 @@ def write_and_read(nodes: Nodes) -> None:
 
 
 def refused(nodes: Nodes) -> dict[str, str]:
-    """The error replies that nodes gave since CONFIG RESETSTAT: MOVED, CLUSTERDOWN and the like."""
+    """The nodes' error replies since CONFIG RESETSTAT, such as MOVED and CLUSTERDOWN."""
     counts = {}
     for index in range(nodes.count):
         for line in str(nodes.ok(index, "INFO", "errorstats")).splitlines():
@@ -51,7 +51,7 @@ def test_each_step_is_sent_once_and_clients_can_use_the_cluster_when_up_ends(nod
     write_and_read(six)
     assert six.all_timers() == [TIMERS] * 6
     kinds = [step["kind"] for step in document["steps"]]
-    # On a busy machine a handshake may expire, and `up` starts it again.
+    # On a busy machine, a handshake may expire, and `up` restarts it.
     meets = 5 + document["repaired"]
     assert sorted(kinds) == ["epoch"] * 6 + ["meet"] * meets + ["replicate"] * 3 + ["slots"] * 3
     assert kinds[9:14] == ["meet"] * 5, "epochs can only be set while nobody is known"
@@ -63,18 +63,18 @@ def test_each_step_is_sent_once_and_clients_can_use_the_cluster_when_up_ends(nod
         primary = [add, *(["MEET"] * meets if index == 0 else [])]
         assert subcommands == ["SET-CONFIG-EPOCH", *(primary if index < 3 else ["REPLICATE"])]
     epochs = {line.split()[6] for line in six.ok(0, "CLUSTER", "NODES").splitlines() if "master" in line}
-    assert epochs == {"4", "5", "6"}  # the lower ones are those of the replicas
+    assert epochs == {"4", "5", "6"}  # the replicas have the lower epochs
 
     six.reset_slowlog()
     assert six.ready_up(file).out.startswith("● Already Ready: ")
     assert six.changes() == {}
 
 
-# With the defaults, a new node is ok, and its first sync begins, only after five seconds.
+# With the defaults, it takes five seconds for a new node to be ok and for its first sync to start.
 _TIMERS = {**TIMERS, "cluster-node-timeout": "2000", "repl-diskless-sync-delay": "0"}
 
 
-# The places of three primaries and their replicas.
+# The slots of three primaries, followed by the primary of each replica.
 _SIX = ("0-5460", "5461-10922", "10923-16383", 0, 1, 2)
 
 
@@ -97,7 +97,7 @@ def test_only_the_added_node_joins_while_a_client_writes(
     with writing(six.addresses, ["redis"]) as writers:
         document = seven.ready_up(grown, "-o", "json").json()
     assert (writers.problems(), refused(seven)) == ([], {})
-    # The timers of a cluster that serves, and of nodes that join it, are never changed.
+    # The timers of a live cluster, and of nodes that join it, are never changed.
     assert (seven.sent("CONFIG"), document["boost"]["used"]) == ([], False)
     steps = [(step["kind"], step["extra"]) for step in document["steps"]]
     assert steps[0] == ("meet", False)
@@ -116,7 +116,7 @@ def test_only_the_added_node_joins_while_a_client_writes(
 @pytest.mark.soak
 @pytest.mark.parametrize("server_kind", ["redis80-tls"], indirect=True)
 def test_a_new_replica_gets_its_first_sync_where_only_clients_use_tls(nodes: Take) -> None:
-    """The primary waits before it sends its data, and would wait again after another CLUSTER REPLICATE."""
+    """The primary waits before sending its data, and another CLUSTER REPLICATE would restart that wait."""
     four = nodes(4)
     four.configure({"cluster-node-timeout": "1000"})
     four.up(layout(four, *_SIX[:3]))

@@ -1,4 +1,4 @@
-"""Causes that look like a firewall are named, and their hints, followed word for word, solve them."""
+"""Causes that look like a firewall are identified, and following their hints verbatim fixes them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.servers.trio import on
 
 
 def _obey(outcome: Outcome, kind: str = "errors") -> list[str]:
-    """Run the commands of the last problem; returns what they send."""
+    """Run the last problem's commands, and return what they send."""
     commands = outcome.json()[kind][-1]["commands"]
     for line in commands:
         run(*shlex.split(line)[1:])
@@ -24,7 +24,7 @@ def _obey(outcome: Outcome, kind: str = "errors") -> list[str]:
 @pytest.mark.soak
 @pytest.mark.parametrize(("kind", "after"), [("redis70", "status"), ("valkey91", "up")])
 def test_the_hint_helps_nodes_that_dial_from_another_address(kind: str, after: str, start: Start) -> None:
-    """A server that is bound to 127.0.0.2 alone dials from 127.0.0.1."""
+    """A server that is bound only to 127.0.0.2 dials from 127.0.0.1."""
     three = start(3, kind=kind, host="127.0.0.2")
     file = three.file()
     outcome = three.up(file, "--timeout=3", "-o", "json", exit=None)
@@ -33,7 +33,7 @@ def test_the_hint_helps_nodes_that_dial_from_another_address(kind: str, after: s
     assert "then run the same command again" in outcome.json()["errors"][1]["hint"], "with all its options"
     solved = ["CONFIG SET cluster-announce-ip 127.0.0.2"]
     if after == "status" and kind.startswith("redis"):
-        # Some servers try a handshake only once, and have forgotten it and the address by then.
+        # Some servers try a handshake only once, and by now have forgotten both it and the address.
         outcome = run("status", file, "-o", "json", exit=4)
         assert _obey(outcome, "reasons") == solved, outcome
         assert "then run 'clusterboot up " in outcome.json()["reasons"][-1]["hint"], (
@@ -46,12 +46,12 @@ def test_the_hint_helps_nodes_that_dial_from_another_address(kind: str, after: s
 
 @pytest.mark.parametrize(("server_kind", "own"), [("redis70", 0), ("valkey91", 1)], indirect=["server_kind"])
 def test_the_hint_corrects_a_wrong_announced_bus_port(nodes: Take, own: int) -> None:
-    """Nothing listens at this port, or it is the node's own port for clients."""
+    """Either nothing listens on this port, or it is the node's own client port."""
     three = nodes(3)
     port = three.ports[1] if own else 1
     three.ok(1, "CONFIG", "SET", "cluster-announce-bus-port", port)
     file = three.file()
-    # It ends long before the 60 seconds that it may take.
+    # The run stops long before its 60-second timeout.
     outcome = three.up(file, "-o", "json", exit=4)
     assert outcome.named()[1:] == [("announced-bus-port", three.addresses[1], None)], outcome
     timeout, message = (error["message"] for error in outcome.json()["errors"])
@@ -75,7 +75,7 @@ def test_a_run_that_is_stopped_says_what_it_waited_for(any_nodes: Take) -> None:
         assert "stopped by SIGINT while waiting for 127.0.0.1:1: " in ended.err
 
 
-# What is wrong at the replica, and what names the cause.
+# Faults on the replica, and the words that identify each cause.
 _FAULTS = (
     ({"masterauth": "wrong"}, "refused logins with WRONGPASS"),
     ({"masterauth": ""}, "refused logins with NOAUTH"),
@@ -100,10 +100,10 @@ def test_the_reason_names_the_current_fault_of_a_replica_login(server_kind: str,
         [reason] = run("status", file, "-o", "json", exit=4).json()["reasons"]
         assert (reason["code"], reason["node"], reason["peer"]) == ("replica-turned-away", "b", "a")
         assert words in reason["message"], reason
-    # The hint, word for word.
+    # Follow the hint verbatim.
     two.ok(0, *reason["hint"].split("'")[1].split())
     two.up(file)
-    # After a failover a would replicate b.
+    # After a failover, node a would replicate node b.
     for masterauth, warned in (("", ["a"]), ("right", [])):
         two.ok(0, "CONFIG", "SET", "masterauth", masterauth)
         warnings = problems(run("status", file, "-o", "json"), "warnings", "primary-without-masterauth")

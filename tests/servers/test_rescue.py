@@ -1,4 +1,4 @@
-"""Following the first problem of `status` brings back every key after several failures."""
+"""After multiple failures, following the first problem that `status` reports recovers every key."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ON_DISK = (*AOF, "--repl-diskless-sync", "yes")
 
 
 def cluster(start: Start, **options: str) -> tuple[Nodes, Path, dict[str, str]]:
-    """Return two primaries and a replica of each, all with their data on disk, their file and their keys."""
+    """Return two primaries with one replica each (all with data on disk), their topology and their keys."""
     nodes = start(4, node_timeout=1000, extra=(*ON_DISK, f"--{DELAY}", "0"), **options)
     file = nodes.file(replicas=1)
     nodes.ready_up(file)
@@ -55,7 +55,7 @@ def write(nodes: Nodes, index: int, values: Mapping[str, str]) -> None:
 
 
 def lost(nodes: Nodes, values: Mapping[str, str], members: Iterable[int] = range(4)) -> list[str]:
-    """Return the keys that no member serves with their values."""
+    """Return the keys that no member serves with the right values."""
     members = [*members]
     return [key for key in values if values[key] not in [nodes.call(index, "GET", key) for index in members]]
 
@@ -98,7 +98,7 @@ def test_a_copy_from_an_emptied_primary_is_delayed_where_it_would_begin_at_once(
     nodes.obey(file, {**first, "commands": hold})
     nodes.ok(2, "CONFIG", "SET", "masterauth", "")
     nodes.until(lambda: "state=wait_bgsave" in nodes.ok(0, "INFO", "replication"), "the replica waits")
-    # Servers look once a second whether a copy is to begin.
+    # Servers check once a second whether to start a full sync.
     seconds = uptime(nodes, 0)
     nodes.until(lambda: uptime(nodes, 0) > seconds + 2, "the server has looked")
     assert nodes.ok(2, "DBSIZE") == 50
@@ -111,7 +111,7 @@ def test_a_copy_from_an_emptied_primary_is_delayed_where_it_would_begin_at_once(
 
 
 def test_a_replica_with_newer_values_than_its_restarted_primary_takes_over(start: Start) -> None:
-    """Both have the same keys; the file of the primary is as old as its last save."""
+    """Both nodes have the same keys, but the primary's file dates from its last save."""
     nodes = start(4, kind="valkey91", extra=("--save", "3600 1", f"--{DELAY}", "30"))
     file = nodes.file(replicas=1)
     nodes.ready_up(file)
@@ -129,7 +129,10 @@ def test_a_replica_with_newer_values_than_its_restarted_primary_takes_over(start
 
 
 def test_values_of_every_size_and_order_are_compared_before_a_held_copy_begins(start: Start) -> None:
-    """Both have restarted with an AOF, so only their keys tell. Servers order large sets differently."""
+    """Both nodes restarted from an AOF, so only their keys can be compared.
+
+    Servers order large sets differently.
+    """
     nodes, file, _ = cluster(start, kind="valkey91")
     large, expiring = keys_in(range(100, 200), 2)
     assert nodes.ok(0, "SADD", large, *(f"member {number}" for number in range(2000))) == 2000
@@ -155,7 +158,7 @@ def test_values_of_every_size_and_order_are_compared_before_a_held_copy_begins(s
 
 
 def test_a_new_cluster_with_an_aof_is_ready_after_its_counters_were_reset(start: Start) -> None:
-    """Without its count of MEETs, a node looks like one that has restarted and found no AOF."""
+    """Without its MEET counter, a node looks as if it had restarted and found no AOF."""
     nodes, file, _ = cluster(start, kind="valkey91")
     nodes.ok(0, "CONFIG", "RESETSTAT")
     assert "meet" not in nodes.ok(0, "CLUSTER", "INFO")

@@ -1,4 +1,4 @@
-"""`down --reset --yes`: live nodes are reset to standalone, without slots, or nothing happens at all."""
+"""`down --reset --yes` resets running nodes to standalone nodes without slots, or changes nothing."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def _down(file: Path, *flags: str, exit: int = 0) -> Outcome:  # noqa: A002
 
 
 def _single(nodes: Nodes) -> None:
-    """Each node knows only itself, owns no slots, is a primary and has its own timers."""
+    """Check that each node knows only itself, owns no slots, is a primary and has its original timers."""
     for index in range(nodes.count):
         (line,) = nodes.ok(index, "CLUSTER", "NODES").splitlines()
         fields = line.split()
@@ -62,7 +62,7 @@ def test_keys_and_functions_are_deleted_only_with_flush(nodes: Take) -> None:
         two.ok(0, "FUNCTION", "LOAD", "#!lua name=l\nredis.register_function('f', function() end)")
         two.until(lambda: two.ok(1, "FUNCTION", "LIST"), "the replica has the function")
         _down(file)
-        # A reset replica has none in any case.
+        # A replica that was reset never has any functions.
         assert [len(two.ok(index, "FUNCTION", "LIST")) for index in range(2)] == [1, 0]
         two.ready_up(file)
     two.ok(0, "SET", "foo", "1")
@@ -82,7 +82,7 @@ def test_a_reset_asks_at_a_terminal(any_nodes: Take) -> None:
         ("n\n", 3, "nothing was changed"),
         ("\n", 3, "nothing was changed"),
         ("\x04", 3, "nothing was changed"),
-        # By then the first look is over, and its event loop, which handled signals, is closed.
+        # By then the first look has finished, and its event loop, which handled signals, is closed.
         (CTRL_C, 130, "stopped by SIGINT"),
         ("yes\n", 0, ""),
     ):

@@ -1,4 +1,4 @@
-"""`restore` on real servers: every key arrives, in any shape, or the run is refused."""
+"""`restore` on real servers: every key arrives, whatever the cluster's shape, or the run is refused."""
 
 from __future__ import annotations
 
@@ -17,19 +17,19 @@ from tests.servers.backups import LIBRARY, resuming
 from tests.servers.backups import cluster as cluster
 from tests.servers.pool import problems
 
-# Keys with this in their name are not those of `Data`.
+# Keys with this prefix do not belong to `Data`.
 STREAM, FIELDS, EXACT, LONG = "w:stream", "w:fields", "w:exact", "w:long"
 YEAR_2100 = 4_102_444_800_123
 
 
 def add_rare_things(source):
-    """Write what `Data` does not have, as far as the server supports it."""
+    """Write the kinds of data that `Data` lacks, as far as the server supports them."""
     server, *version = parts(source.kind)
     source.on_key(STREAM, "XADD", STREAM, "1-1", "a", "1")
     source.on_key(STREAM, "XGROUP", "CREATE", STREAM, "workers", "0")
     source.on_key(STREAM, "XREADGROUP", "GROUP", "workers", "first", "STREAMS", STREAM, ">")
     source.on_key(EXACT, "SET", EXACT, "x", "PXAT", YEAR_2100)
-    source.on_key(LONG, "SET", LONG, random.Random(1).randbytes(9_000_000))  # more than a reply may have
+    source.on_key(LONG, "SET", LONG, random.Random(1).randbytes(9_000_000))  # over the reply size limit
     source.on_key(FIELDS, "HSET", FIELDS, "stays", "1", "expires", "2")
     if version >= ([7, 4] if server == "redis" else [9, 0]):
         source.on_key(FIELDS, "HPEXPIREAT", FIELDS, YEAR_2100, "FIELDS", 1, "expires")
@@ -38,7 +38,7 @@ def add_rare_things(source):
 
 
 def rare_things(nodes, origin):
-    """Return what `add_rare_things` has written on a server of the kind `origin`."""
+    """Return the data that `add_rare_things` wrote on a server of kind `origin`."""
     server, *version = parts(origin)
     things = [nodes.on_key(STREAM, "XPENDING", STREAM, "workers"), nodes.on_key(LONG, "BITCOUNT", LONG)]
     things.append(sorted(nodes.on_key(FIELDS, "HGETALL", FIELDS)))
@@ -294,7 +294,7 @@ def test_a_file_that_this_machine_cannot_load_is_refused(cluster, tmp_path):
     content = (tmp_path / "backup/1.rdb").read_bytes()
     with file.open("wb") as stream:
         stream.write(content[:-9])
-        stream.seek(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))  # a hole, which takes no room
+        stream.seek(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"))  # a hole, which uses no space
         stream.write(content[-9:])  # the end mark and the checksum
     [problem] = problems(nodes.restore(file, exit=3))
     file.unlink()

@@ -1,4 +1,4 @@
-"""`restore` on real servers while something happens to it: signals, pauses, failovers, slots that move."""
+"""`restore` on real servers, disturbed by signals, pauses, failovers and slot moves."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def test_a_run_that_is_killed_ten_times_loses_nothing_and_leaves_nothing(cluster
     source, target, data = cluster(3), cluster(2), Data(20_000)
     data.fill(source.form().address)
     source.backup()
-    temporary = tmp_path / ("long" * 25)  # too long for the path of a socket
+    temporary = tmp_path / ("long" * 25)  # too long for a socket path
     temporary.mkdir()
     env, chance = {"TMPDIR": str(temporary)}, random.Random()
     arguments = target.form().restoring(tmp_path / "backup")
@@ -47,7 +47,7 @@ def test_a_run_that_fits_can_be_continued_and_stops_before_keys_are_evicted(clus
     nodes, data, folder = cluster(1).form(), Data(30_000), tmp_path / "backup"
     data.fill(nodes.address)
     nodes.backup()
-    nodes.restore(folder, "--existing", "replace")  # restored values take less memory
+    nodes.restore(folder, "--existing", "replace")  # restored values use less memory
     used = int(nodes.info(0, "memory")["used_memory"])
     nodes.configure({"maxmemory": str(int(1.4 * used)), "maxmemory-policy": "allkeys-lru"})
     assert nodes.restore(folder, "--existing", "keep").json()["kept"] == 30_000
@@ -88,7 +88,7 @@ def test_a_failover_or_a_signal_ends_with_the_command_that_continues(cluster, tm
 
     def stop_the_reader(_):
         [pid] = processes_in(temporary)
-        # Nobody else can enter its folder, and it listens on no port.
+        # No other user can enter the server's directory, and it does not listen on any port.
         [private] = temporary.iterdir()
         assert private.stat().st_mode & 0o777 == 0o700
         assert "port 0\n" in (private / "1/server.conf").read_text()

@@ -1,6 +1,6 @@
-"""After a disaster, following the first problem of `status` brings back every key that survives.
+"""After a disaster, following the first problem that `status` reports recovers every surviving key.
 
-A scenario that fails is repeated by the command at the top of its journal.
+To repeat a failed scenario, run the command at the top of its journal.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from tests.servers.disasters import CASES
 from tests.servers.robot import GOOD, play
 
 KINDS = ("redis70", "redis810", "valkey91")
-# With the kind of server for each.
+# Each scenario has its kind of server.
 SHORT = {
     "power-back-newer-replicas": "redis70",
     "primary-back-with-old-rdb": "valkey91",
@@ -30,7 +30,10 @@ pytestmark = pytest.mark.server
 
 
 def test_the_advice_saves_every_key(require: Callable[[str], str]) -> None:
-    """All at a time, since each is mostly waiting; every second one is solved from the screen."""
+    """The scenarios run concurrently, because they spend most of their time waiting.
+
+    Every other one is solved from the text output.
+    """
     games = [(name, require(kind), bool(number % 2)) for number, (name, kind) in enumerate(SHORT.items())]
     with ThreadPoolExecutor(len(games)) as pool:
         results = list(pool.map(lambda game: play(*game[:2], (0.5, 1.5), screen=game[2]), games))

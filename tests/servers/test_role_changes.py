@@ -1,6 +1,7 @@
-"""Replicas take over, and members leave, in clusters that serve.
+"""Replicas take over, and members are removed, in live clusters.
 
-Replicas that change shards: test_grow_and_shrink. Members that may not leave: tests/safety/test_leaving.
+See test_grow_and_shrink for replicas that change shards, and tests/safety/test_leaving for members that must
+not be removed.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ pytestmark = pytest.mark.about("clusterboot copying")
 
 
 def fail_over(nodes: Nodes, *pairs: tuple[int, int], first: Callable[[], None] = lambda: None) -> list[str]:
-    """Let replicas take the place of their primaries; returns what was waited for.
+    """Have replicas take over from their primaries, and return what the run waited for.
 
     `first` is called after the look at all nodes.
     """
@@ -53,11 +54,11 @@ def fail_over(nodes: Nodes, *pairs: tuple[int, int], first: Callable[[], None] =
 def test_a_replica_takes_over_only_where_that_can_work(nodes: Take, monkeypatch: pytest.MonkeyPatch) -> None:
     six = nodes(6)
     six.ready_up(layout(six, "0-8000", "8001-16379", "16380-16383", 0, 1, 2))
-    # Redis needs four times this time between two elections of a node.
+    # Redis waits four times this long between two elections of the same node.
     six.configure({"cluster-node-timeout": "1000"})
     with monkeypatch.context() as patch:
         patch.setattr(module, "_LAG_SECONDS", 0.5)
-        # A user that the primary does not have: the replica cannot connect again.
+        # The primary does not have this user, so the replica cannot reconnect.
         six.ok(5, "CONFIG", "SET", "masteruser", "nobody")
         six.ok(5, "CONFIG", "SET", "masterauth", "nobody")
         six.ok(2, "CLIENT", "KILL", "TYPE", "replica")
@@ -68,7 +69,7 @@ def test_a_replica_takes_over_only_where_that_can_work(nodes: Take, monkeypatch:
         assert six.sent("CLUSTER") == []
         six.configure({"masteruser": "", "masterauth": ""})
 
-        # Without the others' votes there is no failover.
+        # There is no failover without the other primaries' votes.
         patch.setattr(module, "_dropped_after", lambda view: 0.3)
         six.configure({"cluster-node-timeout": "15000"})
         try:
@@ -86,7 +87,7 @@ def test_a_replica_takes_over_only_where_that_can_work(nodes: Take, monkeypatch:
     with writing(six.addresses, ["redis"]) as writers:
         waited = fail_over(six, (3, 0), (0, 3), (3, 0))
     assert writers.problems() == []
-    # Redis holds a second election of a replica only after a while; Valkey 8.1 and later needs no time.
+    # Redis delays a replica's second election. Valkey 8.1 and later does not.
     waited_for_election = any(f"two elections of {six.addresses[3]}" in why for why in waited)
     assert waited_for_election == (six.kind not in ("valkey81", "valkey91"))
     assert six.why_not_ready() is None
@@ -99,7 +100,7 @@ def test_a_replica_takes_over_only_where_that_can_work(nodes: Take, monkeypatch:
 def test_a_sync_without_progress_is_given_up(
     received: Iterator[int], steps: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The delay of its primary is added to the limit. The begin of the sync is progress too."""
+    """The primary's sync delay is added to the limit. The start of the sync also counts as progress."""
 
     async def sync(fleet: Asker, step: Replicate, primary_id: str) -> tuple[str, list[int]]:
         return "its link to it is not up", [next(received)]
@@ -116,7 +117,7 @@ def test_a_sync_without_progress_is_given_up(
 
 
 def test_a_failover_gets_as_long_as_the_server_gives_it() -> None:
-    """Valkey 8.1 and later lets its user set the limit."""
+    """Valkey 8.1 and later makes the limit configurable."""
     view = fresh(topology("a")).view("a")
     limits = [{}, {"cluster-manual-failover-timeout": "100"}]
     assert [module._dropped_after(replace(view, config=config)) for config in limits] == [6, 1.1]
@@ -126,13 +127,13 @@ _MIGRATION = "cluster-allow-replica-migration"
 
 
 def _full_syncs(nodes: Nodes) -> list[str]:
-    """How many full syncs the primaries that stay have given."""
+    """The number of full syncs that the remaining primaries have served."""
     return [nodes.info(index, "stats")["sync_full"] for index in (0, 1)]
 
 
 @pytest.mark.about("leaving", "ports")
 def test_a_shard_leaves_without_a_full_sync_and_tells_its_clients_where_to_go(nodes: Take) -> None:
-    """Its replica has to know that the last slot has moved before replica migration is allowed again."""
+    """The shard's replica must know that the last slot has moved before replica migration is re-enabled."""
     six = nodes(6)
     six.ready_up(layout(six, "0-8000", "8001-16379", "16380-16383", 0, 1, 2))
     syncs = _full_syncs(six)
@@ -140,7 +141,7 @@ def test_a_shard_leaves_without_a_full_sync_and_tells_its_clients_where_to_go(no
     answers: list[str] = []
 
     def ask() -> None:
-        """Ask a node that leaves every 5 ms, until it has redirected the client 20 times."""
+        """Query a retiring node every 5 ms, until it has redirected the client 20 times."""
         while answers.count("MOVED") < 20 and "CLUSTERDOWN" not in answers:
             answers.append(str(six.call(2, "GET", f"{{{tag(16380).decode()}}}")).split()[0])
             time.sleep(0.005)

@@ -1,4 +1,4 @@
-"""`clusterboot roll`: servers restart one after the other, while clients continue."""
+"""`clusterboot roll` restarts servers one at a time while clients keep working."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ from tests.servers.conftest import Start
 from tests.servers.pool import Nodes, finish, problems, run
 from tests.servers.trio import keys_in
 
-# Without this each full sync waits for other replicas.
 SECURITY = (ROOT / "docs/security.md").read_text()
+# Without this, each full sync waits for other replicas.
 QUICK = ["--repl-diskless-sync-delay", "0"]
 
 
 class Unit:
-    """Restarts a server when the command of `roll` asks for it, as a service manager does."""
+    """Acts as a service manager: restarts a server when the command that `roll` runs asks for it."""
 
     def __init__(self, nodes: Nodes) -> None:
         self.restarted: list[str] = []
@@ -42,7 +42,7 @@ class Unit:
 
     @contextmanager
     def working(self) -> Iterator[None]:
-        """Wait for these requests for the length of the block."""
+        """Handle restart requests during the block."""
         thread = threading.Thread(target=self._work)
         thread.start()
         try:
@@ -59,7 +59,7 @@ class Unit:
             self.restarted.append(self._nodes.addresses[index])
             try:
                 self.restart(index)
-            except Exception as error:  # the test would wait for this thread
+            except Exception as error:  # otherwise the test would wait for this thread
                 self._failed.append(error)
             self._done.write_text(str(len(self._failed)))
 
@@ -84,7 +84,7 @@ def test_no_write_is_lost_while_every_server_restarts(start: Start, old: str, ne
     assert sorted(unit.restarted) == sorted(six.addresses)
     assert [step["kind"] for step in result["steps"]] == ["restart", "failover", "restart"] * 3
     assert len(versions(six)) == 1
-    # Nothing has to be done about the failovers.
+    # The failovers leave nothing to fix.
     for command in ("status", "up"):
         assert run(command, file).err.splitlines()[-1] == "note: 3 failovers, no action needed [failed-over]"
     assert six.why_not_ready() is None
@@ -111,18 +111,18 @@ def test_the_next_roll_continues_a_killed_upgrade_and_skips_restarted_nodes(star
         run("roll", file, *unit.command)
         assert sorted(unit.restarted) == sorted(four.addresses)
         assert versions(four) == {"redis 8.10"}
-        # All have started since then.
+        # All servers have started since that time.
         again = run("roll", file, "--since", "2020-01-01T00:00:00+00:00", *unit.command)
         assert again.out.startswith("● Nothing to restart: all nodes are done")
 
 
 def test_only_the_named_nodes_restart(start: Start) -> None:
-    """One is upgraded; after that, another one restarts with its old version."""
+    """One node is upgraded, and then another node restarts with its old version."""
     four = start(4, kind="redis70", node_timeout=2000, extra=QUICK)
     file = four.file(replicas=1)
     four.ready_up(file)
     first, second, replica, other = four.addresses
-    # With one node, the command need not name it.
+    # With a single node, the command does not need to name it.
     dry = run("roll", file, "--node", second, "--dry-run", "-o", "json", "--", "true").json()
     assert dry["plan"]["steps"] == dry["steps"]
     assert [(step["kind"], step["node"]) for step in dry["steps"]] == [
@@ -143,7 +143,7 @@ def test_only_the_named_nodes_restart(start: Start) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_signal_stops_roll_but_not_its_command(start: Start, number: signal.Signals) -> None:
-    """A terminal sends it to all foreground processes. Another roll is refused until the command is done."""
+    """A terminal signals all foreground processes. Another roll is refused until the command is done."""
     two = start(2, node_timeout=2000, extra=QUICK)
     file = two.file(replicas=1)
     two.ready_up(file)
@@ -171,7 +171,7 @@ def test_a_signal_stops_roll_but_not_its_command(start: Start, number: signal.Si
     [stopped] = finish(process, 20).json()["errors"]
     assert (ended, stopped["code"]) == ([128 + number], "interrupted")
     assert "the command for" in stopped["message"]
-    # The hint word for word.
+    # Follow the hint verbatim.
     _, *words = shlex.split(stopped["hint"].splitlines()[1])
     with unit.working():
         run(*words)
@@ -222,7 +222,7 @@ def test_a_node_that_does_not_return_stops_roll_and_the_next_run(start: Start) -
         assert failed.named() == [("connection-refused", lost, None)]
         hint = failed.json()["errors"][0]["hint"]
         assert "--since 20" in hint
-        # If the command has installed that version, it must write this line too.
+        # If the command installs that version, it must also write this line.
         assert "Redis 8.12 and later start only with 'cluster-bus-port-protected-mode no' in" in hint
         again = run("roll", file, "--timeout", "2", "-o", "json", *unit.command, exit=5)
         assert again.named() == failed.named()
@@ -253,15 +253,15 @@ def test_roll_stops_when_another_server_restarts_or_the_version_is_wrong(start: 
         assert run("roll", file, "-o", "json", *unit.command, exit=5).codes() == ["restarted-too"]
         unit.restart = restart
         four.servers.binary = binary("redis810")
-        restart(2)  # a replica that is upgraded already
+        restart(2)  # a replica that is already upgraded
         four.servers.binary = binary("redis70")
         assert run("roll", file, "-o", "json", *unit.command, exit=5).codes() == ["restarted-other-version"]
 
 
 def test_slots_leave_a_primary_without_replica_before_it_restarts(start: Start) -> None:
-    """No other run can give them back before that, although the servers close idle connections.
+    """No other run can move the slots back before the restart, even though servers close idle connections.
 
-    And each stays a primary, although the file asks for fewer by now.
+    Each node also stays a primary, even though the topology now asks for fewer primaries.
     """
     three = start(3, kind="redis810", node_timeout=2000, extra=["--timeout", "1"])
     three.ready_up(three.file())
@@ -288,7 +288,7 @@ def test_slots_leave_a_primary_without_replica_before_it_restarts(start: Start) 
 def test_keys_that_a_restart_would_delete_are_saved_before_the_first_step(
     start: Start, state_folder: Path
 ) -> None:
-    """Their slot belongs to a node that does not have them. Valkey 9.1 also deletes them at a promotion."""
+    """The keys' slot belongs to a node that does not have them. Valkey 9.1 also deletes them on promotion."""
     four = start(4, kind="valkey91", node_timeout=2000, extra=QUICK)
     four.ready_up(four.file(replicas=1))
     [old, new] = (index for index in range(4) if four.ok(index, "ROLE")[0] == "master")

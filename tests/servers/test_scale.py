@@ -1,4 +1,4 @@
-"""Many nodes and many keys on real servers. How fast that is: `python -m benchmarks forming millions`."""
+"""Many nodes and many keys on real servers. For timings, run `python -m benchmarks forming millions`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_two_hundred_nodes_with_a_low_timeout_of_their_own_become_ready(start: S
 
 @pytest.fixture
 def full_source(start: Start) -> Nodes:
-    """Two primaries of Valkey, of which the first has all slots and keys."""
+    """Two Valkey primaries. The first has all slots and keys."""
     nodes = start(2, kind="valkey91", node_timeout=2000, slowlog=False)
     nodes.up(nodes.file(nodes=nodes.addresses[:1], replicas=0))
     nodes.servers.call(0, "DEBUG", "POPULATE", KEYS, "key", 30, timeout=60)
@@ -50,7 +50,8 @@ def test_many_keys_move_in_large_jobs_and_the_source_gets_its_job_log_back(full_
     assert shards.off_shares(nodes.addresses[0], dict.fromkeys(nodes.addresses, 1)) == []
     assert KEYS <= nodes.ok(0, "DBSIZE") + nodes.ok(1, "DBSIZE") <= KEYS + 2000
     assert [job_log(nodes, index) for index in range(2)] == [("1000", "1")] * 2
-    # The first job has one slot, the second about 25,000 keys. Later ones depend on how busy the machine is.
+    # The first job has one slot, and the second has about 25,000 keys. Later jobs depend on the machine's
+    # load.
     second = nodes.ok(1, "CLUSTER", "GETSLOTMIGRATIONS")[-2]
     assert 400 < len(Slots.parse(second[second.index("slot_ranges") + 1].replace(" ", ","))) < 600
 
@@ -64,7 +65,7 @@ def test_a_job_log_that_a_killed_run_has_left_short_is_reported_and_restored(ful
         process.kill()
     nodes.until(lambda: job_log(nodes, 0) == ("1000", "1"), "the helper has restored it")
     nodes.call(0, *valkey.CANCEL)  # an error if the run has not started its first job
-    # What is left if the helper is killed too.
+    # Simulate the state that remains if the helper is also killed.
     nodes.ok(0, "CONFIG", "SET", JOB_LOG, 10, BARRIER, 620_000_004)
     warnings = nodes.up(file, "--dry-run", "-o", "json").json()["warnings"]
     assert any(f"1 node has a lower {JOB_LOG}, set by a run" in warning["message"] for warning in warnings)

@@ -1,4 +1,4 @@
-"""No output of any command contains a password, however the command ends, with --debug and JSON too."""
+"""No command ever prints a password, no matter how it exits, even with --debug or JSON output."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.harness.servers import binary, free_ports
 from tests.servers.conftest import Start
 from tests.servers.pool import run
 
-# Letters and digits only, so that no quoting hides one.
+# Letters and digits only, so that quoting cannot disguise a password.
 RIGHT, WRONG = "CanaryRight7f3a", "CanaryWrong91bc"
 Search = Callable[..., dict[str, Exit]]
 FORMS: tuple[dict[str, bool], ...] = ({"json": True, "verbose": True}, {"debug": True})
@@ -38,9 +38,9 @@ def clean(text: str, source: object) -> None:
 
 @pytest.fixture
 def search(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> Search:
-    """Run every command except `but` on a topology; none of them may print a password.
+    """Run every command except `but` on a topology, and check that none prints a password.
 
-    Returns how each ended.
+    Return each command's exit status.
     """
 
     def run_all(
@@ -115,7 +115,7 @@ ODD: dict[str, dict[tuple[str, ...], Answer]] = {
 def test_no_misbehaving_node_makes_a_password_visible(how: str, search: Search) -> None:
     with Fake(ODD[how]) as fake:
         topology = {"nodes": [fake.address], "auth": {"password": RIGHT}, "plan": {"boost": False}}
-        ends = search(topology, 0.5, but="down")  # which would not wait for its helper
+        ends = search(topology, 0.5, but="down")  # `down` would not wait for its helper
     assert {ends["up"], ends["status"]} <= {Exit.NODE, Exit.NOT_READY}
 
 
@@ -159,14 +159,14 @@ def test_a_password_that_is_not_text_is_named_by_its_source(tmp_path: Path) -> N
     clean(outcome.out + outcome.err, "up")
 
 
-# Everything secret contains RIGHT.
+# Every secret contains RIGHT.
 @pytest.mark.about("clusterboot")
 def test_no_password_and_no_data_is_shown_in_any_run(server_kind: str, start: Start, tmp_path: Path) -> None:
     three = start(3, kind=server_kind, password=f"{RIGHT}-default", node_timeout=2000)
     log = tmp_path / "log"
     for index in range(3):
         three.ok(index, "ACL", "SETUSER", "ops", "on", f">{RIGHT}-ops", "~*", "&*", "+@all")
-    # One slot moves, and all keys with it.
+    # One slot moves, and it holds all the keys.
     slot, auth = key_slot(RIGHT.encode()), {"username": "ops", "password_env": "OPS"}
 
     def ends(command: str, *slots: str, flags: Sequence[str] = ()) -> Outcome:

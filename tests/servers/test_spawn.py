@@ -1,4 +1,4 @@
-"""`up --spawn`, `ls` and `down`, end to end, with a separate state folder."""
+"""`up --spawn`, `ls` and `down`, end to end, with a separate state directory."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def _closed(address: str) -> bool:
 
 
 def test_each_topology_from_stdin_has_its_own_servers(any_server: str, tmp_path: Path) -> None:
-    """`down` does not stop the servers of another topology from the same folder."""
+    """`down` does not stop the servers of another topology from the same directory."""
     servers = {"command": binary(any_server)}
     texts = [
         json.dumps({"version": 1, "nodes": [f"127.0.0.1:{port}"], "servers": servers})
@@ -50,7 +50,7 @@ def test_each_topology_from_stdin_has_its_own_servers(any_server: str, tmp_path:
 
 
 def test_spawned_servers_are_listed_and_stopped(server_kind: str, start: Start, tmp_path: Path) -> None:
-    """A node that runs already is not changed."""
+    """A node that is already running is not changed."""
     running = start(1, kind=server_kind)
     addresses = [*running.addresses, *(f"127.0.0.1:{port}" for port in free_ports(3))]
     file = _file(tmp_path, server_kind, addresses)
@@ -58,7 +58,7 @@ def test_spawned_servers_are_listed_and_stopped(server_kind: str, start: Start, 
     document = run("up", file, "--spawn", "-o", "json").json()
     assert document["ready"] is True
     assert why_not_ready(addresses) is None
-    assert set(tmp_path.iterdir()) == before  # nothing is left beside the topology
+    assert set(tmp_path.iterdir()) == before  # nothing is left next to the topology file
 
     (cluster,) = run("ls", "-o", "json").json()["clusters"]
     assert (cluster["name"], cluster["file"], cluster["running"]) == ("topology", str(file), 3)
@@ -69,12 +69,12 @@ def test_spawned_servers_are_listed_and_stopped(server_kind: str, start: Start, 
     pattern = run("ls").out.partition("  logs    ")[2]
     assert subprocess.check_output(["sh", "-c", f"ls {pattern}"], text=True).splitlines() == sorted(logs)
 
-    # A server dies, and `up --spawn` starts it again as the same node.
+    # A server dies, and `up --spawn` restarts it as the same node.
     os.kill(pids[2], signal.SIGKILL)
     text = run("up", file, "--spawn")
     assert ("started 1 local server" in text.err, "Already" in text.out) == (True, False)
 
-    # The file has changed since the servers were started.
+    # The topology has changed since the servers were started.
     file.write_text(file.read_text().replace("}}", ', "config": {"maxmemory": "99mb"}}}'))
     again = run("up", file, "--spawn", "-o", "json")
     [warning] = problems(again, "warnings", "spawned-otherwise")
@@ -84,7 +84,7 @@ def test_spawned_servers_are_listed_and_stopped(server_kind: str, start: Start, 
     assert [node["id"] for node in again.json()["nodes"]] == [node["id"] for node in document["nodes"]]
     assert why_not_ready(addresses) is None
 
-    # An empty server in the place of a primary would also empty its replica.
+    # An empty server that replaced a primary would also empty its replica.
     os.kill(pids[0], signal.SIGKILL)
     refused = run("up", file, "--spawn", "-o", "json", exit=3)
     assert refused.named()[0][:2] == ("spawn-member", addresses[1])
@@ -114,7 +114,7 @@ def test_the_pattern_of_the_logs_is_short_and_can_be_pasted(
 
 
 def test_servers_on_different_loopback_addresses_form_one_cluster(server_kind: str, tmp_path: Path) -> None:
-    """A server on 127.0.0.2 sends from 127.0.0.1, and one on ::1 from either kind."""
+    """A server on 127.0.0.2 sends from 127.0.0.1, and a server on ::1 sends from either address family."""
     try:
         with socket.create_server(("::1", 0), family=socket.AF_INET6):
             third = "[::1]"

@@ -1,4 +1,4 @@
-"""A standalone server becomes a cluster, by the steps and with the limits that `status` names."""
+"""A standalone server becomes a cluster, with the steps and limitations that `status` reports."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _READ = "return redis.call('mget', KEYS[1], KEYS[2])"
 
 
 def use(address: str) -> dict[str, str]:
-    """Send commands with two keys or another database; return the errors by command."""
+    """Send commands that use two keys or another database, and return the errors by command."""
     errors = {}
     with Connection(address) as client:
         for name, commands in {

@@ -1,4 +1,4 @@
-"""What `status` and `up --dry-run` say about clusters in every state; they change nothing."""
+"""What `status` and `up --dry-run` report for clusters in every state. Neither changes anything."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_fresh_nodes_are_not_ready_and_every_reason_is_given(nodes: Take) -> Non
     output = run("status", file, exit=4).out
     assert "✗ Not Ready, no slots served" in output
     assert three.changes() == {}
-    # The command in the hint, as it stands there.
+    # Run the command from the hint verbatim.
     _, up, *words = shlex.split(output.partition("→ run '")[2].partition("': ")[0])
     run(up, *words)
 
@@ -66,7 +66,7 @@ def test_the_address_of_one_member_is_enough_for_status(start: Start) -> None:
 
 def test_a_node_that_cannot_save_is_warned_about(start: Start) -> None:
     node = start(1)
-    (node.servers.home(0) / "dump.rdb").mkdir()  # which no file can replace
+    (node.servers.home(0) / "dump.rdb").mkdir()  # a file cannot replace a directory
     node.ok(0, "BGSAVE")
     node.until(lambda: "rdb_last_bgsave_status:err" in node.ok(0, "INFO", "persistence"), "it fails")
     for command in ("up", "status"):
@@ -79,7 +79,7 @@ def test_a_node_that_refuses_writes_is_not_ready_until_it_has_saved(start: Start
     file, (name,) = node.file(), node.addresses
     node.ready_up(file)
     obstacle = node.servers.home(0) / "dump.rdb"
-    obstacle.mkdir()  # which no file can replace, as on a full disk
+    obstacle.mkdir()  # a file cannot replace a directory, so this simulates a full disk
     node.ok(0, "CONFIG", "SET", "save", "3600 1")
     node.ok(0, "BGSAVE")
     node.until(lambda: "rdb_last_bgsave_status:err" in node.ok(0, "INFO", "persistence"), "it fails")
@@ -136,7 +136,7 @@ def test_a_primary_that_is_nearly_full_beside_others_with_room_is_warned_about(n
     three = nodes(3)
     file, (a, _, _) = three.file(), three.addresses
     three.ready_up(file)
-    three.configure({"slowlog-log-slower-than": "-1"})  # the log takes memory
+    three.configure({"slowlog-log-slower-than": "-1"})  # the log uses memory
     three.ok(0, "SETRANGE", "b", 20_000_000, "x")  # in slot 3300
     big, *others = run("status", file, "-o", "json").json()["nodes"]
     assert [row["keys"] for row in (big, *others)] == [1, 0, 0]
@@ -202,11 +202,11 @@ def test_watch_continues_until_a_signal(any_nodes: Take, number: signal.Signals,
         file = node.file(nodes=[*node.addresses, f"127.0.0.1:{mute.getsockname()[1]}@1"])
         with launch("status", file, "--watch", "--timeout", "0.5") as process:
             read_until(process, process.stdout, "did not answer within 0.", seconds=10)
-            # The next looks would end like the first: it continues.
+            # The command continues, even though later looks would have the same result as the first.
             mute.settimeout(10)
             for _ in range(3):
                 mute.accept()[0].close()
             process.send_signal(number)
             ended = finish(process, 20)
-    assert (ended.exit, ended.err, "Traceback" in ended.out) == (status, "", False)  # a signal is the way out
+    assert (ended.exit, ended.err, "Traceback" in ended.out) == (status, "", False)  # only a signal stops it
     assert node.changes() == {}

@@ -1,4 +1,4 @@
-"""Primaries that are permanently lost: `--take-over` brings back every key that a replica has."""
+"""When primaries are permanently lost, `--take-over` recovers every key that a replica has."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from tests.servers.trio import fill
 
 pytestmark = pytest.mark.about("clusterboot")
 
-# Replicas get their data at once.
+# Replicas get their data without delay.
 NO_DELAY = ["--repl-diskless-sync-delay", "0"]
 THIRDS = (range(5461), range(5461, 10923), range(10923, 16384))
 
 
 def form_shards(nodes: Nodes) -> list[str]:
-    """Form three shards, with nodes 3 to 5 as replicas of 0 to 2, and fill them; returns the keys."""
+    """Form three shards, with nodes 3 to 5 as replicas of 0 to 2. Fill them, and return the keys."""
     nodes.up(nodes.file("first.yaml", nodes=nodes.addresses[:6], replicas=1))
     keys = [key for index, slots in enumerate(THIRDS) for key in fill(nodes, index, slots, 50)]
     for index in range(3):
@@ -34,7 +34,7 @@ def form_shards(nodes: Nodes) -> list[str]:
 
 
 def lost(nodes: Nodes, teller: int, keys: list[str]) -> list[str]:
-    """The keys that a client does not find if it asks `teller` for the owners of their slots."""
+    """The keys that a client cannot find if it gets its slot map from `teller`."""
     owners = shards.owners(nodes.addresses[teller])
     slots = {key: nodes.ok(teller, "CLUSTER", "KEYSLOT", key) for key in keys}
     return [key for key in keys if resp.call(owners[slots[key]], "GET", key) != f"value of {key}"]
@@ -66,7 +66,7 @@ def test_replicas_take_over_after_the_loss_of_most_primaries(start: Start, serve
     assert {step["node"] for step in ended.json()["steps"]} == {heir_of_a, heir_of_b}
     assert {error["node"] for error in problems(ended)} == {a, b}
     assert lost(seven, 2, keys) == []
-    # In this file the lost primaries are missing, and there is a new node.
+    # This topology omits the lost primaries and adds a new node.
     living = seven.file(nodes=seven.addresses[2:], replicas=1)
     seven.up(living, "--rebalance", *take_over(seven, 0, 1))
     assert lost(seven, 6, keys) == []
@@ -83,7 +83,7 @@ def test_a_replica_takes_over_when_all_nodes_but_its_primary_return(start: Start
         six.servers.restart(index)
     living = six.file(nodes=six.addresses[1:], replicas=1)
     ended = six.up(living, "--rebalance", "-o", "json", *take_over(six, 0)).json()
-    # The others elect a replica that has not heard from its primary since its start.
+    # The other primaries elect a replica that has not heard from its primary since it started.
     step = next(step for step in ended["steps"] if step["kind"] == "take-over")
     assert (step["node"], step["votes"], step["silence"]) == (six.addresses[3], True, None)
     assert lost(six, 1, keys) == []
@@ -96,7 +96,7 @@ def test_replicas_take_over_from_empty_servers_at_the_addresses_of_their_primari
     extra = [*NO_DELAY]
     six = start(6, kind=kind, node_timeout=1000, extra=lambda index: extra)
     keys = form_shards(six)
-    extra[-1] = "3600"  # until their replicas would copy them
+    extra[-1] = "3600"  # seconds until the replicas would sync from the empty servers
     for index in (0, 1):
         six.servers.kill(index)
     for index in (0, 1):
@@ -107,7 +107,7 @@ def test_replicas_take_over_from_empty_servers_at_the_addresses_of_their_primari
 
 
 def spare_of_another_shard(seven: Nodes) -> None:
-    """Make node 6 a replica of node 0 that still has the keys of another shard."""
+    """Make node 6 a replica of node 0 while it still has another shard's keys."""
     seven.ok(0, "CONFIG", "SET", "repl-diskless-sync-delay", "3600")
     for primary in (2, 0):
         seven.ok(6, "CLUSTER", "REPLICATE", seven.id(primary))
@@ -186,10 +186,10 @@ def test_primaries_that_may_be_alive_are_not_replaced(start: Start) -> None:
     assert not any(map(six.servers.changing, range(2, 6)))
 
 
-# Newer servers tell each other to forget a node, for a minute.
+# Newer servers tell each other to forget a node for one minute.
 @pytest.mark.parametrize("kind", ["redis70", pytest.param("redis810", marks=pytest.mark.soak)])
 def test_a_replica_that_the_others_have_forgotten_takes_over(start, kind):
-    """A primary dies at the moment when its replica is about to become a primary of its own."""
+    """A primary dies just as its replica is about to become a separate primary."""
     six = start(6, kind=kind, node_timeout=1000, extra=NO_DELAY)
     keys, replica_id = form_shards(six), six.id(3)
     for index in (0, 1, 2, 4, 5):

@@ -1,4 +1,4 @@
-"""Keys that a target cannot take are found before slots move, or stop the move before any key is lost."""
+"""Keys that a target cannot accept are found before slots move, or stop the move before a key is lost."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def measured(nodes: Nodes, target: int, slots: str, source: int = SOURCE) -> Tra
 
 
 def moved(nodes: Nodes, target: int, slots: str) -> int:
-    """Move slots by atomic jobs, whatever the checks before would say."""
+    """Move slots with atomic jobs, regardless of what the preliminary checks would say."""
 
     def move(fleet: Fleet, views: Views) -> Awaitable[int]:
         ends = (views[nodes.addresses[index]] for index in (SOURCE, target))
@@ -53,7 +53,7 @@ def problem(ended: pytest.ExceptionInfo[ClusterbootError]) -> Problem:
 
 @contextmanager
 def full(nodes: Nodes, index: int) -> Iterator[None]:
-    """Let a node evict keys once it has 3 MB more."""
+    """Make a node evict keys once it uses 3 MB more."""
     used = int(nodes.info(index, "memory")["used_memory"])
     nodes.ok(index, "CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
     nodes.ok(index, "CONFIG", "SET", "maxmemory", used + 3_000_000)
@@ -80,7 +80,7 @@ def test_keys_that_a_target_of_redis_cannot_take_stay_at_their_source(start: Sta
     write(nodes, *(("HSET", key, "f", "v") for key in keys_in(range(100), 200)))
     assert measured(nodes, PLAIN, "0-99").method == "atomic"
 
-    # Its own module, but no RESTORE: the copy uses RESTORE-ASKING.
+    # This node has its own module but no RESTORE. Copying works because it uses RESTORE-ASKING.
     copied = measured(nodes, HARDENED, "0-99")
     why = f"{nodes.addresses[HARDENED]} has no ARMSET and RESTORE, which atomic moves need"
     assert copied.why_copied == why
@@ -88,7 +88,7 @@ def test_keys_that_a_target_of_redis_cannot_take_stay_at_their_source(start: Sta
     assert nodes.ok(HARDENED, "DBSIZE") == 200
     assert measured(nodes, PLAIN, "0-99", source=HARDENED).why_copied == why
 
-    # Keys of a module, in some of the slots.
+    # Write module keys to some of the slots.
     write(nodes, *(("SET", key, "v") for key in keys_in(range(1000, 1100), 10_000)))
     write(nodes, *(("FT.SUGADD", f"{key}m", "x", 1) for key in keys_in(range(1000, 1050), 500)))
     assert measured(nodes, PLAIN, "1050-1099").method == "atomic"
@@ -98,7 +98,7 @@ def test_keys_that_a_target_of_redis_cannot_take_stay_at_their_source(start: Sta
     assert "has keys of the type trietype0" in reason.message
     assert measured(nodes, HARDENED, "1049-1099")
 
-    # As if a client had written them after the checks.
+    # Act as if a client had written the keys after the checks.
     nodes.ok(SOURCE, "CONFIG", "SET", "rdb-key-save-delay", 50)
     with pytest.raises(NodeFailed) as failed:
         moved(nodes, PLAIN, "1000-1099")
@@ -112,7 +112,7 @@ def test_keys_that_a_target_of_redis_cannot_take_stay_at_their_source(start: Sta
 
 @pytest.mark.parametrize("kind", ["redis70", "valkey91"])
 def test_keys_of_modules_are_not_copied_to_a_node_without_them(kind: str, start: Start) -> None:
-    """Slots would stay half moved. A user of Valkey may have no access to keys."""
+    """Otherwise slots would stay open. On Valkey, the user may have no access to keys."""
     need("redis70")
     node = start(1, kind=kind, node_timeout=1000, extra=["--loadmodule", module()])
     node.join([0], [(0, 16383)])
@@ -136,7 +136,7 @@ def test_keys_of_modules_are_not_copied_to_a_node_without_them(kind: str, start:
 
 @pytest.mark.parametrize("server_kind", ["redis810", "valkey91"], indirect=True)
 def test_a_job_stops_with_all_keys_at_their_source_when_its_target_is_full(trio: Nodes) -> None:
-    """Redis imports keys beyond maxmemory, and evicts them as soon as the task ends."""
+    """Redis imports keys beyond maxmemory, and evicts them as soon as the task finishes."""
     write(trio, *(("SET", key, "x" * 1000) for key in keys_in(range(100), 10_000)))
     trio.ok(SOURCE, "CONFIG", "SET", "rdb-key-save-delay", 50)
     with pytest.raises(NodeFailed) as failed, full(trio, PLAIN):

@@ -32,7 +32,10 @@ class Secured(Nodes):
         super().__init__(servers, 3, pki.folder)
 
     def topology(self, *, nodes: list[Any] | None = None, **tls: object) -> Path:
-        """A topology with a CA and a client certificate; keywords replace or (None) drop keys."""
+        """A topology with a CA and a client certificate.
+
+        Keyword arguments replace keys, or drop them if None.
+        """
         options = {"ca": "ca.pem", "cert": "client.pem", "key": "client.key"} | tls
         tls = {name: value for name, value in options.items() if value is not None}
         return self.file(nodes=nodes or [f"localhost:{port}" for port in self.tls], tls=tls or True)
@@ -50,7 +53,7 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> Pki:
 
 @pytest.fixture(scope="module")
 def mutual(pki: Pki) -> Iterator[Secured]:
-    """Nodes that want client certificates and speak TLS among themselves as well."""
+    """Nodes that require client certificates and also use TLS with each other."""
     three = Secured(pki)
     with three.servers:
         yield three
@@ -76,7 +79,7 @@ def test_nodes_with_mtls_and_tls_cluster_are_ready(mutual: Secured) -> None:
 
 
 def test_slots_move_with_their_keys_where_nodes_speak_tls_with_each_other(mutual: Secured) -> None:
-    """The source has to dial the TLS port of the target."""
+    """The source has to dial the target's TLS port."""
     freshen(mutual.addresses)
     run("up", mutual.topology())
     keys = [f"{{{number}}}" for number in range(300) if slot_of(f"{{{number}}}") < 5461]
@@ -103,7 +106,7 @@ def test_the_helper_of_a_killed_run_finds_certificates_by_relative_paths(mutual:
     mutual.wait_restored()
 
 
-# Wrong options of `tls`, and the code and message for the first node.
+# Invalid `tls` options, with the code and message for the first node.
 WRONG: dict[str, tuple[dict[str, Any], str, str]] = {
     "another CA": ({"ca": "other-ca.pem"}, "tls-unknown-ca", "a CA in tls.ca ({pki}/other-ca.pem)."),
     "no CA": ({"ca": None}, "tls-unknown-ca", "a CA that this system trusts."),
@@ -178,7 +181,7 @@ def test_files_that_cannot_be_used_are_named_before_connecting(pki: Pki, tmp_pat
     ):
         files = {name: str(pki.folder / path) for name, path in tls.items()}
         file = tmp_path / "topology.yaml"
-        # Nothing listens there: a connection would lead to another exit status.
+        # Nothing listens on this port, so a connection attempt would lead to a different exit status.
         file.write_text(json.dumps({"version": 1, "nodes": ["127.0.0.1:1"], "tls": files}))
         (problem,) = problems(run("up", file, "-o", "json", exit=2))
         name, path = list(files.items())[-1]  # the last one is wrong

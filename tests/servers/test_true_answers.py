@@ -21,7 +21,7 @@ HOSTNAME = ("--cluster-announce-hostname", "localhost")
 
 
 def column(nodes_text: str, port: int) -> str:
-    """Return the address of a node as CLUSTER NODES or nodes.conf has it."""
+    """Return a node's address as it appears in CLUSTER NODES or nodes.conf."""
     return next(line.split()[1] for line in nodes_text.splitlines() if f":{port}@" in line)
 
 

@@ -1,4 +1,4 @@
-"""Faults that look like others: the true cause is named, and its hint leads to a Ready cluster."""
+"""Faults that look like other faults: the true cause is reported, and its hint leads to a Ready cluster."""
 
 from __future__ import annotations
 
@@ -29,19 +29,22 @@ Reason = Mapping[str, Any]
 
 
 class Cluster:
-    """Primaries with a replica each; the first shard has keys. `options` has those of each server."""
+    """Primaries with one replica each.
+
+    The first shard has keys, and `options` holds each server's options.
+    """
 
     def __init__(self, start: Start, kind: str, count: int, *options: str, node_timeout: int = 2000) -> None:
         self.options = [[*QUICK, *options] for _ in range(count)]
         self.nodes = start(count, kind=kind, node_timeout=node_timeout, extra=self.options.__getitem__)
-        self.replica = count // 2  # of the first primary
+        self.replica = count // 2  # the first primary's replica
         self.file = self.nodes.file(replicas=1)
         self.nodes.ready_up(self.file)
         self.keys = fill(self.nodes, 0, range(50), 50)
         self.nodes.wait_replicated(0)
 
     def reason(self, words: str) -> Reason:
-        """Wait until the code or the message of the first reason of `status` has these words."""
+        """Wait until the first reason that `status` reports has these words in its code or message."""
         reasons: list[Reason] = []
 
         def named() -> bool:
@@ -58,7 +61,7 @@ class Cluster:
         self.nodes.servers.restart(index)
 
     def assert_ready(self, *flags: str) -> None:
-        """`up` ends Ready, and a primary serves every key."""
+        """Check that `up` reaches Ready and that every key is served by a primary."""
         nodes = self.nodes
         nodes.up(self.file, *flags)
         nodes.until(lambda: nodes.why_not_ready() is None, "the cluster is Ready")
@@ -67,7 +70,7 @@ class Cluster:
 
 
 def obey(reason: Reason) -> None:
-    """Run the commands of a reason; each has to succeed."""
+    """Run a reason's commands. Each must succeed."""
     assert reason["commands"], reason
     for line in reason["commands"]:
         run(*shlex.split(line)[1:])
@@ -80,7 +83,7 @@ def switch_tls_on(cluster: Cluster) -> Reason:
 
 @pytest.mark.parametrize("kind", TLS_KINDS)
 def test_nodes_that_got_tls_while_running_announce_their_old_bus_port(start: Start, kind: str) -> None:
-    # With two nodes, a single link is broken, and each attempt to make it looks like a link for a moment.
+    # With two nodes, only one link is broken, and each reconnect attempt briefly looks like a working link.
     cluster = Cluster(start, kind, 4)
     switch_tls_on(cluster)
     stopped, reason, *_ = problems(cluster.nodes.up(cluster.file, "-o", "json", exit=4))
@@ -100,7 +103,7 @@ def test_a_restart_moves_the_bus_to_the_announced_port(start: Start) -> None:
 
 
 def test_an_old_bus_port_in_the_configuration_is_named_after_a_restart(start: Start) -> None:
-    """CONFIG REWRITE puts it there."""
+    """CONFIG REWRITE writes the old port to the config file."""
     cluster = Cluster(start, "redis70-tls", 2)
     obey(switch_tls_on(cluster))
     cluster.restart(1, *TLS, "--cluster-announce-bus-port", str(cluster.nodes.ports[1] + 10000))
@@ -166,7 +169,7 @@ def damage_nodes_conf(nodes: Nodes, index: int) -> Path:
 
 @pytest.mark.parametrize("role", ["replica", "primary"])
 def test_a_server_that_refuses_its_nodes_conf_returns_without_it(start: Start, role: str) -> None:
-    """One of two primaries cannot elect a replica, which would copy whatever answers at that address."""
+    """One primary out of two cannot elect the replica, which would sync from any server at that address."""
     cluster = Cluster(start, "valkey80", 4, *AOF, node_timeout=1000)
     nodes, index = cluster.nodes, cluster.replica if role == "replica" else 0
     idle = "aof_rewrite_in_progress:0\r\naof_rewrite_scheduled:0"
@@ -174,7 +177,7 @@ def test_a_server_that_refuses_its_nodes_conf_returns_without_it(start: Start, r
     file = damage_nodes_conf(nodes, index)
     reason = cluster.reason("connection-refused")
     assert "its log says why" in reason["hint"]
-    if reason["commands"]:  # they hold the copies
+    if reason["commands"]:  # the commands put full syncs on hold
         obey(reason)
         reason = cluster.reason("connection-refused")
     cluster.options[index] += "".join(re.findall(r"\n +(--.*)", reason["unless"])).split()
@@ -185,11 +188,11 @@ def test_a_server_that_refuses_its_nodes_conf_returns_without_it(start: Start, r
     file.unlink()
     nodes.servers.restart(index)
     nodes.follow(cluster.file)
-    cluster.assert_ready("--rebalance")  # which forgets the old id
+    cluster.assert_ready("--rebalance")  # this forgets the old ID
 
 
 def test_a_replica_forgets_the_old_id_of_its_primary(start: Start) -> None:
-    """With a single shard, no other node tells it to."""
+    """With a single shard, no other node tells the replica to forget it."""
     cluster = Cluster(start, "valkey80", 2, node_timeout=1000)
     nodes = cluster.nodes
     nodes.ok(0, "SAVE")

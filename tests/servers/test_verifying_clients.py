@@ -27,12 +27,12 @@ def test_a_comparison_finds_every_kind_of_damage(trio: Nodes) -> None:
     owner = trio.addresses.index(shards.owners(address)[slot])
     begin_moves(trio, owner, 2, range(slot, slot + 1))
     assert len(shards.open_slots(trio.addresses)) == marks(trio, range(3)) == 2
-    # A copy that stays behind on both sides.
+    # Copy a key, so that it remains on both nodes.
     trio.ok(owner, "MIGRATE", "127.0.0.1", trio.ports[2], "key:1", 0, 5000, "COPY")
     for index in (owner, 2):
         trio.ok(index, "CLUSTER", "SETSLOT", slot, "STABLE")
     stray = f"{trio.addresses[2]} has b'key:1' of a slot that it does not serve"
-    # Redis 8.4 and later hide such a key: `hidden_keys` finds it.
+    # Redis 8.4 and later hides such a key, but `hidden_keys` finds it.
     assert data.compare(address) == ([] if trio.kind in NEW_REDIS else [stray])
     trio.ok(2, "FLUSHALL")
     for command in (

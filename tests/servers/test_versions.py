@@ -1,4 +1,4 @@
-"""Mixed versions on real servers: newer nodes replicate older ones, and what cannot work is refused."""
+"""Mixed versions on real servers: newer nodes replicate older ones, and impossible setups are refused."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_nodes_of_two_versions_form_a_cluster_in_any_order(
 
 
 def test_slots_are_copied_where_a_module_does_not_know_jobs(start: Start) -> None:
-    """One node with such a module is enough, and the dry run knows it."""
+    """One node with such a module is enough, and the dry run detects it."""
     need("redis70")
     loads = ["--loadmodule", module()]
     three = start(3, kind="valkey91", node_timeout=3000, extra=lambda index: loads if index == 2 else [])
@@ -56,13 +56,13 @@ def test_slots_are_copied_where_a_module_does_not_know_jobs(start: Start) -> Non
     assert {(transfer["peer"], transfer["method"]) for transfer in transfers} == {("c", "copy")}
     three.ready_up(file, "--rebalance")
     assert [three.ok(index, "DBSIZE") for index in range(3)] == [0, 50, 50]
-    # A search index has a key on its node, even in a slot that another node serves.
+    # A search index creates a key on its node, even in a slot that another node owns.
     three.ok(2, "FT.CREATE", "a", "SCHEMA", "field", "TEXT")
     three.ready_up(file, "--rebalance")
     assert three.ok(2, "FT.INFO", "a")[1] == "a"
 
 
-# A key of each type, in slots that move to the second of two primaries: they are above 8191.
+# A key of each type. Their slots are above 8191, so they move to the second of two primaries.
 WRITES = [
     command.split()
     for command in (
@@ -80,14 +80,14 @@ def one_of_each() -> Iterator[dict[str, Servers]]:
 
 @pytest.fixture(params=permutations(KINDS, 2), ids="-".join)
 def pair(request: pytest.FixtureRequest, one_of_each: dict[str, Servers], tmp_path: Path) -> list[Nodes]:
-    """Two fresh nodes of two kinds."""
+    """Two fresh nodes of different kinds."""
     pair = [Nodes(one_of_each[kind], 1, tmp_path) for kind in request.param]
     freshen([nodes.addresses[0] for nodes in pair])
     return pair
 
 
 def _fails(outcome: Outcome, code: str) -> bool:
-    """Whether a run fails; it may only fail with this code, or because the versions cannot meet."""
+    """Whether a run failed. It may only fail with this code, or because the versions cannot meet."""
     assert outcome.exit == 0 or {*outcome.codes()} <= {code, "versions-cannot-meet"}, outcome
     return outcome.exit != 0
 

@@ -1,7 +1,7 @@
-"""Three primaries that serve for many tests: two with half of the slots each, and one without any.
+"""Three live primaries shared by many tests. Two own half of the slots each, and the third owns none.
 
-They are started once for each kind of server. Before a test they are emptied, and slots that an earlier one
-has moved are given back: that takes 0.1 s, and forming a cluster takes 2 s.
+They start once per kind of server. Before each test they are emptied, and slots that an earlier test moved
+are moved back. That takes 0.1 s, compared with 2 s to form a cluster.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ HALVES = [(0, 8191), (8192, 16383)]
 
 _SETTINGS = {
     **TIMERS,
-    # Nodes learn changes from pings, which a node sends within half of this timeout.
+    # Nodes learn about changes from pings, which are sent within half of this timeout.
     "cluster-node-timeout": "3000",
-    # Without slots a primary would become a replica.
+    # Otherwise a primary without slots would become a replica.
     "cluster-allow-replica-migration": "no",
     "maxmemory": "0",
     "slowlog-log-slower-than": "0",
@@ -62,7 +62,7 @@ def trio(server_kind: str, trios: Callable[[str], Servers], tmp_path: Path) -> N
 
 
 def on(*kinds: str) -> pytest.MarkDecorator:
-    """Run a test on these kinds of server, and in the soak on all."""
+    """Run a test on these kinds of server, and on all kinds in the soak."""
     return pytest.mark.parametrize("server_kind", in_soak_on_all(kinds), indirect=True)
 
 
@@ -88,7 +88,7 @@ def _freshen(nodes: Nodes) -> None:
 
 
 def give(nodes: Nodes, owner: int, slots: Sequence[int]) -> None:
-    """Let a node serve slots without keys, and wait until all know it."""
+    """Assign empty slots to a node, and wait until all nodes know the new owner."""
     if not slots:
         return
     expected = dict.fromkeys(slots, nodes.addresses[owner])
@@ -98,7 +98,7 @@ def give(nodes: Nodes, owner: int, slots: Sequence[int]) -> None:
         return all(expected.items() <= shards.owners(address).items() for address in nodes.addresses)
 
     def give_again() -> bool:
-        # The others believe only a node with the newest epoch.
+        # The other nodes only accept the claim if this node has the highest epoch.
         nodes.ok(owner, "CLUSTER", "BUMPEPOCH")
         for index in (owner, *(index for index in range(nodes.count) if index != owner)):
             with Connection(nodes.addresses[index]) as connection:
@@ -112,14 +112,15 @@ def give(nodes: Nodes, owner: int, slots: Sequence[int]) -> None:
         lists = [str(nodes.ok(index, "CLUSTER", "NODES")).splitlines() for index in range(nodes.count)]
         return len({frozenset(tuple(line.split()[0:7:6]) for line in lines) for lines in lists}) == 1
 
-    # Redis 7.0 may lose slots that it has just taken (`_AFFECTED` in rebalance/claims): they are given again.
+    # Redis 7.0 may lose slots that it has just taken over (`_AFFECTED` in rebalance/claims), so assign them
+    # again.
     nodes.until(give_again, "all know the owner")
-    # If two nodes have the same epoch, one of them gets a new epoch, and takes back slots from the other.
+    # If two nodes have the same epoch, one of them gets a new epoch and reclaims slots from the other.
     nodes.until(epochs_agree, "all know the epochs")
 
 
 def layout(nodes: Nodes, *places: str | int, **keys: object) -> Path:
-    """Write a file of primaries with these slots (or "none"), and replicas of the primary of this number."""
+    """Write a topology. A string is a primary's slots (or "none"), and a number is a replica's primary."""
     listed = [
         {"name": f"n{index}", "host": "127.0.0.1", "port": port}
         | ({"replica_of": f"n{place}"} if isinstance(place, int) else {"role": "primary", "slots": place})
@@ -129,12 +130,12 @@ def layout(nodes: Nodes, *places: str | int, **keys: object) -> Path:
 
 
 def keys_in(slots: range, number: int) -> list[str]:
-    """Return `number` different keys, in each of these slots in turn."""
+    """Return `number` distinct keys, cycling through these slots."""
     return [f"{{{tag(slots[index % len(slots)]).decode()}}}{index}" for index in range(number)]
 
 
 def fill(nodes: Nodes, index: int, slots: range, number: int) -> list[str]:
-    """Set `number` keys in these slots of a node, and return them."""
+    """Set `number` keys in these slots on a node, and return them."""
     keys = keys_in(slots, number)
     for key in keys:
         nodes.ok(index, "SET", key, f"value of {key}")
@@ -142,7 +143,7 @@ def fill(nodes: Nodes, index: int, slots: range, number: int) -> list[str]:
 
 
 def marks(nodes: Nodes, indexes: Iterable[int]) -> int:
-    """Return how many marks of half moved slots the nodes have."""
+    """Return the number of importing and migrating marks on the nodes."""
     return sum(nodes.ok(index, "CLUSTER", "NODES").count("[") for index in indexes)
 
 
@@ -154,13 +155,13 @@ def begin_moves(nodes: Nodes, source: int, target: int, slots: range) -> None:
 
 
 def migrate(nodes: Nodes, source: int, target: int, keys: Iterable[str]) -> None:
-    """Move keys of half moved slots with MIGRATE."""
+    """Move keys in open slots with MIGRATE."""
     for key in keys:
         assert nodes.ok(source, "MIGRATE", "127.0.0.1", nodes.ports[target], key, 0, 1000) == "OK"
 
 
 def send_asking(nodes: Nodes, index: int, *commands: Sequence[object]) -> None:
-    """Send commands with ASKING to a node that imports their slot."""
+    """Send commands with ASKING to a node that is importing their slot."""
     with Connection(nodes.addresses[index]) as connection:
         for command in commands:
             assert connection.call("ASKING") == "OK"

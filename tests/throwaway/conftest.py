@@ -18,7 +18,7 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def start(place: Path) -> Iterator[Callable[..., Running]]:
-    """Start a run; whatever still runs at the end of the module is killed."""
+    """Start a run. Anything still running at the end of the module is killed."""
     begun: list[Running] = []
 
     def start(*args: str | Path, **how: Any) -> Running:

@@ -1,4 +1,4 @@
-"""The parts below `run`: ports that are taken, the shape of a cluster, the guardian's view of a family."""
+"""The building blocks of `run`: port conflicts, cluster shape, and the guardian's view of a process tree."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ retire: [10.0.0.5:6379]
 
 @contextmanager
 def occupied(port: int) -> Iterator[int]:
-    """Listen on a port as another process does."""
+    """Listen on a port, as another process would."""
     with socket.create_server((HOST, port)):
         yield port
 
@@ -46,7 +46,7 @@ def occupied(port: int) -> Iterator[int]:
 @pytest.mark.server
 @pytest.mark.parametrize("bus", [0, BUS_OFFSET])
 def test_a_server_whose_port_is_taken_starts_elsewhere(bus: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The port is free when we look and taken when the server binds it: client port or bus port."""
+    """The client port or bus port is free when it is checked, but in use when the server binds it."""
     with ExitStack() as stack:
 
         def taken(count: int, used: object = ()) -> list[int]:
@@ -86,7 +86,7 @@ def test_logs_have_names_that_a_ci_artifact_may_have_and_no_two_the_same(tmp_pat
     throwaway.keep_logs(tmp_path / "kept")
     logs = {path.name: path.read_text() for path in (tmp_path / "kept").iterdir()}
     assert sorted(logs.values()) == [str(port) for port in range(10001, 10007)]
-    # What actions/upload-artifact refuses (path-and-artifact-name-validation.ts).
+    # actions/upload-artifact rejects these characters (path-and-artifact-name-validation.ts).
     assert not re.search(r'[":<>|*?\r\n]', "".join(logs))
     assert logs["a+b.log"] == "10001"
 

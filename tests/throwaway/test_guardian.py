@@ -1,4 +1,4 @@
-"""The guardian below `run`, without servers: the user's command, all that it leaves, and old folders."""
+"""The guardian of `run`, without servers: the user's command, its leftovers, and old directories."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Start = Callable[..., Keeper]
 
 @pytest.fixture
 def begin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
-    """Let a guardian start a shell script in `tmp_path`; its folder is in there, too."""
+    """Have a guardian start a shell script in `tmp_path`, which also holds the guardian's directory."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.chdir(tmp_path)
     begun: list[Keeper] = []
@@ -60,7 +60,7 @@ def pid_in(file: Path) -> int:
 def test_the_command_has_our_folder_descriptors_group_and_environment(
     begin: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """CI runners kill what has their variables in its environment, but not the guardian."""
+    """CI runners kill processes that have their environment variables, but must not kill the guardian."""
     for name in ("RUNNER_TRACKING_ID", "VSTS_PROCESS_LOOKUP_ID", "JENKINS_NODE_COOKIE"):
         monkeypatch.setenv(name, "of-this-job")
     environments = "cat /proc/$PPID/environ >guardian; cat /proc/$$/environ >command"
@@ -78,7 +78,7 @@ def test_the_command_has_our_folder_descriptors_group_and_environment(
 def test_background_processes_of_the_command_may_finish_before_they_are_killed(
     begin: Start, tmp_path: Path
 ) -> None:
-    """The last program of a pipeline still writes when the shell has ended."""
+    """The last program in a pipeline is still writing after the shell has exited."""
     stubborn = "(trap '' TERM; while :; do sleep 1; done) & echo $! >stubborn"
     keeper = begin(f"(sleep 0.1; echo late >late) & {stubborn}; sleep 600 & echo $! >sleeper")
     assert ended(keeper) == 0
@@ -134,7 +134,7 @@ def test_only_unlocked_folders_of_the_user_are_swept(tmp_path: Path, monkeypatch
 def test_a_folder_that_is_swept_before_it_is_locked_is_created_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A run that is just starting, and one that sweeps at the same moment."""
+    """One run is starting while another run sweeps old directories."""
     folder = tmp_path / "clusterboot-run-1"
     hold, swept = remains.lock_folder, []
 
@@ -155,7 +155,7 @@ def test_a_folder_that_is_swept_before_it_is_locked_is_created_again(
 
 
 def test_the_family_of_a_process_is_found_with_and_without_proc(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where there is no /proc (macOS), ps gives the same."""
+    """On systems without /proc (macOS), ps gives the same result."""
     script = "sleep 60 & (sleep 61; true) & echo there; wait"
     with subprocess.Popen(["sh", "-c", script], stdout=subprocess.PIPE, process_group=0) as shell:
         assert shell.stdout.readline() == b"there\n"
@@ -163,7 +163,7 @@ def test_the_family_of_a_process_is_found_with_and_without_proc(monkeypatch: pyt
             wait_until(lambda: len(remains.descendants(shell.pid)) == 3, "all three children are there")
             with_proc = remains.descendants(shell.pid)
             assert remains.descendants(os.getpid(), [shell.pid]).isdisjoint({shell.pid, *with_proc})
-            # ps itself is a child of ours only.
+            # ps does not show up in the result, because it is a child of this process and not of the shell.
             monkeypatch.setattr(os.path, "exists", lambda path: False)
             assert remains.descendants(shell.pid) == with_proc
         finally:
@@ -171,7 +171,7 @@ def test_the_family_of_a_process_is_found_with_and_without_proc(monkeypatch: pyt
 
 
 def test_where_orphans_go_to_init_the_group_of_the_command_is_ended(tmp_path: Path) -> None:
-    """As on macOS: one that was known before, and one that only its group tells of."""
+    """As on macOS, this covers a process that was known before and one that is found only by its group."""
     code = f"""
 import os, subprocess, time
 from clusterboot.throwaway.remains import Family
@@ -187,7 +187,7 @@ family.end(5.0)
 
 
 def test_the_guardian_starts_without_site_packages_and_without_what_is_slow() -> None:
-    """It is the first thing that `run` starts and everything waits for it."""
+    """`run` starts the guardian first, and everything else waits for it."""
     root = Path(guardian.__file__).parents[2]
     code = f"import sys; sys.path.append({str(root)!r}); "
     code += "import clusterboot.throwaway.guardian; print(*sys.modules)"
@@ -202,7 +202,7 @@ def test_the_guardian_starts_without_site_packages_and_without_what_is_slow() ->
 
 
 def test_a_child_that_ends_just_before_the_guardian_waits_is_noticed() -> None:
-    """Such a signal does not interrupt the wait, like one that another thread gets."""
+    """Such a signal does not interrupt the wait, just like a signal delivered to another thread."""
     sender, receiver = socket.socketpair()
     read = threading.Event()
 

@@ -1,4 +1,4 @@
-"""SIGKILL to clusterboot at any moment, and a terminal: the guardian ends what is left, and nothing else."""
+"""SIGKILL to clusterboot at any time, also at a terminal: the guardian stops the leftovers, nothing else."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ pytestmark = [
     pytest.mark.server,
     pytest.mark.skipif(sys.platform != "linux", reason="what is left of a run is looked for in /proc"),
 ]
-# What is promised is two seconds; the rest is for a machine that is busy with something else.
+# The guarantee is two seconds. The rest allows for a busy machine.
 GONE = 4.0
 AT_ONCE = 5
-# A command with children: one that obeys SIGTERM, and one that does not and is stopped besides.
+# A command with two children: one obeys SIGTERM, and the other ignores it and is also stopped.
 COMMANDS = (
     ("sh", "-c", "echo there; sleep 600 & sleep 600; true"),
     ("sh", "-c", "trap '' TERM; echo there; (kill -STOP $$) & sleep 600; sleep 600"),
@@ -37,7 +37,7 @@ COMMANDS = (
     "batch", [0, *(pytest.param(batch, marks=pytest.mark.soak) for batch in range(1, 60))]
 )
 def test_nothing_outlives_a_killed_clusterboot(batch: int, start: Callable[..., Running]) -> None:
-    """Seeded moments of start-up, run and teardown: five, and 300 in the soak."""
+    """Kill at seeded times during startup, run and teardown: five times, or 300 in the soak."""
     moments = random.Random(batch)
     runs = []
     for number in range(AT_ONCE):
@@ -52,7 +52,7 @@ def test_nothing_outlives_a_killed_clusterboot(batch: int, start: Callable[..., 
         run.check_nothing_left(deadline=GONE)
 
 
-# Leaves its parent, its group, its session and its environment, and does not listen to SIGTERM.
+# Leaves its parent, process group, session and environment, and ignores SIGTERM.
 DAEMON = """
 import os, signal, sys, time
 if os.fork() == 0:
@@ -71,7 +71,10 @@ ONE = ("--primaries", "1", "--replicas", "0", "--")
 
 
 def test_a_daemon_of_the_command_ends_with_it_however_that_ends(start: Callable[..., Running]) -> None:
-    """By itself, by a signal, or because clusterboot is killed, alone or with one of its guardians."""
+    """The command exits on its own, on a signal, or because clusterboot is killed.
+
+    clusterboot is killed either alone or together with one of its guardians.
+    """
     ways = ("end", "SIGTERM", "SIGKILL", "guardian", "guardian's parent")
     python = (sys.executable, "-c", DAEMON)
     started = {way: start(*ONE, *python, "0" if way == "end" else "600") for way in ways}
@@ -86,7 +89,7 @@ def test_a_daemon_of_the_command_ends_with_it_however_that_ends(start: Callable[
             run.kill()
         if way in ("end", "SIGTERM"):
             assert run.end().exit == (0 if way == "end" else 143)
-            # `run` returns when all of it is gone.
+            # `run` returns only after all of the command's processes are gone.
             assert not runs(daemon), way
         else:
             wait_until(lambda pid=daemon: not runs(pid), f"{way}: the daemon is gone", GONE)  # type: ignore[misc]
@@ -100,7 +103,7 @@ def test_when_all_are_killed_the_next_run_removes_the_folder(start: Callable[...
     lines = marked_processes(run.mark)
     assert "clusterboot" in lines[run.process.pid]
     assert not any("clusterboot" in lines[pid] for pid in guardians), "pkill -f clusterboot takes them along"
-    for number in (signal.SIGSTOP, signal.SIGKILL):  # Nobody is quick enough to see another go.
+    for number in (signal.SIGSTOP, signal.SIGKILL):  # Stop all first, so that none sees another die.
         for pid in (run.process.pid, *guardians):
             os.kill(pid, number)
     run.process.wait()
@@ -134,7 +137,7 @@ class Terminal:
         return seen
 
     def end(self, status: int) -> None:
-        """Wait until clusterboot has ended with `status`, then let the shell go."""
+        """Wait until clusterboot exits with `status`, then let the shell exit."""
         self.read_until(f"exit {status}")
         os.write(self.screen, b"\n")
         os.waitpid(self.pid, 0)
@@ -156,12 +159,15 @@ sys.exit(5)
 
 
 def test_ctrl_c_at_a_terminal_reaches_the_command_once() -> None:
-    """The command has the terminal: it may read it, and Ctrl-C comes from there and not from us as well."""
+    """The command owns the terminal, so it can read from it.
+
+    Ctrl-C comes from the terminal, not also from clusterboot.
+    """
     terminal = Terminal(*ONE, sys.executable, "-c", LISTENER)
     terminal.read_until("foreground True")
     os.write(terminal.screen, b"\x03")
     terminal.read_until("heard 1")
-    # No shell with job control is above it, so nobody could wake it: the system lets Ctrl-Z pass.
+    # No parent shell has job control, so nothing could resume the run, and the system ignores Ctrl-Z.
     os.write(terminal.screen, b"\x1a")
     os.write(terminal.screen, b"hello\n")
     terminal.read_until("typed hello")
@@ -170,7 +176,7 @@ def test_ctrl_c_at_a_terminal_reaches_the_command_once() -> None:
 
 
 def test_a_kill_at_a_terminal_ends_the_command_and_its_children() -> None:
-    """There the command has no group of its own, so its family is looked up."""
+    """At a terminal, the command has no process group of its own, so its descendants are looked up."""
     terminal = Terminal(*ONE, "sh", "-c", "sleep 600 & echo there; setsid sleep 600; true")
     terminal.read_until("there")
     (clusterboot,) = [
@@ -179,7 +185,7 @@ def test_a_kill_at_a_terminal_ends_the_command_and_its_children() -> None:
         if "-m clusterboot run" in line and "sh -c" not in line[:9]
     ]
     os.kill(clusterboot, signal.SIGKILL)
-    # Before the shell ends: with it the terminal would go, and take what is in its foreground along.
+    # Check before the shell exits, because that would close the terminal and kill its foreground processes.
     wait_until(
         lambda: list(marked_processes(terminal.mark)) == [terminal.pid], "only the shell is left", GONE
     )

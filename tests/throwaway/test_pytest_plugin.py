@@ -1,4 +1,4 @@
-"""The pytest plugin: what a user's tests see of it."""
+"""The pytest plugin, as a user's tests see it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.harness.servers import Servers, any_kind, binary, free_ports
 pytest_plugins = ["pytester"]
 pytestmark = pytest.mark.server
 
-# Where clusterboot is installed, pytest finds the plugin by itself.
+# If clusterboot is installed, pytest finds the plugin automatically.
 NAME = "clusterboot.pytest_plugin"
 LOAD = () if any(plugin.value == NAME for plugin in entry_points(group="pytest11")) else ("-p", NAME)
 TWO = ("--dist=each", "--tx=2*popen")
@@ -41,7 +41,7 @@ Run = Callable[..., pytest.RunResult]
 
 @pytest.fixture
 def run(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Run:
-    """Run pytest in a process of its own, as a user does, with every warning an error."""
+    """Run pytest in a separate process, as a user would, and treat every warning as an error."""
     monkeypatch.setenv("PYTHONPATH", os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH")))))
     folder = pytester.path / "tmp"
     folder.mkdir()
@@ -62,7 +62,7 @@ def run(pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch) -> Run:
 
 
 def test_each_process_has_a_cluster_that_clean_tests_find_empty(pytester: pytest.Pytester, run: Run) -> None:
-    """Options win over the ini file, and a running event loop does not matter."""
+    """Options override the ini file, and a running event loop makes no difference."""
     pytester.makeini(f"[pytest]\nredis_cluster_primaries = 3\nredis_cluster_server = {binary(any_kind())}")
     pytester.makepyfile(
         """
@@ -95,7 +95,7 @@ def test_each_process_has_a_cluster_that_clean_tests_find_empty(pytester: pytest
 
 @pytest.mark.soak
 def test_processes_of_xdist_take_turns_at_a_running_cluster(pytester: pytest.Pytester, run: Run) -> None:
-    """A test gets its turn before it begins, so that no time limit of it includes the waiting."""
+    """A test waits for its turn before it starts, so that the wait does not count toward its timeout."""
     pytester.makeconftest(
         """
         import fcntl
@@ -137,7 +137,7 @@ def test_processes_of_xdist_take_turns_at_a_running_cluster(pytester: pytest.Pyt
 
 
 def _locked(file: int) -> bool:
-    """Whether somebody else has locked an open file."""
+    """Whether an open file is locked elsewhere."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -171,7 +171,7 @@ def test_a_test_that_waits_to_be_alone_comes_before_later_ones(
 
 
 def test_without_a_lock_file_no_cluster_is_touched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """All users may write to the folder of temporary files."""
+    """All users can write to the temporary directory."""
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     lock = tmp_path / f"clusterboot-pytest-{os.getuid()}-x"
     lock.symlink_to("elsewhere")
@@ -183,7 +183,7 @@ def test_without_a_lock_file_no_cluster_is_touched(tmp_path: Path, monkeypatch: 
 def test_without_a_server_the_error_says_how_to_install_one(
     pytester: pytest.Pytester, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nothing is skipped: a test that wants a cluster and gets none has an error."""
+    """Nothing is skipped. A test that needs a cluster and does not get one reports an error."""
     monkeypatch.setenv("PATH", str(pytester.path))
     pytester.makeconftest(
         """
@@ -221,7 +221,7 @@ def test_options_that_give_no_cluster_are_refused(options: dict[str, str], said:
     [
         ("live.yaml sub/live.yaml", "", "live.yaml", "sub/live.yaml"),
         ("live.yaml", "", "../live.yaml", "live.yaml"),
-        ("live.yaml", "", "live.yaml", "live.yaml"),  # in pytest's root folder
+        ("live.yaml", "", "live.yaml", "live.yaml"),  # in pytest's root directory
         ("", "", "live.yaml", "sub/live.yaml"),
         ("live.yaml sub/live.yaml", "redis_cluster_topology = live.yaml", "", "live.yaml"),
         ("live.yaml sub/live.yaml", "addopts = --redis-cluster-topology=live.yaml", "", "live.yaml"),
@@ -247,7 +247,7 @@ def test_a_relative_path_starts_at_the_folder_where_it_was_written(
 
 
 def use(file: Path, work: Callable[[RedisCluster], Any]) -> None:
-    """Let `work` use the running cluster of a topology file, as a fixture hands it out."""
+    """Call `work` with a topology file's running cluster, as a fixture would provide it."""
     with fixture.cluster(None, None, None, str(file)) as (nodes, url, options, _):
         cluster = RedisCluster(nodes, url, options)
         try:
@@ -280,7 +280,7 @@ def test_a_topology_of_live_nodes_is_used_when_ready(tmp_path: Path, monkeypatch
 def test_the_client_accepts_the_certificates_that_up_accepts(
     named: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Python 3.13 and later are strict where a program does not choose, as redis-py does not."""
+    """Python 3.13 and later verifies strictly unless a program chooses otherwise, and redis-py does not."""
     usual = ssl.create_default_context
 
     def strict(*args: Any, **options: Any) -> ssl.SSLContext:

@@ -1,4 +1,4 @@
-"""`clusterboot run`: the command gets a cluster, its streams, its signals; its status is the one of run."""
+"""`clusterboot run` gives the command a cluster, its streams and its signals, and exits with its status."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ pytestmark = [
 BIG = 10 * 2**20
 ONE = ("--primaries", "1", "--replicas", "0", "--")
 
-# Is the cluster of the environment Ready, by a probe that is none of clusterboot's code?
+# Checks that the cluster named in the environment is Ready, without using any of clusterboot's code.
 PROBE = f"""
 import json, os, sys
 sys.path.insert(0, {str(Path(__file__).parents[2])!r})
@@ -37,7 +37,7 @@ names = ("CLUSTERBOOT_NODES", "CLUSTERBOOT_URL", "REDIS_CLUSTER_NODES", "REDIS_U
 nodes = os.environ["CLUSTERBOOT_NODES"].split(",")
 print(json.dumps([[os.environ[name] for name in names], why_not_ready(nodes)]))
 """
-# Says that it is there, then the name of every signal it gets; the second one ends it.
+# Prints that it has started, then the name of every signal it gets. It exits on the second signal.
 LISTENER = """
 import os, signal, sys, time
 def heard(number, frame):
@@ -65,7 +65,7 @@ servers: {config: {maxmemory: 64mb}}
 
 @pytest.fixture(scope="module")
 def waiting(start: Callable[..., Running]) -> dict[str, Running]:
-    """Runs whose commands say that they are there and then wait for what a test does to them."""
+    """Runs whose commands print that they have started, and then wait for a test to act on them."""
     return {
         "listener": start(*ONE, sys.executable, "-c", LISTENER),
         "shell": start(*ONE, "sh", "-c", "echo there; sleep 600; true"),
@@ -75,7 +75,7 @@ def waiting(start: Callable[..., Running]) -> dict[str, Running]:
 
 @pytest.fixture(scope="module")
 def at_once(waiting: dict[str, Running], place: Path, start: Callable[..., Running]) -> dict[str, Ended]:
-    """Several runs at the same time, each for another test: they must not disturb each other anyway."""
+    """Concurrent runs, each for a different test. Runs must not disturb each other in any case."""
     file = place / "shape.yaml"
     file.write_text(TOPOLOGY)
     (place / "garbage").write_bytes(b"\0\1\2")
@@ -93,7 +93,7 @@ def at_once(waiting: dict[str, Running], place: Path, start: Callable[..., Runni
         "streams": start(*ONE, "sh", "-c", "cat; head -c 10485760 /dev/zero >&2; kill -9 $$"),
         "garbage": start(*ONE, place / "garbage"),
         "kept": start("--keep-logs", place / "kept", *ONE, "sh", "-c", "exit 7"),
-        # It keeps no state, so a state folder that nobody can make does not matter.
+        # `run` keeps no state, so it does not matter that the state directory cannot be created.
         "words": start(
             *(*ONE, *words),
             env={"CLUSTERBOOT_STATE": "/proc/none"},
@@ -129,7 +129,7 @@ def test_the_command_finds_a_cluster_that_is_ready(at_once: dict[str, Ended]) ->
 
 
 def test_the_streams_are_the_command_s_own(at_once: dict[str, Ended]) -> None:
-    """10 MB of any bytes in and out, 10 MB on stderr, and not a byte of clusterboot's among them."""
+    """10 MB of arbitrary bytes in and out, 10 MB on stderr, and not a single byte from clusterboot."""
     ended = at_once["streams"]
     assert len(ended.run.sent) == BIG
     assert ended.out == ended.run.sent, "they differ"
@@ -158,10 +158,10 @@ def test_logs_are_kept_when_the_command_fails_and_only_then(at_once: dict[str, E
 
 
 def test_a_command_has_its_options_and_the_signals_that_are_ignored(at_once: dict[str, Ended]) -> None:
-    """As under nohup; Python itself ignores SIGPIPE and SIGXFSZ, which is no business of the command."""
+    """As under nohup. Python itself ignores SIGPIPE and SIGXFSZ, but that must not affect the command."""
     ignored, options = at_once["words"].out.splitlines()
     assert options == b"-q -o json --help -- --x"
-    # 32 and 33 belong to the C library, and may come ignored from whoever started the tests.
+    # Signals 32 and 33 belong to the C library, and the process that started the tests may have ignored them.
     named = sum(1 << (number - 1) for number in signal.Signals)
     assert int(ignored.split()[1], 16) & named == 1 << (signal.SIGHUP - 1)
 
@@ -225,7 +225,7 @@ def test_signals_reach_the_command_once_each(waiting: dict[str, Running]) -> Non
 
 
 def test_a_signal_that_the_command_does_not_catch_ends_it(waiting: dict[str, Running]) -> None:
-    """A group of its own: what a shell has started goes with it."""
+    """The command has its own process group, so a shell's children are stopped along with it."""
     run = waiting["shell"]
     assert run.line() == "there"
     run.kill(signal.SIGTERM)
@@ -246,7 +246,7 @@ def test_a_signal_before_the_command_began_ends_the_run(start: Callable[..., Run
 
 
 def test_a_signal_whose_exception_is_swallowed_ends_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As when it comes while a finalizer runs: Python prints such exceptions and goes on."""
+    """This happens if the signal arrives during a finalizer. Python prints such exceptions and continues."""
     monkeypatch.setattr(process, "_caught", [])
     process.check_interrupted()
     handler = signal.getsignal(signal.SIGTERM)
@@ -260,7 +260,7 @@ def test_a_signal_whose_exception_is_swallowed_ends_the_run(monkeypatch: pytest.
 
 
 def test_work_after_an_event_loop_is_interrupted_as_before(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As starting servers after a look at those that run."""
+    """For example, starting servers after a look at the running ones."""
     monkeypatch.setattr(process, "_caught", [])
     handlers = {number: signal.getsignal(number) for number in process.ending_signals()}
     try:
@@ -274,7 +274,7 @@ def test_work_after_an_event_loop_is_interrupted_as_before(monkeypatch: pytest.M
 
 
 def test_a_killed_guardian_leaves_nothing(waiting: dict[str, Running]) -> None:
-    """The cluster is gone then, so the command ends too, and the reason is printed."""
+    """The cluster is gone without its guardian, so the command is also stopped and the reason is printed."""
     run = waiting["unguarded"]
     assert run.line() == "there"
     os.kill(run.guardians()[0], signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""`clusterboot run` as a process that leaves a trace: a mark on all that it starts, a folder of its own."""
+"""`clusterboot run` as a traceable process: it has its own directory, and all that it starts is marked."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.local.test_servers import left_running
 
 
 class Running:
-    """One `clusterboot run` at work, with bytes on its three streams, in a session without a terminal."""
+    """A running `clusterboot run`, with three binary streams, in a session without a terminal."""
 
     def __init__(
         self,
@@ -25,7 +25,7 @@ class Running:
         env: Mapping[str, str] | None = None,
         before: Callable[[], object] | None = None,
     ) -> None:
-        """Start it; `before` runs in its process first."""
+        """Start the run. `before` is called first, in the new process."""
         self.args = tuple(map(str, args))
         self.sent = b""
         self.mark = new_mark()
@@ -43,7 +43,7 @@ class Running:
         )
 
     def end(self, stdin: bytes = b"", timeout: float = 60.0) -> Ended:
-        """Wait for its end; after `timeout` seconds it is killed and the test fails."""
+        """Wait for the run to exit. After `timeout` seconds, kill it and fail the test."""
         try:
             out, err = self.process.communicate(stdin, timeout)
         except subprocess.TimeoutExpired:
@@ -54,7 +54,7 @@ class Running:
         return Ended(self, self.process.returncode, out, err)
 
     def line(self, timeout: float = 60.0) -> str:
-        """Return the next line that its command writes; it is killed after `timeout` seconds without one."""
+        """Return the command's next line of output. Kill the run if none arrives within `timeout` seconds."""
         timer = threading.Timer(timeout, self.process.kill)
         timer.start()
         try:
@@ -63,7 +63,7 @@ class Running:
             timer.cancel()
 
     def ports(self) -> list[int]:
-        """Return the ports of its servers so far."""
+        """Return the ports of the run's servers so far."""
         return [int(path.name) for path in self.folder.glob("clusterboot-run-*/*") if path.name.isdigit()]
 
     def guardians(self) -> tuple[int, int]:
@@ -73,16 +73,16 @@ class Running:
         return guardian, above[guardian]
 
     def pids(self, word: str) -> list[int]:
-        """Return its processes with `word` in their command line."""
+        """Return the run's processes that have `word` in their command line."""
         return [pid for pid, line in marked_processes(self.mark).items() if word in line]
 
     def check_nothing_left(self, deadline: float = 5.0, *, folder: bool = False) -> None:
-        """Fail when a process or a folder of it is left after `deadline` seconds.
+        """Fail if any of the run's processes or directories remains after `deadline` seconds.
 
-        With `folder` the folder of the servers may be left, and has to be.
+        With `folder`, the servers' directory must remain.
         """
         wait_gone(self.mark, deadline)
-        # Servers overwrite their environment, and with it the mark.
+        # Servers overwrite their environment, which removes the mark.
         wait_until(lambda: not left_running(self.folder), "its servers are gone", deadline)
         self.process.communicate()
         assert len(list(self.folder.iterdir())) == folder, f"a folder is left, or none: {self!r}"
@@ -91,7 +91,7 @@ class Running:
         return f"clusterboot run {' '.join(self.args)} (exit {self.process.poll()}, {self.folder})"
 
     def kill(self, number: int = signal.SIGKILL) -> None:
-        """Send a signal to clusterboot alone."""
+        """Send a signal only to clusterboot."""
         self.process.send_signal(number)
 
 
@@ -100,7 +100,7 @@ def parent_of(pid: int) -> int:
 
 
 class Ended:
-    """How a run ended; its repr is made to be read in the report of a failed assertion."""
+    """The result of a run. Its repr is meant to be read in the report of a failed assertion."""
 
     def __init__(self, run: Running, exit: int, out: bytes, err: bytes) -> None:  # noqa: A002
         self.run, self.exit, self.out, self.err = run, exit, out, err
