@@ -128,7 +128,7 @@ def _import(given: argparse.Namespace) -> Iterable[importing.Imported]:
 
 
 def _kinds(given: argparse.Namespace, default: Sequence[str]) -> list[str]:
-    """Return the installed server kinds; prints which are missing."""
+    """Return the installed server kinds, and print the missing ones."""
     installed = []
     for kind in given.servers.split(",") if given.servers else default:
         try:
@@ -170,7 +170,7 @@ def _table(title: str, heads: Sequence[str], rows: Iterable[Sequence[object]]) -
 
 
 class Part(NamedTuple):
-    """One benchmark: its `module` has the heads and rows of its table, and the targets."""
+    """One benchmark. Its `module` defines the table's headings and rows, and the targets."""
 
     title: str
     module: Any

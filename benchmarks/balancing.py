@@ -1,11 +1,11 @@
-"""Sharing out keys and memory: how even it gets, what moves for it, and what it costs to measure.
+"""Balancing keys and memory: how even the result is, how much data moves, and what measuring costs.
 
     python -m benchmarks balancing
 
-Three primaries with a third of the slots each. Half of the keys lie evenly, the others belong to 60 tenants
-with a hash tag and a size of their own; 12 big hashes come on top. First a dry run only measures, then
-`up --rebalance` moves slots, and then it runs once more. A redis-py client writes, reads and verifies all the
-time. `moved` is the data that moved, divided by what the fullest primaries had more than their share.
+Three primaries each own a third of the slots. Half of the keys are spread evenly. The rest belong to 60
+tenants, each with its own hash tag and size. There are also 12 big hashes. A dry run measures first, then `up
+--rebalance` moves slots, and then it runs a second time. A redis-py client writes, reads and verifies
+throughout. `moved` is the data moved, divided by the fullest primaries' excess over their share.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ from tests.harness.writer import Phase, writing
 KEYS = 10_000_000
 MEASURES = ("keys", "memory")
 _TENANTS, _HASHES, _SLOTS = 60, 12, 16384
-# How many times its share a primary may have, how many times the excess may move, and milliseconds that a
-# call may take while slots are only measured.
+# Limits: a primary's data as a multiple of its share, the data moved as a multiple of the excess, and a
+# call's milliseconds while slots are only being measured.
 FULLEST, MOVED, SLOWEST = 1.1, 1.3, 100.0
 _IDLE, _DEADLINE = 3.0, 1800
 _STRINGS = "for i = 1, ARGV[1] do redis.call('SET', KEYS[1] .. i, ARGV[2]) end"
@@ -44,9 +44,9 @@ _HASH = "for i = 1, ARGV[1] do redis.call('HSET', KEYS[1] .. 'hash', 'field' .. 
 
 @dataclass(frozen=True)
 class Balanced(Result):
-    """One run: how many times its share the fullest primary has, before and after, and what it took.
+    """One run: the fullest primary's data as a multiple of its share, before and after, and the cost.
 
-    `seconds` and `memory` (MiB) are those of the dry run; `again` are the slots that a second run moves.
+    `seconds` and `memory` (MiB) refer to the dry run. `again` counts the slots that a second run moves.
     """
 
     server: str
@@ -104,7 +104,7 @@ def _once(servers: Servers, by: str, keys: int, file: Path) -> Balanced:
 
 
 def _fill(address: str, keys: int) -> None:
-    """Write the same data each time; a script in each slot is ten times as fast as a client."""
+    """Write the same data every time. One script per slot is ten times as fast as a client."""
     chance = random.Random(47)
     spread = keys // 2 // _SLOTS
     scripts = [(slot, _STRINGS, spread, 20) for slot in range(_SLOTS)]
@@ -131,7 +131,7 @@ def _parts(servers: Servers, by: str) -> dict[str, int]:
 
 
 def _settled(servers: Servers, by: str) -> float:
-    """Return how full the fullest is when servers have freed what has left them, which they do bit by bit."""
+    """Return how full the fullest node is once the servers have freed the moved keys, which is gradual."""
     fullest = 0.0
     while fullest != (fullest := _fullest(_parts(servers, by))):
         time.sleep(_IDLE)
@@ -143,7 +143,7 @@ def _fullest(parts: Mapping[str, int]) -> float:
 
 
 def _up(file: Path, *options: str) -> tuple[Any, float, float]:
-    """Run `up`; returns its JSON, the seconds that it took, and the most memory that it had, in MiB."""
+    """Run `up` and return its JSON, its duration in seconds, and its peak memory in MiB."""
     began = time.perf_counter()
     words = [sys.executable, "-m", "clusterboot", "up", str(file), "-o", "json", "-q", *options]
     with Popen(words, stdin=DEVNULL, stdout=PIPE) as process:

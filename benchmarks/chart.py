@@ -50,7 +50,7 @@ def forming(rows: Rows) -> str:
 
 
 def joining(rows: Rows) -> str:
-    """Return the chart of nodes that join a serving cluster."""
+    """Return the chart of nodes that join a live cluster."""
     legend = {"agreed": "all nodes agree on the new node", "ready": "the cluster is Ready"}
     panels: Panels = defaultdict(dict)
     for row in sorted(rows, key=lambda row: (row["nodes"], row["role"] == "primary", row["server"])):
@@ -120,7 +120,7 @@ def _server(row: Mapping[str, Any]) -> str:
 
 
 def _seconds(title: str, note: str, legend: Mapping[str, str], panels: Panels) -> str:
-    """Return a chart with one labelled scale per panel; rows that lack a key of `legend` are left out."""
+    """Return a chart with one labeled scale per panel. Rows that lack a key of `legend` are left out."""
     body, y = [], 0
     for heading, rows in panels.items():
         shown = {name: times for name, times in rows.items() if all(map(times.get, legend))}

@@ -1,7 +1,7 @@
 """Resource usage with many nodes, on the simulated fleet of benchmarks/fleet.py.
 
-CPU seconds and peak memory are of the clusterboot process only; the fleet counts commands and bytes.
-A snapshot is one CLUSTER NODES reply of every node: N² lines.
+CPU seconds and peak memory cover only the clusterboot process. The fleet counts commands and bytes. A
+snapshot is one CLUSTER NODES reply from every node, or N² lines.
 """
 
 from __future__ import annotations

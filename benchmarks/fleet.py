@@ -4,12 +4,12 @@
         clusterboot("up", fleet.topology(tmp_path / "t.yaml", replicas=1))
         assert fleet.stats()["commands"]["CLUSTER MEET"] == 99
 
-For how clusterboot itself behaves with many nodes: what it sends, reads and costs, and how it takes
-faults. What nodes do is a model (see `gossip.py`), so it proves nothing about Redis or Valkey.
+It shows how clusterboot itself behaves with many nodes: what it sends, reads and costs, and how it handles
+faults. The nodes are a model (see `gossip.py`), so it proves nothing about Redis or Valkey.
 
-The process runs as `python -m benchmarks.fleet COUNT`; it prints its ports as JSON and ends when its
-stdin is closed, so it never outlives its parent. It is told what to do with the command FLEET, on any of
-its ports; FLEET itself is not counted.
+The process runs as `python -m benchmarks.fleet COUNT`. It prints its ports as JSON and exits when its stdin
+is closed, so it never outlives its parent. Control it by sending the FLEET command to any of its ports. FLEET
+itself is not counted.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ OK = b"+OK\r\n"
 
 
 class SimulatedFleet:
-    """`count` simulated nodes; a context manager that ends them."""
+    """`count` simulated nodes, as a context manager that stops them."""
 
     def __init__(self, count: int) -> None:
         self._count = count
@@ -53,7 +53,7 @@ class SimulatedFleet:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             cwd=ROOT,
-            start_new_session=True,  # a Ctrl-C meant for the tool under test is not for the nodes
+            start_new_session=True,  # keep a Ctrl-C for the tool under test away from the nodes
         )
         assert self._process.stdout is not None
         self.ports = json.loads(self._process.stdout.readline())
@@ -84,9 +84,9 @@ class SimulatedFleet:
         return reply
 
     def stats(self) -> dict[str, Any]:
-        """Return what came since the last RESET: `commands` by name, `connections`, and bytes `sent`.
+        """Return the counts since the last RESET: `commands` by name, `connections`, and bytes `sent`.
 
-        Also `snapshot`, the size in bytes of CLUSTER NODES of all nodes together, as they stand now.
+        `snapshot` is the current total size, in bytes, of all nodes' CLUSTER NODES replies.
         """
         stats: dict[str, Any] = json.loads(self.tell("STATS"))
         return stats
@@ -228,7 +228,7 @@ class _Client(asyncio.Protocol):
 
 
 def _commands(data: bytes) -> tuple[list[list[str]], bytes]:
-    """Return the whole commands in `data`, and what is left. Arguments with line breaks are not meant."""
+    """Return the complete commands in `data`, and the rest. Line breaks in arguments are not supported."""
     lines = data.split(b"\r\n")
     commands: list[list[str]] = []
     start = 0

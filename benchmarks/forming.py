@@ -1,9 +1,9 @@
 """Time to Ready on real servers: clusterboot and `redis-cli --cluster create` in turn.
 
-Each run uses new servers, after their start-up delay of 2 s. Time starts with the tool's process. The probe
-of the tests decides when the cluster is Ready; it uses plain sockets and no code of clusterboot. It costs
-CPU, so on many nodes it starts only after the tool has exited: clusterboot exits once the cluster is Ready,
-redis-cli long before.
+Each run uses new servers, after their start-up delay of 2 s. Timing starts with the tool's process. The
+tests' probe decides when the cluster is Ready, using plain sockets and no clusterboot code. The probe costs
+CPU, so with many nodes it starts only after the tool has exited. clusterboot exits once the cluster is Ready,
+but redis-cli exits long before.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Formed(Result):
     runs: tuple[Run, ...]
 
     def document(self) -> dict[str, object]:
-        """Return it for the JSON file."""
+        """Return the entry for the JSON file."""
         return {**super().document(), "exit": self.median("exit"), "ready": self.median("ready")}
 
 
@@ -108,7 +108,7 @@ def _follow(process: subprocess.Popen[str], servers: Servers, count: int, began:
                 assert process.stderr is not None
                 return Run(ended, None, load, process.stderr.read()[-300:])
         if reason is not None and (ended is not None or count <= _PROBED_MEANWHILE):
-            # The time of the query counts, so the duration of the probe does not.
+            # Record when the query starts, so that the probe's own duration does not count.
             asked = time.perf_counter()
             reason = why_not_ready(servers.addresses, timeout=20.0)
             if reason is None:
@@ -140,7 +140,7 @@ def _times_of_redis_cli(results: Sequence[Formed]) -> dict[tuple[str, int], floa
 
 
 def targets(results: Sequence[Formed]) -> Iterator[Target]:
-    """Compare the results with their targets; without a time of redis-cli there is none."""
+    """Compare the results with their targets. A ratio target needs a time from redis-cli."""
     others = _times_of_redis_cli(results)
     for formed in results:
         size, tool, ready = (formed.server, formed.nodes), formed.tool, formed.median("ready")

@@ -1,16 +1,16 @@
 """A model of N cluster nodes, for tests and benchmarks that need many: no sockets, no clock of its own.
 
-It is a model and not Redis. What it keeps: which nodes each node knows, roles, slots, epochs,
-and a few settings. How knowledge spreads, in ticks of 100 ms:
+This is a model, not Redis. It tracks which nodes each node knows, roles, slots, epochs, and a few settings.
+Knowledge spreads in ticks of 100 ms:
 
 - a MEET takes two ticks, then both sides know each other; the model loses it if it was told to;
 - in every tick each node picks one node it knows, and both learn about an eighth of what the other knows;
-- whoever learns of a node is known to it from then on, as a new link tells both ends;
-- a role changes at its node at once; others learn it with a new link, else by one chance in four per tick;
+- when a node learns of another, both know each other from then on, because a new link informs both ends;
+- a node sees its new role immediately; others see it with a new link, or with a 1 in 4 chance per tick;
 - a replica is in sync three ticks after REPLICATE.
 
-Nothing expires and nobody fails: faults are made by the fleet around it (see `fleet.py`). Knowledge is
-one integer per node with a bit for each other node, so that a tick of 1,000 nodes costs a few ms.
+Nothing expires and no node fails. The surrounding fleet injects the faults (see `fleet.py`). Knowledge is one
+integer per node with a bit for each other node, so a tick of 1,000 nodes costs only a few ms.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Model:
         self._primary: list[int | None] = [None] * self.count
         self._attached = [0] * self.count
         self._slots: list[Sequence[tuple[int, int]]] = [()] * self.count
-        # The lines of CLUSTER NODES, those before the last change, and who still has the older ones.
+        # The current CLUSTER NODES lines, the lines before the last change, and who still has the old ones.
         self._lines, self._old = [b""] * self.count, [b""] * self.count
         self._stale = [0] * self.count
         for index in range(self.count):
@@ -86,10 +86,10 @@ class Model:
                 self._known[knower] |= 1 << peer
                 self._peers[knower].append(peer)
 
-    # What nodes are asked
+    # Queries
 
     def nodes(self, node: int) -> bytes:
-        """CLUSTER NODES as `node` has it; the times of the last pong are those of the asking."""
+        """CLUSTER NODES as `node` sees it. The last-pong times are the time of the query."""
         lines = list(self._lines)
         for other in _indexes(self._stale[node]):
             lines[other] = self._old[other]
@@ -124,7 +124,7 @@ class Model:
         )
         return f"# Server\r\n{server}# Replication\r\n{role}# Keyspace\r\n".encode()
 
-    # What changes nodes
+    # Commands that change nodes
 
     def set_epoch(self, node: int, epoch: int) -> None:
         """Give a node its first config epoch."""
@@ -132,14 +132,14 @@ class Model:
         self._describe(node)
 
     def add_slots(self, node: int, ranges: Sequence[tuple[int, int]]) -> None:
-        """Let a node serve slots."""
+        """Assign slots to a node."""
         self._slots[node] = ranges
         self._describe(node)
 
     def meet(self, node: int, host: str, port: int) -> None:
         """Begin a handshake."""
         if host != self.host or port not in self.ports:
-            return  # OK proves nothing, as with the real ones
+            return  # OK proves nothing, as on real servers
         other = self.ports.index(port)
         if (node, other) in self.lost:
             self.lost.remove((node, other))
@@ -147,7 +147,7 @@ class Model:
             self._meets.append((self.now + 2, node, other))
 
     def replicate(self, node: int, node_id: str) -> None:
-        """Make a node a replica; Refused if it does not know its primary."""
+        """Make a node a replica. Raises `Refused` if it does not know its primary."""
         if node_id not in self.ids or not self._known[node] >> self.ids.index(node_id) & 1:
             raise Refused(f"ERR Unknown node {node_id}")
         self._primary[node] = self.ids.index(node_id)
@@ -158,7 +158,7 @@ class Model:
             self._stale[peer] |= 1 << node
 
     def _describe(self, node: int) -> None:
-        """Keep the line of a node as the others tell it; NUL stands for the time of its last pong."""
+        """Store a node's line as other nodes report it. NUL stands for the time of its last pong."""
         port, primary = self.ports[node], self._primary[node]
         role = "master -" if primary is None else f"slave {self.ids[primary]}"
         slots = "".join(f" {low}-{high}" for low, high in self._slots[node])
@@ -167,7 +167,7 @@ class Model:
 
 
 def _indexes(mask: int) -> Iterator[int]:
-    """Yield the place of each bit of a mask."""
+    """Yield the position of each set bit in a mask."""
     while mask:
         bit = mask & -mask
         mask ^= bit

@@ -2,9 +2,9 @@
 
     python -m benchmarks importing
 
-Both tools copy the same server into the same three primaries, which are emptied in between. `keys/s` counts
-the whole command, from its start until its exit. Afterwards every key is compared; a missing or wrong one
-makes the run a failure. redis-cli cannot copy keys whose names have a zero byte, so these keys have none.
+Both tools copy the same server into the same three primaries, which are emptied in between. `keys/s` covers
+the whole command, from start to exit. Afterward every key is compared, and a missing or wrong key fails the
+run. No key name contains a zero byte, because redis-cli cannot copy such keys.
 """
 
 from __future__ import annotations

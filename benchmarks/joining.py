@@ -1,11 +1,11 @@
-"""A node joins a serving cluster: time until all nodes agree on it, and until `up` reports Ready.
+"""A node joins a live cluster: time until all nodes agree on it, and until `up` reports Ready.
 
-The servers keep their default timers, which clusterboot never changes on a serving cluster. First a replica
-joins a cluster of N nodes with one replica per primary, then a primary without slots joins these N + 1 nodes.
-Time starts with the first MEET, when one of its two nodes knows one node more. All nodes agree when the probe
-of the tests, which uses no code of clusterboot, finds that every node sees exactly all ids, with the same
-roles, primaries and slots. The durations of both measurements are included: time starts before the first
-query and stops after the last result is evaluated.
+The servers keep their default timers, which clusterboot never changes on a live cluster. First a replica
+joins a cluster of N nodes with one replica per primary. Then a primary without slots joins these N + 1 nodes.
+Timing starts at the first MEET, when either of its two nodes knows one more node. All nodes agree when the
+tests' probe, which uses no clusterboot code, finds that every node sees exactly the full set of IDs, with the
+same roles, primaries and slots. The time includes both measurements, because it starts before the first query
+and stops after the last result is evaluated.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ from tests.harness.resp import Connection
 from tests.harness.servers import Servers
 
 ROLES = ("replica", "primary")
-# The values with a median; the first two in seconds from the first MEET on.
+# The values reported as medians. The first two are in seconds since the first MEET.
 NUMBERS = ("agreed", "ready", "planned_meets", "extra_meets")
-# Seconds from the first MEET until all nodes of a serving cluster agree on a joining node.
+# Seconds from the first MEET until all nodes of a live cluster agree on a joining node.
 AGREED = 1.0
-# Seconds between two probes, which leave CPU for the nodes and clusterboot.
+# Seconds between probes, to leave CPU for the nodes and clusterboot.
 _PAUSE = 0.05
-# Seconds until the gossip of forming the cluster has settled.
+# Seconds for gossip to settle after the cluster has formed.
 _SETTLING = 3.0
 _DEADLINE = 120.0
 
 
 @dataclass(frozen=True)
 class Run:
-    """One joining node: seconds from the first MEET on, None for never; `started` is the time before it."""
+    """One joining node: seconds since the first MEET, or None for never. `started` is the time before it."""
 
     started: float | None = None
     agreed: float | None = None
@@ -60,12 +60,12 @@ class Joined(Result):
     runs: tuple[Run, ...]
 
     def document(self) -> dict[str, object]:
-        """Return it for the JSON file."""
+        """Return the entry for the JSON file."""
         return {**super().document(), **{what: self.median(what) for what in NUMBERS}}
 
 
 def measure(kind: str, count: int, runs: int) -> Iterator[Joined]:
-    """Let a replica and a primary join `count` nodes of `kind`, `runs` times on fresh servers."""
+    """Add a replica and a primary to `count` nodes of `kind`, `runs` times on fresh servers."""
     by_role: dict[str, list[Run]] = {role: [] for role in ROLES}
     for _ in range(runs):
         for role, run in zip(ROLES, _cluster(kind, count), strict=True):
@@ -76,7 +76,7 @@ def measure(kind: str, count: int, runs: int) -> Iterator[Joined]:
 
 
 def _cluster(kind: str, count: int) -> Iterator[Run]:
-    """Form a cluster of `count` fresh servers and let one node of each role join it."""
+    """Form a cluster of `count` fresh servers and add one node of each role."""
     with Servers(kind, count + len(ROLES), slowlog=False) as servers, tempfile.TemporaryDirectory() as folder:
         time.sleep(max(2.5, count / 20))
         names = servers.addresses

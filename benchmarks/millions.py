@@ -1,12 +1,12 @@
-"""Moving millions of keys: clusterboot beside what an operator would do by hand, on the same data.
+"""Moving millions of keys: clusterboot compared with what an operator would do by hand, on the same data.
 
     python -m benchmarks millions
 
-Four primaries, of which one or three have all slots. The others get their share, while a redis-py client
-writes, reads and verifies with a pause of 1 ms between two calls. Each run uses new servers. Times are those
-of the whole commands. On Valkey the peer is one job for each source and target, one after the other, as
-valkey-cli 9.1 sends them with --cluster-use-atomic-slot-migration. On Redis it is `redis-cli --cluster
-rebalance`, which moves slots atomically since 8.10.
+There are four primaries, and one or three of them own all slots. The rest receive their share while a
+redis-py client writes, reads and verifies, pausing 1 ms between calls. Each run uses new servers. Times cover
+the whole command. On Valkey the peer runs one job per source and target, in sequence, as valkey-cli 9.1 does
+with --cluster-use-atomic-slot-migration. On Redis the peer is `redis-cli --cluster rebalance`, which has
+moved slots atomically since 8.10.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ CASES = (
     Case("redis810", 2_000_000, 30, 1, 1.0),
     Case("redis70", 2_000_000, 30, 1, 1.0),
 )
-# Milliseconds that a call may take on Valkey, and that 99 of 100 may take in a case with a limit.
+# Limits in milliseconds: for any call on Valkey, and for the 99th percentile in a case with a limit.
 SLOWEST, P99 = 250.0, 10.0
 _NODES, _PAUSE, _ONCE_ABOVE = 4, 0.001, 10_000_000
 
@@ -74,12 +74,12 @@ class Moved(Result):
 
     @property
     def ratio(self) -> float:
-        """How many times as long as its peer clusterboot takes: the median of the pairs of runs."""
+        """The ratio of clusterboot's time to its peer's, as the median over pairs of runs."""
         pairs = zip(self.runs, self.peer, strict=True)
         return round(statistics.median(ours.seconds / peer.seconds for ours, peer in pairs), 2)
 
     def document(self) -> dict[str, object]:
-        """Return it for the JSON file."""
+        """Return the entry for the JSON file."""
         return {**super().document(), "case": self.case._asdict(), "ratio": self.ratio}
 
 
@@ -124,7 +124,7 @@ def _once(case: Case, *, peer: bool) -> Run:
 
 
 def _prepare(servers: Servers, case: Case, topology: Path) -> list[str]:
-    """Give the sources all slots and keys, and join the other nodes; returns the command for `up`."""
+    """Give the sources all slots and keys, join the other nodes, and return the `up` command."""
     up = [sys.executable, "-m", "clusterboot", "up", str(topology)]
     topology.write_text(servers.topology(replicas=0, nodes=servers.addresses[:1]))
     run_command(up)
@@ -148,7 +148,7 @@ def _by_hand(servers: Servers, sources: int) -> None:
 
 
 def _jobs(servers: Servers) -> int:
-    """Return how many jobs of Valkey the nodes have started."""
+    """Return how many Valkey migration jobs the nodes have started."""
     stats = "".join(servers.call(index, "INFO", "commandstats") for index in range(_NODES))
     counts = re.findall(r"migrateslots:calls=(\d+).*failed_calls=(\d+)", stats)
     return sum(int(calls) - int(failed) for calls, failed in counts)

@@ -1,13 +1,14 @@
 """Moving slots: redis-cli and clusterboot on the same data, while a client writes and reads.
 
-Each run uses new servers: three primaries, 200,000 keys of all types and a hash of 50 MB, then a fourth
-primary that has joined and has no slots. `grow` is the time from the start of `redis-cli --cluster rebalance
---cluster-use-empty-masters` or of `up --rebalance` until it has ended and an independent probe finds the
-cluster Ready; `retire` that of `rebalance` with weight 0 and `del-node` for the fourth primary and its
-replicas, or of `up --rebalance` with the node under `retire`. `exits` has the times until the exit alone.
-Then both once more, while a redis-py client writes, reads and verifies: its call times are measured before,
-and during each. `moving` is how long clusterboot says that the slots took then. After each stage every key is
-compared, which is in none of these times; a missing or wrong one makes the run a failure.
+Each run uses new servers: three primaries with 200,000 keys of all types and a 50 MB hash, and a fourth
+primary that has joined but owns no slots. `grow` is the time from the start of `redis-cli --cluster rebalance
+--cluster-use-empty-masters` or `up --rebalance` until the command has exited and an independent probe finds
+the cluster Ready. `retire` is the same time for `rebalance` with weight 0 plus `del-node` for the fourth
+primary and its replicas, or for `up --rebalance` with the node under `retire`. `exits` holds the times until
+exit only. Both stages then run again while a redis-py client writes, reads and verifies. Its call times are
+measured beforehand and during each stage. `moving` is the time that clusterboot reports for moving the slots
+in this second round. After each stage every key is compared, outside all of these times. A missing or wrong
+key fails the run.
 
 `first` is the time from the start of `up --rebalance` until a node that was not in the cluster yet serves its
 first slot.
@@ -46,9 +47,9 @@ KEYS, MEGABYTES = 200_000, 50
 # The maximum share of redis-cli's time, without and with replicas. Valkey has none: with so few keys,
 # clusterboot takes longer than one job on purpose, so that clients notice less.
 RATIOS = {"redis62": (0.5, 0.5), "redis70": (0.5, 0.5), "redis86": (0.1, 0.1)}
-# The maximum share of the time that copying takes the same servers.
+# The maximum share of the time that copying takes on the same servers.
 COPYING = 0.1
-# How many times the idle p99 a client may see on the copy path.
+# The highest p99 that a client may see on the copy path, as a multiple of the idle p99.
 P99 = 3.0
 # Milliseconds that a call may take on the atomic path.
 SLOWEST = 100.0
@@ -56,7 +57,7 @@ SLOWEST = 100.0
 FIRST = 1.5
 _DEADLINE = 900.0
 _IDLE = 3.0
-# Seconds between two calls of the client, which leave CPU for the servers.
+# Seconds between the client's calls, to leave CPU for the servers.
 _PAUSE = 0.002
 
 
@@ -93,16 +94,16 @@ class Moved(Result):
 
     @property
     def moving(self) -> float:
-        """Return the median of the seconds in which the slots of both stages moved."""
+        """Return the median time spent moving slots in both stages, in seconds."""
         return round(statistics.median(sum(run.moving.values()) for run in self.runs), 3)
 
     def document(self) -> dict[str, object]:
-        """Return it for the JSON file."""
+        """Return the entry for the JSON file."""
         return {**super().document(), **{stage: self.median(stage) for stage in STAGES}}
 
 
 def cli(kind: str) -> str:
-    """Return the redis-cli that comes with a kind of server, or else the one on PATH."""
+    """Return the redis-cli that comes with a kind of server, falling back to the one on PATH."""
     own = Path(sys.prefix, "servers", f"{kind}-cli")
     binary = str(own) if own.exists() else shutil.which("redis-cli")
     if binary is None:
@@ -139,7 +140,7 @@ def _once(kind: str, replicas: int, tool: str, data: Data) -> Run:
 
 
 def _measured(cluster: _Cluster, tool: str, data: Data) -> Run:
-    """Grow and retire twice: for the time, and then for a client that writes meanwhile."""
+    """Grow and retire twice: once for timing, and once while a client writes."""
     cluster.up(3)
     data.fill(cluster.servers.addresses[0])
     for index in range(len(cluster.servers)) if tool == "copying" else ():
@@ -168,7 +169,7 @@ def _measured(cluster: _Cluster, tool: str, data: Data) -> Run:
         cluster.renew()
         first = cluster.first_slot() if tool == "clusterboot" else None
     except (RuntimeError, AssertionError, subprocess.TimeoutExpired) as error:
-        # What was measured before stays.
+        # Keep the measurements taken so far.
         problem = f"{error!r}"[-600:]
         return Run(**seconds, exits=exits, load=load, problem=problem)
     if problems := writers.problems():
@@ -221,12 +222,12 @@ class _Cluster:
         wait_ready(self.members(count))
 
     def renew(self) -> None:
-        """Give the nodes of the fourth shard new ids: members do not hear of one that they just forgot."""
+        """Give the fourth shard's nodes new IDs, because members ignore an ID that they just forgot."""
         for index in reversed(self._shard(3)):
             self.servers.call(index, "CLUSTER", "RESET", "HARD")
 
     def first_slot(self) -> float:
-        """Let the fourth shard join; return the seconds until its primary serves a slot."""
+        """Add the fourth shard and return the seconds until its primary serves a slot."""
         command = self.clusterboot("grow")[0]
         began = time.perf_counter()
         with (
@@ -245,7 +246,7 @@ class _Cluster:
         return [self.servers.addresses[index] for number in range(count) for index in self._shard(number)]
 
     def change(self, stage: str, tool: str) -> tuple[float, float]:
-        """Take a stage; returns the seconds until the tool has ended, and until the cluster is Ready."""
+        """Run a stage and return the seconds until the tool exits and until the cluster is Ready."""
         commands = self.redis_cli(stage) if tool == "redis-cli" else self.clusterboot(stage)
         count = 4 if stage == "grow" else 3
         began = time.perf_counter()
@@ -260,7 +261,7 @@ class _Cluster:
         return round(ended - began, 2), round(ready - began, 2)
 
     def compare(self, stage: str, data: Data) -> None:
-        """Raise RuntimeError if a key is missing or wrong, or the slots are not where they are to be."""
+        """Raise RuntimeError if a key is missing or wrong, or the slots are not where they should be."""
         first = self.servers.addresses[0]
         weights = dict.fromkeys(self.servers.addresses[: 4 if stage == "grow" else 3], 1)
         if problems := shards.off_shares(first, weights) + data.compare(first):
@@ -298,7 +299,7 @@ class _Cluster:
 
 
 def run_job(servers: Servers, source: int, target: int, slots: Sequence[int]) -> None:
-    """Move slots in one job of Valkey, and look every 100 ms whether it has ended."""
+    """Move slots in one Valkey migration job, and poll every 100 ms until it finishes."""
     ends = [str(end) for pair in Slots.from_numbers(slots).ranges for end in pair]
     node = servers.call(target, "CLUSTER", "MYID")
     reply = servers.call(source, "CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", *ends, "NODE", node)
@@ -309,7 +310,7 @@ def run_job(servers: Servers, source: int, target: int, slots: Sequence[int]) ->
 
 
 def run_command(command: Sequence[str]) -> str:
-    """Run a command with a state folder of its own, and return its output; RuntimeError if it fails."""
+    """Run a command with its own state directory and return its output. Raises RuntimeError on failure."""
     with tempfile.TemporaryDirectory() as folder:
         env = {**os.environ, "CLUSTERBOOT_STATE": folder}
         ended = subprocess.run(

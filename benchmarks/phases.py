@@ -2,10 +2,10 @@
 
     python -m benchmarks phases
 
-Some phases are clusterboot's own work; in the others it waits for the servers, which make links, ping and
-start syncs only at their own ticks.
+Some phases are clusterboot's own work. In the rest it waits for the servers, which create links, send pings
+and start syncs only on their own ticks.
 
-The runs differ from those of `forming`, which write no log, so the chart shows shares and no total time.
+These runs write a log and the `forming` runs do not, so the chart shows shares rather than total times.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from pathlib import Path
 from benchmarks.targets import Result, Target
 from tests.harness.servers import Servers
 
-# In order. Whose time it is decides the colour in the chart.
+# The phases in order. The chart colors each by whether the time is clusterboot's or the servers'.
 PHASES = {
     "startup": "clusterboot",
     "first poll": "clusterboot",
@@ -54,7 +54,7 @@ class Phased(Result):
         return round(sum(self.seconds[phase] for phase, owner in PHASES.items() if owner == whose), 2)
 
     def document(self) -> dict[str, object]:
-        """Return it for the JSON file."""
+        """Return the entry for the JSON file."""
         return {**super().document(), "clusterboot": self.of("clusterboot"), "servers": self.of("servers")}
 
 
@@ -79,7 +79,7 @@ def _once(kind: str, count: int) -> dict[str, float]:
 
 
 def _phases(log: str, began: float, ended: float) -> dict[str, float]:
-    """Return the seconds of each phase, by the commands that end it."""
+    """Return the seconds of each phase, based on the commands that end it."""
     commands: list[tuple[str, float, float]] = []
     for line in log.splitlines():
         entry = json.loads(line)
@@ -91,7 +91,7 @@ def _phases(log: str, began: float, ended: float) -> dict[str, float]:
         sent for command, sent, _ in commands if command.startswith("CLUSTER REPLICATE ") and sent > met
     ]
     settings = [(sent, replied) for command, sent, replied in commands if command.startswith("CONFIG SET ")]
-    # The servers' own timeout comes back first. Those of large clusters get others in between.
+    # The servers' original timeout is restored first. In large clusters they get other values in between.
     restored = [(sent, replied) for command, sent, replied in commands if _OWN in command]
     ends = (
         min(sent for _, sent, _ in commands),
@@ -118,5 +118,5 @@ def rows(results: Iterable[Phased]) -> Iterator[tuple[object, ...]]:
 
 
 def targets(results: Iterable[Phased]) -> tuple[Target, ...]:
-    """Return none: these are parts of times that have their own."""
+    """Return no targets, because the phases are parts of times that have their own."""
     return ()

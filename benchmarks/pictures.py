@@ -33,7 +33,7 @@ from clusterboot.wire.client import Fleet
 _ROOT = Path(__file__).parents[1]
 _FILE = _ROOT / "topologies/local.yaml"
 _THEMES = {"light": DEFAULT_TERMINAL_THEME, "dark": SVG_EXPORT_THEME}
-# Servers that have just started take no writes for two seconds.
+# Servers reject writes for two seconds after they start.
 _AWAKE = 2.5
 
 

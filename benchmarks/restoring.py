@@ -2,9 +2,9 @@
 
     python -m benchmarks restoring
 
-Keys of all types are backed up from three primaries, and restored into five. A redis-py client writes, reads
-and verifies on the target all the time. `keys/s` counts the whole command, from its start until its exit.
-Afterwards every key is compared; a missing or wrong one makes the run a failure.
+Keys of all types are backed up from three primaries and restored into five. A redis-py client writes, reads
+and verifies on the target throughout. `keys/s` covers the whole command, from start to exit. Afterward every
+key is compared, and a missing or wrong key fails the run.
 """
 
 from __future__ import annotations

@@ -2,9 +2,9 @@
 
     python -m benchmarks run
 
-Time starts with clusterboot's process and stops at the first line that the command prints. The run fails if
-the probe of the tests does not find the cluster Ready then. The minimum is two seconds: servers report
-`cluster_state:fail` for that long after they start.
+Timing starts with clusterboot's process and stops at the first line that the command prints. The run fails
+unless the tests' probe finds the cluster Ready at that point. The minimum is two seconds, because servers
+report `cluster_state:fail` for that long after they start.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _COMMAND = ("sh", "-c", 'echo "$CLUSTERBOOT_NODES"; cat >/dev/null')
 
 @dataclass(frozen=True)
 class Ran:
-    """All runs on one server kind: seconds until the command ran, and from its end to the end of `run`."""
+    """All runs on one server kind: seconds until the command started, and from its exit to that of `run`."""
 
     server: str
     began: tuple[float, ...]
@@ -40,7 +40,7 @@ class Ran:
         return round(statistics.median(self.began), 2)
 
     def document(self) -> dict[str, object]:
-        """Return it for the JSON file."""
+        """Return the entry for the JSON file."""
         return {**asdict(self), "nodes": NODES, "median": self.median()}
 
 

@@ -1,7 +1,7 @@
-"""Start-up time: commands on 6 nodes, compared with importing only what they are made with.
+"""Start-up time: commands on 6 nodes, compared with only importing the libraries that they use.
 
-The two bare lines import the libraries and do nothing. A typer program that takes one path is the least that
-any command of this kind can take.
+The two baselines import the libraries and do nothing else. No command of this kind can start faster than a
+typer program that accepts one path.
 """
 
 from __future__ import annotations

@@ -16,14 +16,14 @@ SERVER_NAMES = {
 
 
 class Result:
-    """The base of what benchmarks measure: dataclasses, some of them with several `runs`."""
+    """The base class for benchmark results, which are dataclasses. Some hold several `runs`."""
 
     def document(self) -> dict[str, Any]:
-        """Return it for the JSON file."""
+        """Return the entry for the JSON file."""
         return asdict(self)
 
     def median(self, what: str) -> float | None:
-        """Return the median of a value of all runs; None if one of them never got there."""
+        """Return the median of a value over all runs, or None if any run never reached it."""
         values = [getattr(run, what) for run in self.runs]
         return None if None in values or not values else round(statistics.median(values), 2)
 
@@ -42,5 +42,5 @@ class Target(Result):
         return self.measured is not None and self.measured <= self.limit
 
     def document(self) -> dict[str, Any]:
-        """Return it for the JSON file."""
+        """Return the entry for the JSON file."""
         return {**super().document(), "met": self.met}

@@ -20,15 +20,15 @@ from _pytest.mark import ParameterSet
 from tests.harness import servers as harness
 from tests.harness.servers import DIFFER, KINDS, Missing, Servers
 
-# A shell lets its background jobs ignore these signals, and what a test starts would inherit that.
+# A shell makes its background jobs ignore these signals, and processes started by tests would inherit that.
 for _number in (signal.SIGINT, signal.SIGQUIT):
     if signal.getsignal(_number) is signal.SIG_IGN:
         signal.signal(_number, signal.SIG_DFL if _number is signal.SIGQUIT else signal.default_int_handler)
-# So does nohup with SIGHUP. This process has to survive a hangup, but its children get the default back.
+# nohup does the same with SIGHUP. This process must survive a hangup, but its children get the default back.
 if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
     signal.signal(signal.SIGHUP, lambda *_: None)
 
-# Options of the user. The other CLUSTERBOOT_ variables are for the tests.
+# The user's options. The other CLUSTERBOOT_ variables configure the tests.
 for _name in ("OUTPUT", "TIMEOUT", "QUIET", "VERBOSE", "DEBUG", "WAIT", "LOG"):
     os.environ.pop(f"CLUSTERBOOT_{_name}", None)
 
@@ -50,9 +50,9 @@ def _order(item: pytest.Item) -> tuple[bool, str]:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Run a test with `server_kind` on the kinds that differ in what it is about, and in the soak on all.
+    """Run a `server_kind` test on the kinds that differ in its subject, and on all kinds in the soak.
 
-    A test of behaviour that only some kinds have names them itself, with `parametrize`.
+    A test of behavior that only some kinds have lists those kinds with `parametrize`.
     """
     has_kinds = any("server_kind" in mark.args[0] for mark in metafunc.definition.iter_markers("parametrize"))
     if "server_kind" in metafunc.fixturenames and not has_kinds:
@@ -88,7 +88,7 @@ def server_kind(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def any_server() -> str:
-    """One kind of server, for behaviour that is not the server's."""
+    """One kind of server, for behavior that does not depend on the server."""
     return need()
 
 
@@ -103,7 +103,7 @@ def redis_cli() -> str:
 
 @pytest.fixture(scope="session")
 def require() -> Callable[[str], str]:
-    """Return the kind of server that is asked for, if it is here: `require("redis70")`."""
+    """Return the requested kind of server if it is installed: `require("redis70")`."""
     return need
 
 
@@ -126,9 +126,9 @@ def free_ports() -> Callable[[int], list[int]]:
 
 @pytest.fixture(autouse=True)
 def lowered_priority(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """By how much a command that runs in this process would have lowered its priority.
+    """Record how much a command running in this process would have lowered its priority.
 
-    The priority stays as it is: a lower one could not be undone, and would slow down all later tests.
+    The priority does not change, because lowering it cannot be undone and would slow down all later tests.
     """
     lowered: list[int] = []
     monkeypatch.setattr(os, "nice", lowered.append)
@@ -137,7 +137,7 @@ def lowered_priority(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 @pytest.fixture(autouse=True)
 def working_folder(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Start each test in an empty folder: commands read some files of the current folder by their name."""
+    """Start each test in an empty directory, because commands read some files in the current one by name."""
     folder = tmp_path_factory.getbasetemp() / f"cwd-{uuid.uuid4().hex[:12]}"
     folder.mkdir()
     monkeypatch.chdir(folder)
@@ -145,7 +145,7 @@ def working_folder(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.Tem
 
 @pytest.fixture(autouse=True)
 def state_folder(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Name a state folder for each test, which does not exist yet; kill the servers left running in it."""
+    """Give each test a state directory that does not exist yet, and kill any servers left running in it."""
     folder = tmp_path_factory.getbasetemp() / f"state-{uuid.uuid4().hex[:12]}"
     monkeypatch.setenv("CLUSTERBOOT_STATE", str(folder))
     yield folder

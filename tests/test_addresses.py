@@ -1,4 +1,4 @@
-"""Addresses as text, and the addresses that only this machine reaches."""
+"""Addresses as text, and the addresses that only this machine can reach."""
 
 from __future__ import annotations
 

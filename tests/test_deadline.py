@@ -1,4 +1,4 @@
-"""Time limits: the time that is left, and the progress that restarts it."""
+"""Timeouts: the time that is left, and the progress that restarts it."""
 
 from __future__ import annotations
 

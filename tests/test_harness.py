@@ -20,7 +20,7 @@ Start = Callable[..., Servers]
 
 
 def test_a_cluster_made_by_hand_is_ready_and_what_it_lacks_is_named(any_server: str, servers: Start) -> None:
-    # No delay before the first sync of a replica: it is 5 s by default from Redis 7.0 on.
+    # Skip the delay before a replica's first sync, which is 5 s by default since Redis 7.0.
     three = servers(any_server, 3, node_timeout=1000, extra=["--repl-diskless-sync-delay", "0"])
     assert "lists 1 nodes" in (why_not_ready(three.addresses) or "")
     for index in (1, 2):

@@ -1,4 +1,4 @@
-"""How long `roll` waits for a server that restarts, and how it says to continue."""
+"""How long `roll` waits for a restarting server, and how it tells the user to continue."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Slots as sets of ranges: against plain sets of numbers."""
+"""Slots as sets of ranges, checked against plain sets of numbers."""
 
 from __future__ import annotations
 

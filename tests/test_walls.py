@@ -16,10 +16,10 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[1] / "clusterboot"
 
-# What the pure rooms are built on, and the pure rooms, in order.
+# The foundation of the pure rooms, and the pure rooms themselves, in order.
 GROUND = "errors slots wording topology"
 PURE_ROOMS = f"{GROUND} nodes plan safety diagnosis events results goal"
-# Each room with the rooms that it may import, in order: nothing imports what stands further down.
+# Each room with the rooms that it may import, in order. No room imports one that is listed further down.
 ROOMS: dict[str, str] = {
     "errors": "",
     "addresses": "",
@@ -114,7 +114,7 @@ DOORS = {"wire/client": {"wire", "settings/helper", "throwaway", "commands"}, "w
 ANYWHERE = {"addresses", "command_lines"}
 PACKAGES = {
     "yaml": {"topology/document", "topology/syntax"},
-    # The plugin hands tests a client of redis-py.
+    # The plugin gives tests a redis-py client.
     "redis": {"wire/client", "wire/connection", "pytest_plugin"},
     "rich": {"render", "cli"},
     "typer": {"cli"},
@@ -134,12 +134,12 @@ WORLD = {
     *("time", "datetime", "random", "secrets", "uuid", "asyncio", "threading", "multiprocessing", "logging"),
     *("http", "urllib", "getpass", "platform", "locale"),
 }
-# Names that do not say what a value is: a node, a problem, replicas.
+# Names that do not say what a value is, unlike node, problem or replicas.
 RIDDLES = {"each", "found", "one", "mine", "them", "its", "theirs", "those", "it"}
 MOST_LINES = 60
-# What may read the code of a problem. The others decide by its cause, or by the data that it was made from.
+# The rooms that may read a problem's code. The rest decide by its cause, or by the data it was made from.
 CODE_READERS = {"errors", "render"}
-# Here other things have a `code`: entries of docs/troubleshooting.md, and libraries of functions.
+# Here `code` belongs to other things: entries in docs/troubleshooting.md, and function libraries.
 OTHER_CODES = {"commands/explain", "rebalance/functions"}
 SIDE_EFFECTS = {"open", "print", "input", "exec", "eval", "breakpoint"}
 
@@ -157,13 +157,13 @@ def room(module: str) -> str:
 
 
 def within(module: str, names: set[str]) -> bool:
-    """Whether a set of rooms and modules has this module in it."""
+    """Whether a set of rooms and modules contains this module."""
     return module in names or room(module) in names
 
 
 @functools.cache
 def imported(path: Path, *, types: bool = False) -> set[str]:
-    """The full names that a module imports, within functions too; those for type checking only on demand."""
+    """The full names that a module imports, even inside functions. Type-checking imports need `types`."""
     names: set[str] = set()
 
     def walk(tree: ast.AST) -> None:
@@ -191,7 +191,7 @@ def uses(path: Path, *, types: bool = False) -> set[str]:
     for name in imported(path, types=types):
         parts = name.split(".")[1:]
         if name.startswith("clusterboot.") and parts[0] != "__version__":
-            # What a name belongs to: a.b.c is module c of package b, or something in module b.
+            # Find the name's module. a.b.c is either module c of package b, or something in module b.
             while len(parts) > 1 and not (ROOT / Path(*parts)).with_suffix(".py").exists():
                 parts = parts[:-1]
             used.add("/".join(parts))
@@ -252,7 +252,7 @@ def test_the_tables_are_in_order_and_name_every_room_and_module() -> None:
 
 
 def test_no_two_modules_have_the_same_name() -> None:
-    """But for `commands`, whose modules are called as the commands."""
+    """The exception is `commands`, whose modules are named after the commands."""
     names = [path.stem for module, path in ALL if "/" in module and room(module) != "commands"]
     assert len(names) == len(set(names)), sorted({name for name in names if names.count(name) > 1})
 
@@ -305,7 +305,7 @@ def test_only_what_shows_problems_compares_their_codes() -> None:
 
 
 def test_no_hint_is_edited() -> None:
-    """Only `errors` and `render` read a hint; the others add remarks, or replace it with `with_hint`."""
+    """Only `errors` and `render` read a hint. Other code adds remarks, or replaces it with `with_hint`."""
     edits = [
         f"{path}:{node.lineno}: {ast.unparse(node)}"
         for module, path in ALL
@@ -320,7 +320,7 @@ def test_no_hint_is_edited() -> None:
 def test_the_reader_of_imports_finds_every_kind_of_import(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Inside functions, relative ones; those for types only when asked."""
+    """This includes imports inside functions and relative imports, and type-only imports on request."""
     monkeypatch.setattr("tests.test_walls.ROOT", tmp_path)
     module = tmp_path / "topology" / "x.py"
     for path in (module, tmp_path / "nodes" / "views.py", tmp_path / "plan" / "steps.py"):

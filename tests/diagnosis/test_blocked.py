@@ -1,6 +1,6 @@
 """Blocked bus ports are distinguished from wrongly announced addresses.
 
-tests/network shows that real servers have such views, at their own timeout and after a has met the others.
+tests/network shows that real servers report these views, at their original timeout, after a has met the rest.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ def without_b(**lists: Mapping[str, str]) -> Views:
 
 
 def relist(view: View, concerned: Callable[[Peer], bool], **changes: object) -> View:
-    """The view with changes in the lines that are concerned."""
+    """The view with `changes` applied to the matching lines."""
     peers = (peer._replace(**changes) if concerned(peer) else peer for peer in view.peers)  # type: ignore[arg-type]
     return replace(view, peers=tuple(peers))
 
 
 def relisted(nodes: Views, concerned: Callable[[Peer], bool], **changes: object) -> Views:
-    """All views with changes in the lines that are concerned."""
+    """All views with `changes` applied to the matching lines."""
     return Views({name: relist(view, concerned, **changes) for name, view in nodes.items()})
 
 
@@ -153,7 +153,7 @@ def test_a_wrong_announced_bus_port_is_distinguished_from_a_blocked_one(
 
 @pytest.mark.parametrize(("inside", "code"), [("6380", "announce-port-missing"), ("0", "bus-unreachable")])
 def test_a_published_port_that_is_not_announced_is_reported(inside: str, code: str) -> None:
-    """Unless the node does not say on which port it listens."""
+    """The exception is a node that does not report which port it listens on."""
     nodes = with_config(views(2, a={"b": "handshake"}, b=missing_all("b", 2)))
     nodes["b"] = relist(nodes["b"], lambda _: True, port=6380, bus_port=16380)
     nodes["b"] = replace(nodes["b"], info={**nodes["b"].info, "tcp_port": inside})
@@ -173,7 +173,7 @@ HEARD = {"stats_messages_ping_received": "9", "stats_messages_pong_sent": "9"}
         ({"current_epoch": "6", "my_epoch": "1"}, [("a", "b")], "bus-outgoing-blocked"),
         ({"current_epoch": "6", "my_epoch": "1", **HEARD}, [], "nodes.conf had no other node at the start."),
         (HEARD, [], "nodes.conf had no other node at the start."),
-        # It was told to meet others, and does not reach them.
+        # The node was told to meet other nodes but cannot reach them.
         ({"stats_messages_meet_received": "1", **HEARD}, [], "bus-outgoing-blocked"),
         ({"stats_messages_meet_sent": "1", **HEARD}, [], "bus-outgoing-blocked"),
     ],

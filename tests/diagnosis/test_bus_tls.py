@@ -1,4 +1,4 @@
-"""TLS on the cluster bus that was switched on for some nodes only, or while they run."""
+"""TLS on the cluster bus, enabled on only some nodes or while they are running."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ OFF = ON | {"tls-cluster": "no"}
 
 
 def cluster(of_a: dict[str, str], of_b: dict[str, str], version: str = "8.0.0") -> Views:
-    """Two nodes with these settings; a looks for the bus of b at its tls-port + 10000, in vain."""
+    """Two nodes with these settings. Node a fails to reach b's bus at b's tls-port + 10000."""
     nodes = views(2, a={"b": "down"})
     nodes["a"] = relist(nodes["a"], lambda peer: not peer.myself, bus_port=NEW.port)
     info = {"role": "master", "tcp_port": "6379", "redis_version": version}
@@ -71,7 +71,7 @@ def test_an_old_bus_port_needs_evidence(
 
 @pytest.mark.parametrize(("version", "replication"), [("7.0.0", True), ("7.2.0", False)])
 def test_nodes_keep_their_bus_ports_when_they_switch_together(version: str, replication: bool) -> None:
-    """Node b has switched while it ran, so its port is not the next obstacle."""
+    """Node b switched while running, so its port is not the next obstacle."""
     problem = explained(cluster(OFF, ON, version), tls={"a": False, "b": True})
     assert (problem.code, problem.unless) == ("bus-tls-differs", None)
     assert sent(problem) == [

@@ -1,4 +1,4 @@
-"""The problems that follow from views and evidence. cases/diagnosis.txt has them in full."""
+"""The problems derived from views and evidence. tests/harness/cases/diagnosis.txt has their full text."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def line(name: str, flags: str, link: str = "connected", *, shaking: bool = Fals
 
 
 def views(count: int, **lists: Mapping[str, str]) -> Views:
-    """Views of `count` nodes. `a={"b": "fail?"}` is how a lists b; a node sees all others that are not given.
+    """Views of `count` nodes. `a={"b": "fail?"}` sets how a lists b. By default a node sees all others.
 
     "" means that b is not listed, "handshake" a handshake with its address, "down" a link that is down, and
     "back" a link that is up again while b is still flagged as failed.
@@ -81,7 +81,7 @@ def compare(name: str, problems: list[tuple[str, str]]) -> None:
 
 
 def with_own_line(view: View, **changes: Any) -> View:
-    """The view with changes in the line of the node about itself."""
+    """The view with `changes` applied to the node's own line."""
     peers = (peer._replace(**changes) if peer.myself else peer for peer in view.peers)
     return replace(view, peers=tuple(peers))
 
@@ -102,7 +102,7 @@ APART = {"b": {"c": "fail?"}, "c": {"b": "fail?"}}
 HALVES |= {"c": dict.fromkeys("ab", "fail?"), "d": dict.fromkeys("ab", "fail?")}
 
 
-# The number of nodes, what they list otherwise, the evidence, and whether a was told to meet b.
+# The number of nodes, how their lists differ, the evidence, and whether a was told to meet b.
 GAPS: dict[str, tuple[int, dict[str, dict[str, str]], dict[str, Any], str]] = {
     "all is well": (4, {}, {}, ""),
     "two halves": (4, HALVES, {}, ""),
@@ -173,11 +173,11 @@ def test_up_reconnects_nodes_that_were_started_again_at_new_addresses() -> None:
 
 
 def test_a_node_that_has_just_come_back_is_not_reported_as_blocked() -> None:
-    """The others are connected to it, d only since the evidence was taken, and still flag it as failed."""
+    """All nodes still flag it as failed but are connected to it, d only since the evidence was collected."""
     nodes = views(4, a={"b": "back"}, c={"b": "back"}, d={"b": "fail"})
     links = {name: {B: True} for name in "acd"}
     compare("one that has just come back", diagnosed(nodes, Evidence(ports={B: "open"}, links=links)))
-    # These links are only attempts to connect, which servers call connected too.
+    # These links are only connection attempts, which servers also report as connected.
     ((code, _),) = diagnosed(nodes, Evidence(links={name: {B: False} for name in "acd"}))
     assert code == "bus-unreachable"
 
@@ -193,7 +193,7 @@ def test_a_node_that_does_not_answer_is_the_only_problem_if_the_others_miss_it()
 
 
 def test_a_handshake_with_a_forgotten_node_is_not_reported_in_addition() -> None:
-    """The others meet it and drop it again about once a second."""
+    """The other nodes meet it and drop it again about once a second."""
     nodes = views(4)
     handshake = nodes["b"].peers[-1]._replace(id="f" * 40, flags=frozenset({"handshake"}))
     nodes["b"] = replace(nodes["b"], peers=(*nodes["b"].peers, handshake))
@@ -213,7 +213,7 @@ def test_a_node_that_briefly_lists_a_forgotten_node_is_not_blocked(lists: dict[s
 @pytest.mark.parametrize(
     ("state", "evidence"),
     [
-        ("", Evidence(forgot={"c"})),  # before 7.2 Redis does not pass on which nodes it was told to forget
+        ("", Evidence(forgot={"c"})),  # before 7.2, Redis does not gossip which nodes it was told to forget
         ("", Evidence(forgot={"a"}, ports={B: "silent"})),
         ("", Evidence(forgot={"a"}, closed={("a", "b")})),
         ("handshake", Evidence(forgot={"a"}, links={"a": {B: False}})),
@@ -308,7 +308,7 @@ def test_a_replica_may_dial_the_port_for_the_other_protocol(tls: str, dialled: s
     ("gone", "follows_it", "named"), [(True, False, True), (False, False, False), (True, True, False)]
 )
 def test_a_lost_owner_of_served_slots_is_forgotten(gone: bool, follows_it: bool, named: bool) -> None:
-    """Only b still lists c, which had the slots of a."""
+    """Only b still lists c, the former owner of a's slots."""
     nodes = views(3, a={"c": ""}, b={"c": "fail"})
     lost_id = nodes.pop("c").id
     nodes["a"] = with_own_line(nodes["a"], slots=ALL)
@@ -369,7 +369,7 @@ def test_the_hint_for_a_replica_with_a_wrong_login_is_the_command_to_run(user: s
 
 
 def test_a_replica_takes_over_from_a_primary_that_left_the_topology() -> None:
-    """The topology has another node in the place of c, its primary."""
+    """The topology lists another node in place of its primary, c."""
     nodes = views(3, b={"c": "fail"})
     primary_id = nodes.pop("c").id
     nodes["b"] = with_own_line(nodes["b"], primary=primary_id)

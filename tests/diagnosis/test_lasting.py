@@ -1,4 +1,4 @@
-"""Which problems may pass, and after how many seconds it is certain that the others do not."""
+"""Which problems may be temporary, and how many seconds it takes to be sure that the rest persist."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ reason = partial(not_ready, "x", "a: no.")
         ([SETTING], 2, 2),
         ([NETWORK], 11, 10),
         ([SETTING, NETWORK], 11, 2),
-        # A sync ends, and `up` waits for that even if there are other problems.
+        # A sync finishes eventually, and `up` waits for it even if there are other problems.
         ([SETTING, MAY_PASS], inf, 2),
         ([MAY_PASS], inf, inf),
         # `up` corrects this.

@@ -1,4 +1,4 @@
-"""Which problems are shown, and in which order: the most urgent first, and nothing that follows from it."""
+"""Which problems are shown, and in which order: the most urgent first, without its consequences."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def test_beside_keys_in_danger_nothing_else_is_advised() -> None:
     assert other == DOWN._replace(hint=None)
     unless = DOWN._replace(commands=("x",), unless="look", retire=("id",))
     assert in_order([EMPTIED, unless])[1] == DOWN._replace(hint=None)
-    # To stop one of two servers with one id may stop the one that still has the keys.
+    # Of two servers with the same ID, the one that gets stopped may be the one that still has the keys.
     clone = refusal("same-id", "d is there twice.", "d", hint="stop it", urgency=Urgency.CLONE)
     assert in_order([clone, EMPTIED]) == (EMPTIED, clone._replace(hint=None))
 
@@ -45,7 +45,7 @@ def test_a_problem_replaces_only_less_urgent_ones_that_it_names() -> None:
         ({("not-seen", "c"), ("state-fail", "x")}, [STATE]),
         ({("not-seen", "a")}, [STATE, UNSEEN]),  # a is only its peer
         ({Exit.NOT_READY}, []),
-        ({"connection-refused"}, [STATE, UNSEEN]),  # itself
+        ({"connection-refused"}, [STATE, UNSEEN]),  # the problem itself
     ):
         cause = DOWN._replace(replaces=frozenset(names))
         assert in_order([STATE, cause, UNSEEN]) == (cause, *shown)

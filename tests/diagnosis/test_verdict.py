@@ -62,7 +62,7 @@ def says(name: str, **fields: Any) -> Change:
 
 
 def lists_too(name: str, *peers: Peer, but: str = "-") -> Change:
-    """Let `name` list these peers too, and not list node `but`."""
+    """Make `name` also list these peers, and drop node `but` from its list."""
 
     def change(views: Views) -> None:
         others = (peer for peer in views[name].peers if peer.port != PORTS.get(but))
@@ -256,7 +256,7 @@ def test_with_a_node_away_there_is_neither_a_mesh_nor_a_ready_cluster() -> None:
 @pytest.mark.parametrize("file", ["gbcdef", "bcdefg"])
 @pytest.mark.parametrize("replicas", ["d", "dh"])
 def test_the_replica_of_a_dead_primary_keeps_its_keys_and_takes_over(file: str, replicas: str) -> None:
-    """Even if a new node, which replaces the dead one, is before the replica in the file."""
+    """This holds even if the dead node's replacement comes before the replica in the topology."""
     world = ready()
     for name in ("g", "h"):
         world.add(Server(name, port=PORTS["f"] + 1 + "gh".index(name)))
@@ -316,7 +316,7 @@ def unserved_text(world: World, away: str = "", *, deaf: bool = False, unseen: s
         ("a", True, "", "", ""),  # only clusterboot cannot connect
         ("a", False, "fail", "bcd", SOME),
         ("a", False, "fail?", "bcd", ""),  # the nodes that suspect it may be a minority
-        ("a", False, "", "", ""),  # it may serve, and only have another password
+        ("a", False, "", "", ""),  # it may be serving clients and just have a different password
         ("d", False, "", "abc", ALL),  # a replica
         ("abcd", True, "", "", ""),
     ],
@@ -331,7 +331,7 @@ def test_only_certainly_unserved_slots_count(away: str, deaf: bool, flags: str, 
 
 
 def test_no_slots_are_served_if_all_nodes_say_that_the_cluster_is_down() -> None:
-    """By default they do if a single slot is not served (cluster-require-full-coverage)."""
+    """By default they report that if even one slot is not served (cluster-require-full-coverage)."""
     world = four_nodes()
     world["c"].slots = slots("10923-16382")
     assert unserved_text(world) == NOTHING

@@ -1,4 +1,4 @@
-"""The images of Redis and Valkey without an engine: what the command lines of manifests do in them."""
+"""Simulates the Redis and Valkey images without a container engine, to run the manifests' command lines."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from tests.harness.servers import Servers, binary, parts
 
 
 def image(kind: str, tools: Path) -> None:
-    """Put into a new folder what an image has in its PATH besides the usual tools."""
+    """Fill a new directory with the programs that an image has on its PATH besides the usual tools."""
     name, runs = parts(kind)[0], Path(binary(kind))
-    # The real one also drops root.
+    # The real script also drops root privileges.
     program(tools / "docker-entrypoint.sh", f'case $1 in -*) set -- {name}-server "$@" ;; esac\nexec "$@"')
-    # In an image the server is one file, which can be searched. Here a script may run it: they become one.
+    # In an image the server is one searchable file. Here a wrapper script may run it, so merge the two.
     server = Path(shutil.copy(runs, tools / f"{name}-server"))
     if (real := runs.parent / f"files/{kind}/{name}-server").exists():
         server.write_bytes(runs.read_bytes() + real.read_bytes())
@@ -25,9 +25,9 @@ def image(kind: str, tools: Path) -> None:
 
 
 def container(kind: str, entrypoint: Sequence[str], tools: Path) -> Path:
-    """Return a program that starts as a container with this entry point does, and gets its arguments.
+    """Return a program that starts like a container with this entry point and receives its arguments.
 
-    It finds only the programs in `tools`, a new folder.
+    It can find only the programs in `tools`, a new directory.
     """
     image(kind, tools)
     for tool in ("sh", "grep"):
@@ -37,7 +37,7 @@ def container(kind: str, entrypoint: Sequence[str], tools: Path) -> Path:
 
 
 class Containers(Servers):
-    """Servers that start as containers do; `arguments` has those of the manifest for a node's index."""
+    """Servers that start like containers. `arguments` returns the manifest's arguments for a node's index."""
 
     def __init__(
         self,

@@ -84,7 +84,7 @@ def test_numbers_start_a_cluster_that_outlives_the_step_but_not_the_job(tmp_path
         done = run_step(UP, other, **inputs | {"port": str(port - 1)})
         assert done.returncode == 2
         assert done.stdout.startswith(f"::error::port {port} is in use"), done
-        # The last step of a job on a self-hosted runner, as the page has it, stops only its own servers.
+        # The documented last step for a job on a self-hosted runner stops only that job's servers.
         last = re.findall(r"`(clusterboot down [^`]+)`", (ROOT / "docs/ci.md").read_text())[0]
         assert run_step({"env": {}, "run": last.replace("7001", str(port - 1))}, other).returncode == 0
         (cluster,) = clusterboot("ls", "-o", "json").json()["clusters"]
@@ -95,7 +95,7 @@ def test_numbers_start_a_cluster_that_outlives_the_step_but_not_the_job(tmp_path
                 variables = Path(f"/proc/{node['pid']}/environ").read_text().split("\0")
                 assert f"RUNNER_TRACKING_ID=github_{job}" in variables
 
-        # The next job of the same runner stops them first.
+        # The next job on the same runner stops them first.
         assert run_step(UP, job, **inputs | {"server": "none"}).returncode == 2
         assert clusterboot("ls", "-o", "json").json()["clusters"] == []
     finally:

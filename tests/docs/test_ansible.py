@@ -23,7 +23,7 @@ from tests.harness.servers import binary, free_ports
 pytestmark = pytest.mark.server
 
 PAGE = PAGES["own-machines"]
-# Special in redis.conf, in a shell or in a template.
+# Characters that are special in redis.conf, in a shell or in a template.
 PASSWORD = 'a "b" \\n $c #{{ d }} é'
 KEYS = {f"key:{number}": str(number) for number in range(300)}
 
@@ -47,7 +47,7 @@ class Example:
         program(self.root / "bin/valkey-server", f'exec {binary(kind)} "$@"')
 
     def hosts(self, members: str, leaving: str = "", variables: str = "") -> None:
-        """Write an inventory of the hosts with these numbers. Full syncs begin at once."""
+        """Write an inventory of the hosts with these numbers. Full syncs start immediately."""
         redis, retired = (
             "".join(f"redis{number} redis_port={self.ports[f'redis{number}']}\n" for number in numbers)
             for numbers in (members, leaving)
@@ -74,7 +74,7 @@ class Example:
         return self.shell(f"cd {self.folder}; ansible-playbook -i local.ini site.yml {options}", fails=fails)
 
     def processes(self) -> dict[str, int]:
-        """Return the process of each server that runs."""
+        """Return the PID of each running server."""
         pids = {file.parent.name: int(file.read_text()) for file in self.folder.glob("local/*/redis.pid")}
         return {name: pid for name, pid in pids.items() if runs(pid)}
 
@@ -186,7 +186,7 @@ def test_an_upgrade_restarts_every_server_and_a_typo_only_one(example: Example) 
     assert '"schema"' not in failed, "the JSON is shown"
     assert [name for name, pid in example.processes().items() if pid != before[name]] == ["redis2"]
 
-    example.install("redis812")  # it needs a line that older versions refuse
+    example.install("redis812")  # it needs a config line that older versions reject
     example.play()
     assert {node["version"].rpartition(".")[0] for node in example.nodes().values()} == {"redis 8.12"}
     assert example.has_all_keys()
@@ -217,7 +217,7 @@ def test_the_page_changes_the_password_and_repairs_a_replica(example: Example) -
     example.fill()
     by_hand = f"cd {example.folder}; ansible-playbook -i local.ini restart.yml --limit "
     assert "redis1 may have slots" in example.shell(by_hand + "redis1", fails=True)
-    # Without a time limit, the two failures take minutes.
+    # Without a timeout, the two failures take minutes.
     play = f"cd {example.folder}; CLUSTERBOOT_TIMEOUT=10 ansible-playbook -i local.ini site.yml "
     example.shell(play + """-e '{"redis_extra_config": ["masteruser nobody"]}'""", fails=True)
     example.shell(play, fails=True)
@@ -245,7 +245,7 @@ def test_no_server_starts_or_stops_if_that_could_cost_keys(example: Example) -> 
     example.play("--limit redis2")
     assert example.processes() == before
 
-    # With one shard, nobody elects the replica.
+    # With a single shard, no primary is left to elect the replica.
     os.kill(before["redis1"], signal.SIGKILL)
     example.hosts("12")
     assert "[connection-refused]" in example.play(fails=True)

@@ -75,7 +75,7 @@ def test_the_image_runs_as_an_unprivileged_user() -> None:
 @pytest.mark.network
 def test_the_services_become_one_cluster_in_a_network_of_their_own(tmp_path: Path, redis_cli: str) -> None:
     """The commands of the services, run in one network namespace, as with `network_mode`."""
-    # In a pid namespace, all processes are killed when the first one exits.
+    # In a PID namespace, all processes are killed when the first one exits.
     alone = ["unshare", "--net", "--pid", "--fork", "--kill-child", "sh", "-ec"]
     if not shutil.which("unshare") or subprocess.run([*alone, "ip link set lo up"], check=False).returncode:
         assert os.environ.get("CLUSTERBOOT_REQUIRE_NETNS") != "1"

@@ -32,12 +32,12 @@ README = (ROOT / "README.md").read_text()
 PAGES = {page.stem: page.read_text() for page in sorted((ROOT / "docs").glob("*.md"))}
 EVERY = {"README": README, **PAGES}
 _READ = ("*.md", "docs/*.md", "examples/**/*", "topologies/*", "*.toml", "*.yml", "clusterboot/**/*.py")
-# Each file that people read, by its path from the root.
+# Every documentation file, by its path from the root.
 TEXTS = {
     str(file.relative_to(ROOT)): file.read_text()
     for place in _READ
     for file in ROOT.glob(place)
-    # After somebody has tried the example, its environment and caches are there too.
+    # Skip the environment and caches that running the example leaves behind.
     if file.is_file() and not re.search(r"/(\.|__pycache__)", str(file.relative_to(ROOT)))
 }
 _MESSAGES = PAGES["troubleshooting"]
@@ -75,10 +75,10 @@ def test_every_link_within_the_repository_leads_somewhere() -> None:
 
 
 def test_nothing_leads_to_a_place_or_a_package_that_is_not_published() -> None:
-    """Anybody could register a free name, and readers of the docs would run that code."""
+    """Anyone could register an unclaimed name, and readers of the docs would run their code."""
     unpublished = re.compile(
         r"(?:github(?:usercontent)?\.com/|uses: *)clusterboot\b"  # an account
-        r"|(?:pipx? install|uvx) +(?:-\S+ +)*'?clusterboot\b(?!\S* @ )"  # a package of an index
+        r"|(?:pipx? install|uvx) +(?:-\S+ +)*'?clusterboot\b(?!\S* @ )"  # a package from an index
         r"|clusterboot(?:\[\w+\])? *[=~<>]="
     )
     assert {name: match[0] for name, text in TEXTS.items() if (match := unpublished.search(text))} == {}
@@ -100,7 +100,7 @@ def test_every_command_has_the_options_that_the_pages_use_and_can_be_pasted_into
     called = re.compile(r"^(?:\$ )?(?:\w+=\S+ )*clusterboot (.*?)(?: -- .*|[|>&;].*)?$", re.MULTILINE)
     for page, text in EVERY.items():
         for block in blocks(text, "(?:sh|console)"):
-            # At a prompt of zsh, as on macOS, `#` does not begin a comment: the words after it are arguments.
+            # At a zsh prompt, as on macOS, `#` does not start a comment, so the words after it are arguments.
             assert not re.search(r"(?:^|\s)#", block, re.MULTILINE), page
             for line in called.findall(block):
                 words = shlex.split(line)
@@ -177,8 +177,8 @@ def test_every_message_has_one_entry_with_its_text_and_a_next_step() -> None:
 
 def shell(script: str, folder: Path) -> str:
     """Run a block of a page, except `pip install`: the packages are already in this environment."""
-    # Each test process has its own network address, so that no other cluster has these ports. The
-    # address is as long as the one that it replaces, because that is in tables.
+    # Each test process has its own network address, so that no other cluster uses these ports. The address
+    # has the same length as the one it replaces, because that one appears in tables.
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
     other = f"127.{worker % 9 + 1}.{randrange(10)}.9"
     moved = f"find . -name '*.yaml' -exec sed -i.bak s/127.0.0.1/{other}/ {{}} +"
@@ -195,7 +195,7 @@ def shell(script: str, folder: Path) -> str:
 
 
 def alike(text: str) -> str:
-    """Return the lines without what differs between runs: times, versions and progress."""
+    """Return the lines without the parts that differ between runs: times, versions and progress."""
     text = re.sub(r" *\b[0-9]+\.[0-9] s\b", " … s", text)
     text = re.sub(r"\b9\.[0-9]+\.[0-9]+\b", "9.x", text)
     text = re.sub(r", \d+ MEETs? sent again|, \d+ extra MEETs?", "", text)

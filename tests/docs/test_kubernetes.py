@@ -87,7 +87,7 @@ MOMENTS = [
 
 @pytest.fixture(params=["sh", *(pytest.param(shell, marks=pytest.mark.soak) for shell in SHELLS)])
 def shell(request: pytest.FixtureRequest) -> str:
-    """One shell holds what run.sh does; the arguments are where shells differ."""
+    """One shell is enough to test what run.sh does. Shells differ in how they handle the arguments."""
     return str(request.param)
 
 
@@ -153,7 +153,7 @@ def test_after_ctrl_c_the_job_of_run_sh_continues(tmp_path: Path, shell: str) ->
 
 
 class Pods(Containers):
-    """The containers of the pods as processes here; `secret` is the password that a new one starts with."""
+    """The pods' containers as local processes. `secret` is the password that a new container starts with."""
 
     def __init__(self, kind: str, tools: Path, redis_cli: str, count: int = NODES["replicas"]) -> None:
         (self._container,) = NODES["template"]["spec"]["containers"]
@@ -172,7 +172,7 @@ class Pods(Containers):
         self._started_with[index] = self.secret
         variables = {"POD_IP": "127.0.0.1", "REDISCLI_AUTH": self.secret}
         arguments = [expand(argument, variables) for argument in self._container["args"]]
-        # A sync waits for others for 5 s.
+        # By default a sync waits 5 s for more replicas.
         return [*arguments, "--repl-diskless-sync-delay", "0", "--cluster-node-timeout", "5000"]
 
     def _run(self, index: int, command: list[str]) -> int:
@@ -257,7 +257,8 @@ def test_the_password_changes_while_clients_write_and_pods_leave(pods: Pods, red
     assert (writer.finish() > 100, writer.problems) == (True, [])
     assert "WRONGPASS" in pods.call(0, "AUTH", "pw-before-the-change")
 
-    # Now 3 to 5 are the primaries. The replicas that leave are of two shards, so a primary becomes a replica.
+    # Now 3 to 5 are the primaries. The retiring replicas belong to two shards, so a primary becomes a
+    # replica.
     nodes = [pods.addresses[2], {"host": "127.0.0.1", "port": pods.ports[3], "role": "replica"}]
     pods.up("--rebalance", nodes=nodes + pods.addresses[4:], retire=pods.addresses[:2])
     assert pods.ready() == [2, 3, 4, 5]

@@ -1,4 +1,4 @@
-"""The charts match their JSON files and can be read, and the terminal pictures have no alarming colours."""
+"""The charts match their JSON files and are legible, and the terminal pictures have no alarming colors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a run refuses, keeps and changes in a running cluster. cases/adopt.txt has the problems in full."""
+"""What a run refuses, keeps and changes in a live cluster. See tests/harness/cases/adopt.txt for the text."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def file(text: str, **keys: Any) -> Topology:
 THREE = file("a b c")
 SIX = file("a b c d e f", replicas=1)
 SPELLED = file("a=primary b=primary c=primary d>a e>b f>c")
-FORMED = "a:0-5460 b:5461-10922 c:10923-16383 d>a e>b f>c"  # what SIX and SPELLED give on fresh nodes
+FORMED = "a:0-5460 b:5461-10922 c:10923-16383 d>a e>b f>c"  # what SIX and SPELLED produce on fresh nodes
 SWAPPED = "d:0-5460 b:5461-10922 c:10923-16383 a>d e>b f>c"
 QUARTERS = "a:0-4095 b:4096-8191 c:8192-12287 d:12288-16383"
 # The topology, the slots, primaries and keys of its servers, and which of them know each other.
@@ -87,9 +87,9 @@ def steps_of(top: Topology, world: World) -> tuple[Step, ...]:
 @pytest.mark.parametrize(
     ("top", "text", "joined", "steps"),
     [
-        # A replica of a replica is sent to the primary of both.
+        # A replica of a replica is pointed at their common primary.
         (SIX, f"{FORMED} e>d f>e", "abcdef", (Replicate("e", "a"), Replicate("f", "a"))),
-        # A primary without slots that has a replica stays one and gets its share.
+        # A primary without slots that has a replica stays a primary and gets its share.
         (SIX, f"{FORMED} a:", "abcdef", (AddSlots("a", slots("0-5460")),)),
         # An old primary that comes back empty replicates the node that took over.
         (
@@ -213,7 +213,7 @@ def test_a_cluster_with_data_is_not_refused_though_its_nodes_lost_every_connecti
 
 
 def test_a_cluster_of_mixed_versions_is_compared_with_the_placement_that_differs_less() -> None:
-    """In SIX, two nodes have failed over by the file alone, and one if versions count too."""
+    """In SIX, two nodes have failed over judging by the file alone, but only one if versions count."""
     four = file("a b c d", replicas=1)
     for top, text, old, failed_over in (
         (four, "c:0-8191 d:8192-16383", "cd", 0),
@@ -292,7 +292,7 @@ def test_without_a_rebalance_a_leaving_primary_still_counts_as_a_primary() -> No
 
 
 def test_a_failover_from_an_older_node_to_a_newer_one_causes_no_warning() -> None:
-    """Node d has taken over from a; the numbers are the formats of their data."""
+    """Node d has taken over from a. The numbers are their data formats."""
     pins = {name: Spot("primary", None, slots(f"{index}")) for index, name in enumerate("dbc")}
     pins["a"] = Spot("replica", "d")
     for old, new, nodes in ((9, 10, []), (10, 9, ["a"]), (9, 9, ["a"])):
@@ -301,7 +301,7 @@ def test_a_failover_from_an_older_node_to_a_newer_one_causes_no_warning() -> Non
 
 
 def test_a_leaving_replica_of_a_primary_without_slots_does_not_affect_the_other_replicas() -> None:
-    """Node a has no slots any more, and its replica d leaves."""
+    """Node a has no slots left, and its replica d is retiring."""
     top = SIX._replace(leaving=frozenset("d"))
     adopted = adopt(top, build(SIX, "b:0-8191 c:8192-16383 d>a e>c f>b", "abcdef").views())
     assert {name: adopted.target.spots[name].primary for name in "ef"} == {"e": "c", "f": "b"}
@@ -319,7 +319,7 @@ def test_a_replica_of_a_member_that_leaves_can_be_spared_for_another_primary() -
     [
         ("123123", "", {}, [("c", "e", "2 of 3 primaries are on host 10.0.0.2")]),
         ("123456", "xyzxyz", {}, [("c", "e", "2 of 3 primaries are in zone y")]),
-        ("123456", "xyxxyx", {}, []),  # of two zones, one always has most primaries
+        ("123456", "xyxxyx", {}, []),  # with two zones, one always has most of the primaries
         ("123456", "x---x-", {}, []),
         ("123456", "-xyx-y", {}, []),  # nodes without a zone do not share one
         ("121212", "", {}, []),
@@ -382,7 +382,7 @@ def test_a_suggested_failover_spreads_the_primaries(primaries: str, replicas: st
 
 
 def restored_shard() -> World:
-    """Nodes a and b serve and still list a lost node; c was started with a backup of that node."""
+    """Nodes a and b serve slots and still list a lost node. Node c was started from its backup."""
     world = build(THREE, "a:0-5460 b:5461-10922 c:11000,12000 a*5 b*5 c*2", "ab")
     lost = stranger(1, flags=("master", "fail"), slots=slots("10923-16383"))
     for name in "ab":
@@ -402,7 +402,7 @@ def test_a_node_with_the_backup_of_a_lost_node_gets_all_its_slots_and_a_higher_e
 
 
 def test_all_slots_of_a_lost_node_stay_together() -> None:
-    """Even if a fresh node could get some of them."""
+    """This holds even if a fresh node could get some of them."""
     world = restored_shard()
     lost = slots("10923-10999,11001-11999,12001-16383")
     assert lost_slots(world.views()) == lost
@@ -462,7 +462,7 @@ def test_a_node_without_keys_is_not_to_be_reset_if_it_is_a_member_of_another_clu
 @examples(100)
 @given(st.data())
 def test_no_other_node_gets_the_slots_of_a_dead_primary(data: st.DataObject) -> None:
-    """Its replicas may have the last copy of its keys, so they do not copy another primary either."""
+    """Its replicas may have the last copy of its keys, so they do not sync from another primary either."""
     primaries, replicas = "abcde"[: data.draw(st.integers(2, 5))], "fghijk"
     shares = split(ALL, [1.0] * len(primaries))
     world = World(*(Server(name, port=7001 + n) for n, name in enumerate(primaries + replicas + "xy")))

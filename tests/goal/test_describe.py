@@ -1,4 +1,4 @@
-"""The topology file of a running cluster: it changes nothing there, and has warnings about silent members."""
+"""The topology file of a running cluster: it changes nothing in that cluster, and warns of silent members."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def answers(world: World, names: Sequence[str] | None = None, **changes: object)
 
 
 def written(topology: Topology) -> Topology:
-    """Write the topology to a file and read it: the nodes are the same, and there are no warnings."""
+    """Write the topology to a file, read it back, and check for the same nodes and no warnings."""
     loaded = load(described(topology, "10.0.0.1:7001"), "t.yaml")
     assert loaded.warnings == ()
     fields = ("name", "host", "port", "bus_port", "replica_of", "slots", "announce")
@@ -99,7 +99,7 @@ def test_primaries_are_in_the_order_of_their_slots_and_followed_by_their_replica
         Server("b", primary="c"),
         Server("c", slots=slots("0-8191")),
         Server("d"),
-        Server("e", primary="b"),  # a replica of a replica gets the data of the primary
+        Server("e", primary="b"),  # a replica of a replica gets the primary's data
     )
     assert shape(written(describe(answers(world)))) == [
         (7003, None, None),
@@ -129,7 +129,7 @@ def test_a_silent_member_is_a_node_and_an_id_that_cannot_come_back_is_under_reti
         Server("c", primary="b"),
         Server("d", primary="a", flags=fail),
     )
-    old_ids = [stranger(number, flags=("fail",)) for number in (3, 4)]  # of one server, at one address
+    old_ids = [stranger(number, flags=("fail",)) for number in (3, 4)]  # old IDs of one server at one address
     world["a"].lines = (stranger(1, ip="", flags=("noaddr",)), stranger(2, flags=("handshake",)), *old_ids)
     topology = describe(answers(world, ["a"]))
     assert shape(written(topology)) == [
@@ -149,7 +149,7 @@ def test_a_silent_member_is_a_node_and_an_id_that_cannot_come_back_is_under_reti
     ("config", "expected"),
     [
         ({"cluster-announce-ip": "10.0.0.1"}, Announce("10.0.0.1")),
-        ({"cluster-announce-ip": ""}, None),  # the others have taken the address from its packets
+        ({"cluster-announce-ip": ""}, None),  # the other nodes took the address from its packets
         ({}, Announce("10.0.0.1")),  # CONFIG GET was refused
     ],
 )

@@ -1,7 +1,7 @@
-"""The commands and problems that follow from what three real servers said in known situations.
+"""The commands and problems derived from the replies of three real servers in known situations.
 
 tests/data/<server>/<situation>/ holds `topology.yaml`, `facts.json` (recorded from real servers) and
-`expected.json`, which is checked and edited by hand. In it a run of slots is written as in "0..5460".
+`expected.json`, which is checked and edited by hand. That file writes a slot range as "0..5460".
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ def recorded(situation: str) -> Views:
 
 
 def outcome(situation: str) -> dict[str, Any]:
-    """All that follows from a situation, in the form of expected.json.
+    """Everything derived from a situation, in the format of expected.json.
 
-    The tests of preflight, adopt and the verdict have the messages.
+    The tests of preflight, adopt and the verdict cover the messages.
     """
     topology = load((DATA / situation / "topology.yaml").read_text(), "topology.yaml")
     views = recorded(situation)

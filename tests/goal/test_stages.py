@@ -26,7 +26,7 @@ REFUSALS = sections("refusals.txt")
 
 
 def running(primaries: int, replicas: int) -> World:
-    """A cluster that serves: primaries p1, p2, …, and p1-1, p1-2, … as replicas of p1."""
+    """A live cluster: primaries p1, p2, …, with p1-1, p1-2, … as replicas of p1."""
     world = World()
     for index, part in enumerate(split(ALL, [1.0] * primaries), 1):
         world.add(Server(f"p{index}", port=7000 + index, epoch=index, slots=part))
@@ -44,7 +44,7 @@ def listed(world: World, name: str, **keys: object) -> Node:
 def file(world: World, names: Iterable[str], *, leave: str = "", **keys: dict[str, object]) -> Topology:
     """A file with these nodes and `replicas: 1`, and the nodes in `leave` under `retire`.
 
-    `keys` are the keys of a node in the file, by its name with _ for -.
+    `keys` holds each node's topology keys, by node name with _ in place of -.
     """
     nodes = [listed(world, name, **keys.get(name.replace("-", "_"), {})) for name in names]
     return topology(*nodes, replicas=1, retire=tuple(retire_entry(world, name) for name in leave.split()))
@@ -151,7 +151,7 @@ def test_a_load_that_a_primary_cannot_count_is_refused_along_with_other_problems
 
 @pytest.mark.parametrize("rebalance", [False, True])
 def test_only_a_rebalance_gives_slots_to_a_primary_without_any(rebalance: bool) -> None:
-    """Even before the slots are measured, when it is not known yet which of them move."""
+    """This holds even before the slots are measured, when it is not yet known which of them will move."""
     world = running(3, 0)
     add(world, "new")
     world["p1"].keys = 5
@@ -300,7 +300,7 @@ def test_a_former_primary_does_not_go_back_if_it_cannot_read_the_data() -> None:
 
 @st.composite
 def strays(draw: st.DrawFn) -> tuple[World, Topology]:
-    """A cluster like its file but for failovers: the former primaries came back as replicas in any shard."""
+    """A cluster that matches its file except for failovers. Former primaries are replicas in any shard."""
     shards, replicas = draw(st.integers(2, 5)), draw(st.integers(1, 2))
     world = running(shards, replicas)
     heads = [f"p{n}" for n in range(1, shards + 1)]
@@ -353,7 +353,7 @@ def test_slots_stay_though_the_file_gives_them_to_a_replica() -> None:
 
 @st.composite
 def changes(draw: st.DrawFn) -> tuple[World, Topology]:
-    """A cluster, and a file with which members leave and join, with weights, zones and some roles."""
+    """A cluster, and a file that removes and adds members, with weights, zones and some roles."""
     primaries, replicas = draw(st.integers(2, 5)), draw(st.integers(0, 2))
     world = running(primaries, replicas)
     shards = draw(st.lists(st.sampled_from(range(1, primaries + 1)), unique=True, max_size=primaries // 2))

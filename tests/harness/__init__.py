@@ -1,1 +1,1 @@
-"""What tests share: real servers on loopback, an independent Ready probe, the command line as a process."""
+"""Shared test helpers: real servers on loopback, an independent Ready probe, and the CLI as a process."""

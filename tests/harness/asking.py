@@ -1,4 +1,4 @@
-"""The real client and views of real servers, for tests that call functions of clusterboot themselves."""
+"""The real client and views of real servers, for tests that call clusterboot's functions directly."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ E = TypeVar("E", bound=ClusterbootError)
 
 
 def fleet_of(addresses: Sequence[str], *, username: str | None = None, password: str | None = None) -> Fleet:
-    """The client for nodes at `addresses`, which are their names too."""
+    """The client for the nodes at `addresses`, which also serve as their names."""
     topology = load(f"version: 1\nnodes: {json.dumps(list(addresses))}\n", "topology.yaml")
     return Fleet(topology, lambda node: (username, password))
 
 
 async def views_of(fleet: Fleet, addresses: Sequence[str]) -> Views:
-    """One look at all nodes; fails where one does not answer."""
+    """One look at all nodes. Fails if any node does not answer."""
     look = await look_at(fleet, addresses)
     assert not look.away, look.away
     return look.views
@@ -48,7 +48,7 @@ def with_views(addresses: Sequence[str], work: Callable[[Fleet, Views], Awaitabl
 
 
 def failing_rebalance(file: Path, error: type[E], on_event: Callable[..., object], **options: Any) -> E:
-    """Rebalance until that raises `error`, and return it; `on_event` gets each event and the task."""
+    """Rebalance until `error` is raised, and return it. `on_event` receives each event and the task."""
     topology = load(file.read_text(), file.name)
 
     async def run() -> E:
@@ -66,7 +66,7 @@ def failing_rebalance(file: Path, error: type[E], on_event: Callable[..., object
 
 @asynccontextmanager
 async def asking(addresses: Sequence[str], **login: str) -> AsyncIterator[tuple[Fleet, Views]]:
-    """Connect to nodes, look once, and close the connections in the end."""
+    """Connect to nodes, look once, and close the connections afterward."""
     fleet = fleet_of(addresses, **login)
     try:
         yield fleet, await views_of(fleet, addresses)

@@ -1,4 +1,4 @@
-"""Moving slots as jobs of the servers alone, for tests of jobs."""
+"""Moving slots with the servers' migration jobs only, for tests of those jobs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from clusterboot.wire.ask import Asker
 
 
 async def move(fleet: Asker, source: View, target: View, slots: Slots, pace: JobPace | None = None) -> int:
-    """Move slots that may not be copied where their job fails; returns how many keys were in them."""
+    """Move slots without falling back to copying if a job fails. Returns how many keys they held."""
 
     async def cannot_copy(*window: object) -> list[Problem]:
         return [refusal("no-copies", "this test is about jobs", source.name)]

@@ -12,7 +12,7 @@ from pathlib import Path
 
 
 class Pki:
-    """A CA in `folder` (`ca.pem`) with its certificates; `other-ca` is a CA that no test trusts.
+    """A CA (`ca.pem`) and its certificates in `folder`. `other-ca` is a CA that no test trusts.
 
     Many private CAs have no `key_usage`. Python 3.13 refuses these by default.
     """
@@ -52,7 +52,7 @@ class Pki:
 
     @property
     def server_options(self) -> list[str]:
-        """The options with which a server uses the certificate `node`."""
+        """The options that make a server use the certificate `node`."""
         files = {"ca-cert": "ca.pem", "cert": "node.pem", "key": "node.key"}
         return [
             word for key, file in files.items() for word in (f"--tls-{key}-file", str(self.folder / file))

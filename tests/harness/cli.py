@@ -18,7 +18,7 @@ from tests.harness.forks import ROOT, Forked
 
 @dataclass(frozen=True)
 class Outcome:
-    """How a command ended. Its repr is made to be read in the report of a failed assertion."""
+    """The result of a command. Its repr is designed to be readable in a failed assertion's report."""
 
     args: tuple[str, ...]
     exit: int
@@ -48,13 +48,13 @@ class Outcome:
 
 
 def runs(pid: int) -> bool:
-    """Whether a process runs; one that has ended may stay listed in a container without an init."""
+    """Whether a process is running. An exited process may stay listed in a container without an init."""
     try:
         os.kill(pid, 0)
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except ProcessLookupError:
         return False
-    except FileNotFoundError:  # the process has just ended, or this system has no /proc
+    except FileNotFoundError:  # the process has just exited, or this system has no /proc
         return not Path("/proc").exists()
 
 
@@ -66,7 +66,7 @@ def program(file: Path, script: str) -> None:
 
 
 def environment() -> dict[str, str]:
-    """Return this process's environment with the project on the path of Python, wherever it is run."""
+    """Return this process's environment, with the project on Python's path from any directory."""
     path = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
     return {**os.environ, "PYTHONPATH": path}
 
@@ -77,7 +77,7 @@ def launch(
     cwd: Path | None = None,
     module: str = "clusterboot",
 ) -> subprocess.Popen[str] | Forked:
-    """Start clusterboot (or a module that drives it) in a session of its own and return the process.
+    """Start clusterboot (or a module that drives it) in its own session and return the process.
 
     All three streams are pipes. `env` is added to this process's environment; None removes a variable.
     """
@@ -106,7 +106,7 @@ def clusterboot(
     stdin: str | None = None,
     module: str = "clusterboot",
 ) -> Outcome:
-    """Run clusterboot to its end; after `timeout` seconds its process group is killed and the test fails."""
+    """Run clusterboot until it exits. After `timeout` seconds, kill its process group and fail the test."""
     words = tuple(map(str, args))
     with launch(*args, env=env, cwd=cwd, module=module) as process:
         try:
@@ -122,7 +122,7 @@ def clusterboot(
 
 
 def run(*words: str | Path, exit: int | None = 0, **options: Any) -> Outcome:  # noqa: A002
-    """Run clusterboot and check its exit status; None is any."""
+    """Run clusterboot and check its exit status. None accepts any status."""
     outcome = clusterboot(*words, **options)
     assert exit in (None, outcome.exit), outcome
     return outcome

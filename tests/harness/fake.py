@@ -1,9 +1,9 @@
-"""A fake node that sends the bytes a test wants, on a socket of loopback.
+"""A fake node on a loopback socket that sends whatever bytes a test wants.
 
     with Fake({("CLUSTER", "NODES"): b"$1000000000\r\n"}) as fake:
         clusterboot("status", file_with(fake.address))
 
-All other commands are answered as a fresh node does. An answer is bytes, or a function that gets the
+It answers all other commands as a fresh node would. An answer is either bytes or a function that receives the
 connection and writes to it.
 """
 
@@ -31,13 +31,13 @@ def array(*items: bytes) -> bytes:
 
 
 def info(**fields: str) -> bytes:
-    """Return a reply to INFO; `fields` are added to it or replace what is there."""
+    """Return a reply to INFO. `fields` add to or replace its fields."""
     values = {"redis_version": "7.0.15", "run_id": "2" * 40, "role": "master", **fields}
     return bulk("# Server\r\n" + "".join(f"{name}:{value}\r\n" for name, value in values.items()))
 
 
 class Fake:
-    """One node on a free port; `asked` are the commands that it got."""
+    """One node on a free port. `asked` holds the commands that it received."""
 
     def __init__(self, answers: Mapping[tuple[str, ...], Answer]) -> None:
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -60,7 +60,7 @@ class Fake:
 
     def __exit__(self, *exc: object) -> None:
         for connection in (self._listener, *self._open):
-            # close() does not wake the thread that waits at the socket.
+            # close() does not wake the thread that is blocked on the socket.
             with suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
             connection.close()

@@ -1,11 +1,11 @@
 """Start modules of this project by forking a process that has already imported all of it.
 
 A start then takes 20 ms of CPU instead of 350, and the tests start clusterboot about six hundred times. Each
-started process has its own pid, session, streams, folder, environment and signals.
+started process has its own PID, session, streams, working directory, environment and signals.
 
-Each pytest process has one process to fork from, `python -m tests.harness.forks FD`. The socket FD brings
-requests: what to start, its three streams and its network. For each request it forks twice: one process runs
-the module, and the other one waits for its exit status.
+Each pytest process has one process to fork from, `python -m tests.harness.forks FD`. Requests arrive on the
+socket FD and contain the module to start, its three streams and its network. Each request causes two forks.
+One process runs the module, and the other waits for its exit status.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from pathlib import Path
 from typing import TextIO
 
 ROOT = Path(__file__).resolve().parents[2]
-# What clusterboot imports only where it is used.
+# Modules that clusterboot imports lazily.
 _PRELOADED = (
     *("asyncio", "concurrent.futures.thread", "ssl", "yaml", "redis.asyncio"),
     *("rich.console", "rich.live", "rich.progress", "rich.table", "rich.text", "tests.harness.servers"),
@@ -43,19 +43,19 @@ _lock = threading.Lock()
 
 
 def possible(env: Mapping[str, str]) -> bool:
-    """Return whether a process with `env` can be forked: on Linux, with Python as it is here."""
+    """Return whether a process with `env` can be forked. That needs Linux and the same Python settings."""
     return sys.platform == "linux" and _read_at_start(env) == _read_at_start(os.environ)
 
 
 def _read_at_start(env: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that Python reads when it starts, but for those of the harness itself."""
+    """Return the variables that Python reads at startup, except the harness's own."""
     return {
         name: env[name] for name in env if name.startswith(("PYTHON", "LC_", "LANG")) and name != "PYTHONPATH"
     }
 
 
 class Forked:
-    """`python -m MODULE ARGUMENT…`, with what the tests use of `subprocess.Popen`."""
+    """`python -m MODULE ARGUMENT…`, with the parts of `subprocess.Popen` that the tests use."""
 
     def __init__(
         self, module: str, arguments: Sequence[str], env: Mapping[str, str], cwd: str | Path | None = None
@@ -145,7 +145,7 @@ def _origin() -> socket.socket:
             [sys.executable, "-m", "tests.harness.forks", str(child_end.fileno())],
             pass_fds=[child_end.fileno()],
             cwd=ROOT,
-            start_new_session=True,  # Ctrl-C stops the tests, and not what they have started
+            start_new_session=True,  # Ctrl-C stops the tests, not the processes that they started
         )
 
     def end() -> None:
@@ -186,7 +186,7 @@ def _serve(channel: socket.socket) -> list[str]:
 
 
 def _fork_and_report(streams: Sequence[int], status: int) -> None:
-    """Return in a new child; the parent writes the pid and the exit status of that child to `status`."""
+    """Return in a new child. The parent writes that child's PID and exit status to `status`."""
     if (pid := os.fork()) == 0:
         return
     _close(streams)
@@ -209,7 +209,7 @@ def _set_up(streams: Sequence[int], network: int) -> None:
 
 
 def _preload() -> None:
-    """Import all of clusterboot but what runs when it is imported."""
+    """Import all of clusterboot except the modules that run on import."""
     import clusterboot
 
     for module in pkgutil.walk_packages(clusterboot.__path__, "clusterboot."):

@@ -1,7 +1,7 @@
-"""clusterboot with made-up host names: `python -m tests.harness.host_names '{"a.test": ["127.0.0.1"]}' ls`.
+"""clusterboot with made-up hostnames: `python -m tests.harness.host_names '{"a.test": ["127.0.0.1"]}' ls`.
 
-Only the resolver's answer for these names is replaced, where Python asks the system; all code above that is
-real. A name with an empty list does not exist.
+Only the resolver's answer for these names is replaced, at the point where Python asks the system. All code
+above that is real. A name with an empty list does not exist.
 """
 
 from __future__ import annotations

@@ -3,10 +3,11 @@
     control = ControlPlane(folder, cron_job, [{"phase": "Pending"}, {"phase": "Succeeded", "exit": 0}])
     subprocess.run(["sh", "run.sh", "status"], env=control.environment)
 
-Each `sleep` of the script leads to the next moment, and so does following a log. A moment has: `down` (the
-API server does not answer), `job` (the type of its condition, or "deleted"), `phase` of the pod (without it
-there is no pod), `node` (the machine of the pod), `exit` status, `log` so far, `cut` (the connection for the
-log ends there), `warnings` (events, by what follows the name of the Job in the name of their object).
+Each `sleep` in the script advances to the next moment, and so does following a log. A moment has these keys:
+`down` (the API server does not answer), `job` (its condition type, or "deleted"), `phase` (the pod's phase;
+without it there is no pod), `node` (the pod's machine), `exit` (the exit status), `log` (the log so far),
+`cut` (the log connection drops here), and `warnings` (events, keyed by the part of their object's name that
+follows the Job's name).
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ Object = dict[str, Any]
 
 
 class ControlPlane:
-    """Makes `kubectl` and `sleep` for `environment`, which see these moments one after another."""
+    """Creates `kubectl` and `sleep` for `environment`. They step through these moments in order."""
 
     def __init__(self, folder: Path, cron_job: Object, moments: list[Object]) -> None:
         self._created = folder / "created.json"
@@ -43,7 +44,7 @@ class ControlPlane:
 
 
 def expand(argument: str, variables: dict[str, str]) -> str:
-    """What the container gets for an argument of its manifest."""
+    """The value that the container receives for an argument in its manifest."""
     places = r"\$(?:\$|\((\w+)\))"
     return re.sub(places, lambda match: variables.get(match[1], match[0]) if match[1] else "$", argument)
 
@@ -116,7 +117,7 @@ class _Kubectl:
                 spec = cron_job["spec"]["jobTemplate"]["spec"]
                 self._print(output, {**version, "kind": "Job", "metadata": metadata, "spec": spec})
             case ("patch", "--local", "-f", "-", "-o", output, "-p", patch):
-                import yaml  # takes longer than any other command does
+                import yaml  # this import takes longer than any other command
 
                 self._print(output, _patch(json.load(sys.stdin), yaml.safe_load(patch)))
             case ("create", "-f", "-"):
@@ -172,7 +173,7 @@ class _Kubectl:
         if now.get("phase") is None:
             sys.exit("error: timed out waiting for the condition")
         if now["phase"] == "Pending":
-            # Without a node there is no kubelet to ask: the log is empty, and no error (LogLocation).
+            # Without a node there is no kubelet to ask, so the log is empty with no error (LogLocation).
             sys.exit(now.get("node") and 'container "clusterboot" is waiting to start: ContainerCreating')
         printed = ""
         while True:

@@ -1,4 +1,4 @@
-"""A dataset of every type, the same for the same size: written fast, and every key compared.
+"""A dataset with every type, deterministic for a given size. It is written fast and compared key by key.
 
     data = Data(5000)
     data.fill(address)
@@ -29,12 +29,12 @@ _BATCH = 500
 # number to its replicas and its append-only file, which may be read much later.
 _TTL_SLACK, _TTL_SLACK_WHEN_READ_LATER = 5000, 60_000
 _FIELD_BYTES = 1000
-# A comparison names so many problems, and only counts the others.
+# A comparison lists this many problems and only counts the rest.
 _NAMED = 10
 
 
 class Item(NamedTuple):
-    """A key: its type, the value as Python has it, when it expires (Unix milliseconds), its database."""
+    """A key: its type, its Python value, when it expires (Unix milliseconds), and its database."""
 
     key: bytes
     kind: str
@@ -89,8 +89,8 @@ class Data:
     ) -> list[str]:
         """Return which keys are missing, wrong, without their TTL, or on a node that does not serve them.
 
-        With `replicas`, these are compared too. Keys that contain `others` belong to somebody else, and the
-        keys in `named` may have any value.
+        With `replicas`, the replicas are also compared. Keys that contain `others` belong to another writer,
+        and the keys in `named` may have any value.
         """
         problems = [] if replicas else self._strays(address, others.encode())
         primaries = shards(address)
@@ -106,7 +106,7 @@ class Data:
         return problems[:_NAMED] + ([f"{len(problems)} problems in all"] if len(problems) > _NAMED else [])
 
     def _strays(self, address: str, others: bytes) -> list[str]:
-        """Return keys of slots that their node does not serve, and keys that nobody has written."""
+        """Return keys in slots that their node does not serve, and keys that were never written."""
         written = {(item.database, item.key) for item in self.items()}
         problems = []
         for shard in shards(address):
@@ -219,7 +219,7 @@ _PLAIN: dict[str, Callable[[Any], Any]] = {
 }
 _BYTES = random.Random(1).randbytes(4096)
 _VALUES: dict[str, Callable[[int], Any]] = {
-    # Bytes of all kinds, between 20 and 220 of them.
+    # Between 20 and 220 arbitrary bytes.
     "string": lambda n: b"%d:" % n + _BYTES[n % 3000 : n % 3000 + 20 + n % 200],
     "list": lambda n: [b"%d" % n, b"", b"\xff" * (n % 50), b"last"],
     "set": lambda n: {b"%d" % (n + k) for k in range(1 + n % 9)} | {b"name"},

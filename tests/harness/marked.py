@@ -1,4 +1,4 @@
-"""Finds processes by a mark in their environment, which all processes that they start inherit. Linux only."""
+"""Finds processes by a mark in their environment, which all their children inherit. Linux only."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def new_mark() -> dict[str, str]:
 
 
 def marked_processes(mark: dict[str, str]) -> dict[int, str]:
-    """Return pid and command line of every process that runs with `mark` in its environment."""
+    """Return the PID and command line of every process that runs with `mark` in its environment."""
     variable = f"{NAME}={mark[NAME]}".encode()
     commands = {}
     for process in Path("/proc").glob("[0-9]*"):
@@ -37,5 +37,5 @@ def wait_until(condition: Callable[[], object], what: str, deadline: float = 20.
 
 
 def wait_gone(mark: dict[str, str], deadline: float) -> None:
-    """Wait until no process with `mark` runs; fails the test with those that run after `deadline` seconds."""
+    """Wait until no process with `mark` runs. After `deadline` seconds, fail the test and list the rest."""
     wait_until(lambda: not marked_processes(mark), f"no process runs with {mark}", deadline)

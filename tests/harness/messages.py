@@ -1,4 +1,4 @@
-"""Every message of the product, read from its source: code and text, with … for what varies."""
+"""Every message in the product, read from its source: code and text, with … for the variable parts."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def messages(source: Path = _SOURCE) -> list[Message]:
 def _messages_of(path: Path, root: Path) -> Iterator[Message]:
     tree = ast.parse(path.read_text())
     _inline_texts(tree)
-    # `problem` is a method of `local.server.Server`, `of` of all exceptions; the others are in `errors` and
-    # `diagnosis`.
+    # `problem` is a method of `local.server.Server`, and `of` is a method of all exceptions. The rest are in
+    # `errors` and `diagnosis`.
     makers = {"Problem", "problem", "of", "warning", "refusal", "not_ready", "node_problem"}
     makers |= {"symptom", "bus_problem", "danger", "costs_keys", *_makers(tree)}
     for statement in tree.body:
@@ -60,7 +60,7 @@ def _inline_texts(tree: ast.Module) -> None:
 
 
 def _makers(tree: ast.Module) -> Iterator[str]:
-    """The functions of a module whose first parameter is `code`: they pass it on."""
+    """The functions of a module whose first parameter is `code`, which they pass on."""
     for node in ast.walk(tree):
         if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
             names = [argument.arg for argument in node.args.args if argument.arg != "self"]
@@ -100,7 +100,7 @@ def _codes_and_texts(
         elif name == "replace" and "code" in keywords:
             yield from ((code, _text(keywords["message"])) for code in _codes(keywords["code"]))
     elif isinstance(node, ast.Dict):
-        # The table of clusterboot/wire/replies.py: by code the pattern, sentence, hint.
+        # The table in clusterboot/wire/replies.py maps each code to a pattern, a sentence and a hint.
         for key, row in zip(node.keys, node.values, strict=True):
             text = _text(row.elts[1]) if isinstance(row, ast.Tuple) and len(row.elts) == 3 else ""
             if key is not None and "{node}" in text:
@@ -108,7 +108,7 @@ def _codes_and_texts(
 
 
 def _codes(node: ast.expr) -> Iterator[str]:
-    """The code, or both of them where a condition chooses."""
+    """The code, or both codes of a conditional expression."""
     if isinstance(node, ast.IfExp):
         yield from _codes(node.body)
         yield from _codes(node.orelse)

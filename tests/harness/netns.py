@@ -4,9 +4,9 @@
         hosts.drop(1, "tcp dport 16379")
         outcome = hosts.clusterboot("up", file)
 
-Everything is inside namespaces, the bridge too: the network of this machine gets no device, no address and
-no rule, so any number of test processes may use the same addresses at once. Needs root on Linux with iproute2
-and nftables.
+Everything, including the bridge, is inside namespaces. This machine's network gets no device, address or
+rule, so any number of test processes can use the same addresses at the same time. Needs root on Linux with
+iproute2 and nftables.
 
 There is no delay or loss on links (tc netem), because many kernels have no sch_netem.
 """
@@ -36,11 +36,11 @@ _number = itertools.count()
 
 
 class Unavailable(Exception):
-    """This machine cannot make namespaces; the text says why."""
+    """This machine cannot create namespaces. The message says why."""
 
 
 def check() -> None:
-    """Raise `Unavailable` with the reason when hosts cannot be made here."""
+    """Raise `Unavailable` with the reason if hosts cannot be created on this machine."""
     if sys.platform != "linux":
         raise Unavailable("only Linux has network namespaces")
     if os.geteuid() != 0:
@@ -58,8 +58,8 @@ def check() -> None:
 class Hosts(Servers):
     """`count` hosts with one server each, and the console: one more host, on which clusterboot runs.
 
-    Host i has the address 10.213.0.(i+1), and its server listens on 6379 and 16379. `extra` are more start
-    arguments for the servers of some hosts, by index. The context manager always removes everything.
+    Host i has the address 10.213.0.(i+1), and its server listens on 6379 and 16379. `extra` holds additional
+    server arguments for some hosts, by index. The context manager always removes everything.
     """
 
     def __init__(
@@ -113,13 +113,13 @@ class Hosts(Servers):
             host,
             "addr flush dev eth0",
             f"addr add {ip}/24 dev eth0",
-            # A route to everywhere, so that unknown addresses are silent, as on a real network.
+            # A default route, so that unknown addresses stay silent, as on a real network.
             f"route replace default via {_GATEWAY}",
             f"neigh replace {_GATEWAY} lladdr 02:00:00:00:00:fd dev eth0",
         )
 
     def forget_neighbours(self) -> None:
-        """Let all hosts ask again which host has which address; the gateway's entry is permanent."""
+        """Flush every host's neighbor cache. The gateway's entry is permanent."""
         for host in (*range(len(self.ips)), "console"):
             self.ip(host, "neigh flush dev eth0")
 
@@ -137,7 +137,7 @@ class Hosts(Servers):
 
     @contextlib.contextmanager
     def inside(self, host: int | str = "console") -> Iterator[None]:
-        """For the length of the block, this thread opens sockets and starts processes on `host`."""
+        """Within the block, this thread opens sockets and starts processes on `host`."""
         libc = ctypes.CDLL(None, use_errno=True)
 
         def enter(descriptor: int) -> None:
@@ -152,7 +152,7 @@ class Hosts(Servers):
                 enter(home.fileno())
 
     def home(self, index: int) -> Path:
-        """Return the folder of the server of host `index`."""
+        """Return the data directory of the server on host `index`."""
         return self.folder / str(index)
 
     def _start(self, index: int) -> subprocess.Popen[bytes]:
@@ -165,9 +165,9 @@ class Hosts(Servers):
             return resp.call("127.0.0.1:6379", *command, timeout=timeout, password=self.password)
 
     def drop(self, index: int, match: str, *, verdict: str = "drop", out: bool = False) -> None:
-        """Let host `index` drop incoming packets (`out`: outgoing ones) that fit the nftables `match`.
+        """Make host `index` drop incoming packets (outgoing with `out`) that match the nftables `match`.
 
-        `verdict` may be `reject with tcp reset` instead. Existing connections are hit too.
+        `verdict` may be `reject with tcp reset` instead. Existing connections are also affected.
         """
         hook, device = ("output", "oifname") if out else ("input", "iifname")
         self.nft(
@@ -178,7 +178,7 @@ class Hosts(Servers):
         )
 
     def nft(self, index: int, *rules: str) -> None:
-        """Give host `index` rules of nftables."""
+        """Add nftables rules to host `index`."""
         _run("ip", "netns", "exec", self._name(index), "nft", "-f", "-", text="\n".join(rules))
 
     def mend(self, index: int) -> None:
@@ -186,7 +186,7 @@ class Hosts(Servers):
         self.nft(index, "flush ruleset")
 
     def cut(self, index: int) -> None:
-        """Cut host `index` off from all hosts but the console: no packet of the bus comes in or goes out."""
+        """Cut host `index` off from all hosts except the console. No bus packet gets in or out."""
         for out, field in ((False, "ip saddr"), (True, "ip daddr")):
             self.drop(index, f"{field} 10.213.0.1-10.213.0.200", out=out)
 
@@ -196,7 +196,7 @@ class Hosts(Servers):
             return run(*args, **options)
 
     def why_not_ready(self, addresses: Sequence[str] = ()) -> str | None:
-        """Return None when the nodes are Ready, as seen from the console, else the first reason why not."""
+        """Return None if the nodes are Ready as seen from the console, or the first reason why not."""
         with self.inside():
             return why_not_ready(addresses or self.addresses)
 

@@ -5,8 +5,8 @@
         pods.start(0, at={0: "10.213.0.30"})
         outcome = pods.contained("up", pods.file())
 
-Each pod has an address of its own, which it announces, and a name that leads there. clusterboot runs as in
-examples/kubernetes: from another host, without any rights, on a file system that it cannot write to.
+Each pod has its own address, which it announces, and a name that resolves to it. clusterboot runs as in
+examples/kubernetes: from another host, without privileges, on a read-only file system.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from tests.harness.servers import AOF
 
 PASSWORD = "a password of the pods"
 USER = "clusterboot"
-# As docs/security.md has them for a user that may not read or change settings.
+# The rules from docs/security.md for a user that may not read or change settings.
 _RULES = ["on", f">{PASSWORD}", "~*", "&*", "+@all", "-config"]
-# Only this process sees the mounts: the hosts file and the folders of the machine stay as they are.
+# Only this process sees the mounts, so this machine's hosts file and directories do not change.
 _CONTAINED = """
 set -e
 mount --bind "$1" /etc/hosts
@@ -47,7 +47,7 @@ class Pods(Hosts):
 
     @property
     def names(self) -> list[str]:
-        """The name of each pod with its port, which stays."""
+        """The stable name and port of each pod."""
         return [f"redis-{index}.redis:6379" for index in range(len(self.ips))]
 
     def file(self, **keys: object) -> Path:
@@ -62,7 +62,7 @@ class Pods(Hosts):
         self.options[index] = [
             *("--cluster-announce-ip", self.ips[index], *AOF),
             *("--requirepass", PASSWORD, "--masterauth", PASSWORD, "--user", USER, *_RULES),
-            *("--repl-diskless-sync-delay", "0"),  # seconds before each first sync, which are not the subject
+            *("--repl-diskless-sync-delay", "0"),  # skip the delay before each first sync, not tested here
         ]
 
     def stop(self, *pods: int) -> None:
@@ -72,13 +72,13 @@ class Pods(Hosts):
             self.processes[index].wait()
 
     def start(self, *pods: int, at: Mapping[int, str] | None = None) -> None:
-        """Start pods that were stopped, all at once; those in `at` get these addresses."""
+        """Start stopped pods, all at the same time. The pods in `at` get these addresses."""
         for index, ip in (at or {}).items():
             self.ips[index] = ip
             self._announce(index)
             self.move(index, ip)
         if at:
-            # On a real network all hosts hear which host has an address now.
+            # On a real network, all hosts learn which host has taken over an address.
             self.forget_neighbours()
         for index in pods:
             self.processes[index] = self._start(index)
@@ -86,7 +86,7 @@ class Pods(Hosts):
             self._wait(index)
 
     def contained(self, *args: str | Path, exit: int | None = 0) -> Outcome:  # noqa: A002
-        """Run clusterboot as a Job does: with the current names, no rights, and no writable file."""
+        """Run clusterboot as a Job does: with the current names, no privileges, and no writable file."""
         hosts = self.folder / "hosts"
         names = (f"{ip} redis-{index}.redis\n" for index, ip in enumerate(self.ips))
         hosts.write_text("127.0.0.1 localhost\n" + "".join(names))

@@ -33,7 +33,7 @@ def brief(problems: Iterable[Problem]) -> list[str]:
 
 
 def shown(problems: Iterable[Problem]) -> str:
-    """The problems as sections have them: with messages, hints and commands."""
+    """The problems in the format of a section, with messages, hints and commands."""
     lines = []
     for problem in problems:
         about = " and ".join(filter(None, (problem.node, problem.peer)))

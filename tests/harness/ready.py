@@ -1,8 +1,8 @@
 """Checks whether a cluster is really Ready, over plain sockets and without any of clusterboot's code.
 
-Ready, in one snapshot: every node lists exactly the ids of all nodes, each connected and free of
-handshake, noaddr, fail and fail?; all nodes agree on every role, primary and slot; all 16384 slots are
-covered; cluster_state is ok everywhere; master_link_status is up on every replica.
+Ready means that, in one snapshot, every node lists exactly the IDs of all nodes, each connected and free of
+handshake, noaddr, fail and fail?. All nodes agree on every role, primary and slot, and all 16384 slots are
+covered. cluster_state is ok everywhere, and master_link_status is up on every replica.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from contextlib import ExitStack
 
 from tests.harness.resp import Connection, Error
 
-# What a node says of all nodes: by id the id of the primary ("-" for a primary) and the slots.
+# One node's view of all nodes. Maps each ID to its primary's ID ("-" for a primary) and its slots.
 View = dict[str, tuple[str, list[str]]]
 
 _BAD = {"handshake", "noaddr", "fail", "fail?"}
@@ -28,9 +28,9 @@ def why_not_ready(
     timeout: float = 2.0,
     away: str | None = None,
 ) -> str | None:
-    """Return None when the nodes are Ready (with `mesh_only`: a full mesh), else the first reason why not.
+    """Return None if the nodes are Ready (with `mesh_only`, a full mesh), or the first reason why not.
 
-    `away` is the id of a member that is dead, and left out.
+    `away` is the ID of a dead member, which is left out.
     """
     answers: dict[str, list[str]] = {}
     address = ""
@@ -40,7 +40,7 @@ def why_not_ready(
             for address in addresses:
                 connection = Connection(address, timeout=timeout, password=password)
                 connections[address] = stack.enter_context(connection)
-            # All questions are sent before the first answer is read, so the answers are of nearly one moment.
+            # Send all queries before reading the first reply, so the replies show nearly the same moment.
             for address in connections:
                 for question in _QUESTIONS:
                     connections[address].send(*question)
@@ -58,7 +58,7 @@ def why_not_ready(
 
 
 def _why_no_mesh(answers: dict[str, list[str]], away: str, views: dict[str, View]) -> str | None:
-    """Return why the nodes do not all see each other alike; what each of them sees is added to `views`."""
+    """Return why the nodes do not all see each other the same way. Adds each node's view to `views`."""
     ids = {replies[0]: address for address, replies in answers.items()}
     if len(ids) != len(answers):
         return "two nodes have the same id"

@@ -25,7 +25,7 @@ def pairs(flat: Sequence[Any]) -> dict[Any, Any]:
 
 
 class Connection:
-    """One blocking connection. `send` and `read` are separate so that many nodes can be asked at once.
+    """One blocking connection. `send` and `read` are separate so that nodes can be queried in parallel.
 
     With `raw` the data in replies is bytes.
     """
@@ -95,6 +95,6 @@ class Connection:
 
 
 def call(address: str, *command: object, timeout: float = 5.0, password: str | None = None) -> Any:
-    """Send one command on a connection of its own and return the reply; `Error` is returned, not raised."""
+    """Send one command on a new connection and return the reply. An `Error` is returned, not raised."""
     with Connection(address, timeout=timeout, password=password) as connection:
         return connection.call(*command)

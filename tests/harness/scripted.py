@@ -1,8 +1,8 @@
 """A fake of `client.Fleet` without sockets: its nodes work, unless a script says otherwise.
 
-The nodes are the simplest model of servers on which a bootstrap can finish: a MEET joins groups at once, and
-all nodes know new nodes and roles at once. The script adds silence, errors, refusals and nonsense, request by
-request.
+The nodes are the simplest server model on which a bootstrap can finish. A MEET joins groups immediately, and
+all nodes learn of new nodes and roles immediately. The script adds silence, errors, refusals and nonsense,
+request by request.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ _VALUES = {"yes", "no", "disabled", "on-empty-db", "cpu", "net", "cpu net"}
 class Act:
     """What happens to one request: `answer`, `silence`, `lost`, `reject` or `nonsense`; `after` seconds.
 
-    With `reject` the reply to the command at `index` (counted around) is the error `text`; `nonsense` puts
-    `reply` there. `lost` is a connection that breaks after the node has run the commands.
+    With `reject`, the reply to the command at `index` (which wraps around) is the error `text`. With
+    `nonsense`, it is `reply`. `lost` is a connection that breaks after the node has run the commands.
     """
 
     kind: str = "answer"
@@ -58,7 +58,7 @@ class FakeNode:
 
     @property
     def id(self) -> str:
-        """Its id: 40 hexadecimal digits."""
+        """Its ID, as 40 hexadecimal digits."""
         return f"{self.index + 1:040x}"
 
     @property
@@ -99,10 +99,10 @@ class ScriptedFleet:
         return self.nodes[name].ip
 
     def add(self, node: object) -> None:
-        """Take one more node, by any name: nothing listens there."""
+        """Accept another node under any name. Nothing listens at its address."""
 
     def apart(self) -> AbstractContextManager[Self]:
-        """Return itself: there are no connections."""
+        """Return itself, because there are no connections."""
         return nullcontext(self)
 
     async def close(self) -> None:

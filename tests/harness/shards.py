@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from tests.harness.resp import Connection, Error, call, pairs
 
 SLOTS = 16384
-# The last states of a slot migration job of Valkey.
+# The final states of a Valkey slot migration job.
 _FINAL = {"success", "failed", "cancelled"}
 
 
 @dataclass(frozen=True)
 class Shard:
-    """A primary by its address, its id, its slots, and the addresses of its replicas."""
+    """A primary: its address, its ID, its slots, and its replicas' addresses."""
 
     address: str
     id: str
@@ -23,7 +23,7 @@ class Shard:
 
 
 def shards(address: str) -> list[Shard]:
-    """Return all primaries as one node sees them; those without slots too, unless they are dead."""
+    """Return all primaries as one node sees them, including those without slots unless they are dead."""
     lines = [line.split() for line in _ask(address, "CLUSTER", "NODES").splitlines()]
     primaries = []
     for fields in lines:
@@ -35,7 +35,7 @@ def shards(address: str) -> list[Shard]:
 
 
 def hidden_keys(addresses: Iterable[str]) -> list[str]:
-    """Return the nodes with keys of slots that they do not serve, as Redis 8.2 and later can tell.
+    """Return the nodes with keys in slots that they do not serve, as reported by Redis 8.2 and later.
 
     Since 8.4 SCAN, DBSIZE and GETKEYSINSLOT leave such keys out.
     """
@@ -68,7 +68,7 @@ def counts(address: str) -> dict[str, int]:
 
 
 def open_slots(addresses: Iterable[str]) -> list[str]:
-    """Return every mark of an open slot and every job that still runs, with the node that shows it."""
+    """Return every open slot and every running job, with the node that reports it."""
     marks = []
     for address in addresses:
         for line in _ask(address, "CLUSTER", "NODES").splitlines():
@@ -93,9 +93,9 @@ def off_shares(address: str, weights: Mapping[str, float]) -> list[str]:
 
 
 def views(addresses: Sequence[str]) -> dict[str, list[str]]:
-    """Return what each node says of all nodes: id, address, role, primary, slots and marks.
+    """Return each node's view of all nodes: ID, address, role, primary, slots and open slots.
 
-    Times, epochs and `nofailover` are left out: nodes learn changes of them by gossip, some time later.
+    Times, epochs and `nofailover` are left out, because gossip spreads changes to them with a delay.
     """
     views_by_node = {}
     for address in addresses:

@@ -1,6 +1,6 @@
-"""clusterboot at a terminal, where it may ask.
+"""Runs clusterboot on a terminal, where it may prompt.
 
-In the process that is started, `python -m tests.harness.terminal TERMINAL tty|pipe PROGRAM …`.
+The started process runs `python -m tests.harness.terminal TERMINAL tty|pipe PROGRAM …`.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ _SECONDS = 60.0
 
 
 def connect(file: Path, password: str, *command: str) -> str:
-    """Run `up` at a terminal, then `command` with what it says how to connect; return what that shows."""
+    """Run `up` on a terminal, then `command` with the client that `up` suggests, and return its output."""
     _, output = answered("up", file, prompt="", text="")
     client = output.splitlines()[-1].partition("connect: ")[2]
     assert client, output
@@ -33,8 +33,8 @@ def answered(
 ) -> tuple[int, str]:
     """Run a command at a terminal and type `text` at the prompt; return the exit status and what was shown.
 
-    With `stdin` only that stream is a pipe. CTRL_C is typed until it is noticed: Python misses a signal that
-    comes just before it begins to read.
+    With `stdin`, only that stream is a pipe. CTRL_C is repeated until it is noticed, because Python misses a
+    signal that arrives just before it starts reading.
     """
     controller, terminal = os.openpty()
     words = (os.ttyname(terminal), "tty" if stdin is None else "pipe", program, *args)
@@ -61,7 +61,7 @@ def answered(
 
 
 def _run(terminal: str, stdin: str, program: str, *args: str) -> None:
-    # The first terminal that the leader of a session opens is its own.
+    # The first terminal that a session leader opens becomes its controlling terminal.
     descriptor = os.open(terminal, os.O_RDWR)
     for number in (0, 1, 2) if stdin == "tty" else (1, 2):
         os.dup2(descriptor, number)

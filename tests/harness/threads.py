@@ -1,4 +1,4 @@
-"""Work that goes on in another thread while a test does something else."""
+"""Work that runs in another thread while a test does something else."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def repeating(work: Callable[[], object], pause: Callable[[], float] = lambda: 0.0) -> Iterator[None]:
-    """Call `work` again and again for the length of the block, `pause()` seconds apart."""
+    """Call `work` repeatedly during the block, `pause()` seconds apart."""
     ended = threading.Event()
 
     def run() -> None:

@@ -1,9 +1,9 @@
-"""An event loop with its own clock, which does not wait: time jumps to the next timer.
+"""An event loop with a virtual clock. Instead of waiting, it jumps to the next timer.
 
     result = virtual.run(main())
 
-A test of minutes takes milliseconds, and its result does not depend on the machine. Work for threads is done
-at once, and no connection can be made.
+A test that would take minutes takes milliseconds, and its result does not depend on the machine. Work for
+threads runs immediately, and no connection can be made.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from unittest import mock
 
 T = TypeVar("T")
 
-# After so many rounds without a step of the clock, the code under test never waits.
+# If the clock has not advanced after this many rounds, assume that the code under test never waits.
 _MOST_ROUNDS = 50_000
 
 
@@ -58,7 +58,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
                 raise Stuck("the loop goes round and round without waiting")
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
-        """Do the work at once, in this thread."""
+        """Do the work immediately, in this thread."""
         done: asyncio.Future[Any] = self.create_future()
         try:
             done.set_result(func(*args))
@@ -73,8 +73,8 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 
 def run(main: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine to its end on a loop of its own."""
+    """Run a coroutine to completion on its own loop."""
     runner = asyncio.Runner(loop_factory=VirtualLoop)
-    # A `Deadline` goes by the clock that other event loops have.
+    # A `Deadline` reads `time.monotonic`, the clock that ordinary event loops use.
     with runner, mock.patch("time.monotonic", runner.get_loop().time):
         return runner.run(main)

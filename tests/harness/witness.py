@@ -26,7 +26,7 @@ from tests.harness.writer import KINDS, PAUSE, Call, Command, Key
 
 _CLIENTS = 2
 _KEYS = 300
-# As many as redis-py follows. More than that is an endless loop.
+# As many as redis-py follows. Any more would be an endless loop.
 _REDIRECTIONS = 16
 # Long enough for a busy server, which could still run a command after its client has given up.
 _TIMEOUT = 20.0
@@ -39,7 +39,7 @@ class _Refused(Exception):
 class Witness:
     """Some clients, and what went wrong for them; half of their keys are in `slots`.
 
-    A write may be lost until this number of `replicas` has it.
+    A write may be lost until `replicas` replicas have it.
     """
 
     def __init__(self, addresses: Sequence[str], slots: Sequence[int], *, replicas: int = 1) -> None:
@@ -50,7 +50,7 @@ class Witness:
 
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """Write every key, then write and read for the length of the block."""
+        """Write every key, then keep writing and reading during the block."""
         for client in self._clients:
             for key in client.keys:
                 client.work(key, key.write)
@@ -72,7 +72,7 @@ class _Client:
         self._random = random.Random(number)
         self._owners: dict[int, str] = {}
         self._connections: dict[str, Connection] = {}
-        # Half of them in the slots, of all kinds but pairs, which get TRYAGAIN while a slot is open.
+        # Half of the keys are in the slots. Skip pairs, which get TRYAGAIN while a slot is open.
         kinds = [kind for kind in KINDS if kind != "pair"]
         self.keys = []
         for index in range(_KEYS):

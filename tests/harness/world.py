@@ -1,4 +1,4 @@
-"""A small pure model of servers: what they know and store, what they say, and how each step changes them.
+"""A small pure model of servers: what they know, store and report, and how each step changes them.
 
 As with real servers, a MEET joins two groups, SET-CONFIG-EPOCH needs a node that knows no other, a slot has
 one owner, and REPLICATE needs a known primary and an empty node. A step that a real server would refuse
@@ -46,14 +46,14 @@ def examples(count: int) -> settings:
 
 
 def node(name: str, **keys: Any) -> Node:
-    """A node of the topology; the number in its name, if any, gives the port."""
+    """A topology node. The number in its name, if any, determines the port."""
     digits = "".join(filter(str.isdigit, name))
     port = 7000 + (int(digits) if digits else ord(name[0]) - ord("a") + 1)
     return Node(**{"name": name, "host": "10.0.0.1", "port": port, **keys})
 
 
 def topology(*nodes: Node | str, **keys: Any) -> Topology:
-    """A topology of nodes, or of names where nothing else matters."""
+    """A topology of nodes, or of names if nothing else matters."""
     return Topology(tuple(entry if isinstance(entry, Node) else node(entry) for entry in nodes), **keys)
 
 
@@ -105,7 +105,7 @@ class World:
             self.add(server)
 
     def add(self, server: Server) -> Server:
-        """Add a server, with a new id unless it has one."""
+        """Add a server, with a new ID unless it has one."""
         server.id = server.id or f"{len(self.servers) + 1:040x}"
         self.servers[server.name] = server
         return server
@@ -135,7 +135,7 @@ class World:
         )
 
     def view(self, name: str) -> View:
-        """What a server says."""
+        """The view that a server reports."""
         server = self[name]
         members = [name, *(other for other in self.servers if other in server.knows)]
         state = "ok" if union(self[member].slots for member in members) == ALL else "fail"
@@ -152,7 +152,7 @@ class World:
         )
 
     def views(self, names: Iterable[str] | None = None) -> Views:
-        """What all servers say, or those of `names`."""
+        """The views of all servers, or of those in `names`."""
         return Views({name: self.view(name) for name in (self.servers if names is None else names)})
 
     def do(self, *steps: Step) -> None:

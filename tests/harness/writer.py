@@ -1,12 +1,12 @@
-"""A verifying client: it writes and reads all the time, and knows what every read has to return.
+"""A verifying client that writes and reads continuously, and knows what every read must return.
 
     with writing(addresses) as writers:          one process for redis-py, one for valkey-py
         writers.phase("grow")                    call times are measured by phase
         ...
     assert writers.problems() == []              no error, no lost and no stale value
 
-The clients have the defaults of their libraries, retries included, as in applications. In the end every key
-is read once more.
+The clients use their libraries' defaults, including retries, as applications do. At the end, every key is
+read once more.
 
 `python -m tests.harness.writer redis|valkey ADDRESS PAUSE` is the process; it reads phases from stdin until
 that is closed, and then prints its report as JSON.
@@ -31,13 +31,13 @@ from tests.harness.cli import ROOT, environment
 
 LIBRARIES = ("redis", "valkey")
 _KEYS = 1000
-# Seconds between two calls: a client, not a load test.
+# Seconds between calls. This simulates a client and is not a load test.
 PAUSE = 0.002
 _MAX_PROBLEMS = 20
 _TRIES = 5
 
 Command = tuple[object, ...]
-# Sends a command; returns its reply, and whether a write is sure: nothing can undo it.
+# Sends a command. Returns the reply, and whether a write is sure, meaning that nothing can undo it.
 Call = Callable[[Command], tuple[Any, bool]]
 
 # How to write a number to a key, and how to read it.
@@ -52,15 +52,15 @@ KINDS: dict[str, tuple[Callable[[bytes, int], Command], Callable[[bytes], Comman
         lambda key: ("MGET", key, key + b"+"),
     ),
 }
-# Every write of this number deletes the key, unless it is of these kinds.
+# Every Nth write deletes the key, unless the key is of one of these kinds.
 _DELETED, _NEVER_DELETED = 8, ("counter", "pair")
 
 
 @dataclass
 class Key:
-    """A key whose value only grows: it is a count, or the number of its last write.
+    """A key whose value only grows. The value is a count, or the number of the last write.
 
-    Each key has one writer, so an answer lies between the last write that is `sure` and the last one `sent`.
+    Each key has one writer, so a reply is between the last write that is `sure` and the last one `sent`.
     """
 
     name: bytes
@@ -70,7 +70,7 @@ class Key:
     lost: str | None = None
 
     def write(self, call: Call) -> str | None:
-        """Write the next number; return what the reply shows to be wrong."""
+        """Write the next number, and return any problem that the reply reveals."""
         before, number = self.sent, self.sent + 1
         deletes = self.kind not in _NEVER_DELETED and number % _DELETED == 0
         self.sent = number  # the server may run the command even if no answer comes
@@ -96,7 +96,7 @@ class Key:
         return self._why_wrong(int(float(reply or 0)), self.sent)
 
     def _why_wrong(self, number: int, sent: int) -> str | None:
-        """Return why the key cannot have this number; 0: it is missing."""
+        """Return why the key cannot have this number. 0 means that the key is missing."""
         if number == 0 and self.kind not in _NEVER_DELETED:
             right = sent - sent % _DELETED >= self.sure
         else:
@@ -126,7 +126,7 @@ class Report(NamedTuple):
 
 
 class Writers:
-    """The processes that write, and in the end their reports."""
+    """The writing processes and, at the end, their reports."""
 
     def __init__(self, processes: Sequence[subprocess.Popen[str]]) -> None:
         self.reports: list[Report] = []
@@ -138,7 +138,7 @@ class Writers:
             print(name, file=process.stdin, flush=True)
 
     def stop(self) -> None:
-        """Let them read every key once more, and take their reports."""
+        """Have the clients read every key once more, and collect their reports."""
         for process in self._processes:
             library, lost, problems, phases = json.loads(process.communicate(timeout=120)[0])
             times = {name: Phase(*figures) for name, figures in phases.items()}
@@ -154,7 +154,7 @@ class Writers:
 def writing(
     addresses: Sequence[str], libraries: Sequence[str] = LIBRARIES, *, pause: float = PAUSE
 ) -> Iterator[Writers]:
-    """Write for the length of the block; `addresses[0]` is the node that the clients ask first."""
+    """Write during the block. `addresses[0]` is the node that the clients ask first."""
     processes = [
         subprocess.Popen(
             [sys.executable, "-m", "tests.harness.writer", library, addresses[0], str(pause)],
@@ -232,15 +232,15 @@ class Verifier:
 
 
 def _gives_up_early(name: str, error: str) -> bool:
-    """Whether the libraries give up where an application would try again."""
-    # They know only nodes with slots. MOVED makes a node known to them. If ASK comes first, they fail with
-    # `None.redis_connection` or `None.host`, before anything was sent.
+    """Whether the libraries give up where an application would retry."""
+    # They know only nodes with slots, and learn of other nodes through MOVED. If ASK comes first, they fail
+    # with `None.redis_connection` or `None.host` before sending anything.
     if "'NoneType' object has no attribute" in error:
         return True
-    # They try again after CLUSTERDOWN of a node that was reset, but not in delete().
+    # They retry after CLUSTERDOWN from a node that was reset, but not in delete().
     if name == "DEL":
         return "Hash slot not served" in error
-    # TRYAGAIN for 0.1 s: on a busy machine a slot is open for longer.
+    # They retry TRYAGAIN for 0.1 s, but on a busy machine a slot stays open longer.
     return name in ("MSET", "MGET") and "TTL exhausted" in error
 
 

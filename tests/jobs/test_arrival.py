@@ -1,4 +1,4 @@
-"""What the counters of a target say while keys arrive there."""
+"""What a target's counters show while keys arrive."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_refused_commands_are_counted_after_the_first_reply(counts: tuple[str, .
         (("0 4 90 0 100", "0 4 99 0 100"), ""),
         (("0 4 90 0 100", "0 6 99 0 100"), "b has reached its maxmemory and evicted 2 of its keys while"),
         (("0 4 90 0 100", "0 4 101 0 100", "0 4 90 0 100"), "b has reached its maxmemory while"),
-        (("0 4 90 0 100", "0 4 101 5 100"), ""),  # what replicas have not got yet does not count
+        (("0 4 90 0 100", "0 4 101 5 100"), ""),  # data that replicas have not received yet does not count
         (("0 4 90 0 0", "0 4 900 0 0"), ""),
     ],
 )

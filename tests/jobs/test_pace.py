@@ -1,4 +1,4 @@
-"""How much an atomic job of Valkey, and a task of Redis, has at once."""
+"""How much data one atomic Valkey job, or one Redis task, moves at a time."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def source_with(keys: int, size: int = 80) -> View:
 def jobs_for(
     keys: int, blocked: Callable[[int], float], size: int = 80, per_second: float = 400_000
 ) -> list[int]:
-    """Return the keys of each job that moves a quarter of all slots from a source of Valkey."""
+    """Return the keys in each job when a quarter of all slots move from a Valkey source."""
     pace, jobs = valkey.Pace(source_with(keys, size)), []
     left, by_slot = list(range(4096)), dict.fromkeys(range(4096), keys // 16384)
     while left:

@@ -1,4 +1,4 @@
-"""How a job of Valkey is started where a job for the same slots is running or has just ended."""
+"""How a Valkey job starts when another job for the same slots is running or has just finished."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Fleet:
 
 
 def start(monkeypatch: pytest.MonkeyPatch, *replies: Reply) -> list[Reply]:
-    """Start a job just after another one for the same slots has ended; returns the replies that are left."""
+    """Start a job just after another one for the same slots has finished. Returns the unused replies."""
 
     async def jobs(self: JobWindow) -> tuple[Job, list[Job]]:
         return Job("", "", True, "", "", "", "success", ended=True, moved=True), []

@@ -1,4 +1,4 @@
-"""Tests in this folder may be coroutines: they run on an event loop with a virtual clock."""
+"""Tests in this directory may be coroutines. They run on an event loop with a virtual clock."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`up` on the model of `scripted`, where every moment can be chosen and every command is seen."""
+"""`up` on the `scripted` model, where a test controls all timing and sees every command."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.harness.servers import PROBES
 
 Tell = Callable[[Event], None]
 NAMES = "abcd"
-# Includes the frame of a transaction, which changes nothing: the commands in it are counted on their own.
+# Includes the frame of a transaction, which changes nothing. The commands inside it are counted separately.
 _LOOKS = {"INFO", "NODES", "LINKS", "LIST", "GET", "COUNTKEYSINSLOT", "MULTI", "ECHO", "EXEC"}
 
 
@@ -40,9 +40,9 @@ def settings_in(command: Command) -> dict[str, str]:
 
 
 class Fleet(ScriptedFleet):
-    """The model. `instead` may answer a command in its place, `keys` has the names of the nodes with keys.
+    """The model. `instead` may answer a command in its place, and `keys` names the nodes that have keys.
 
-    An `old` server takes one setting in a command, and MULTI.
+    An `old` server accepts only one setting per command, and supports MULTI.
     """
 
     def __init__(
@@ -65,13 +65,13 @@ class Fleet(ScriptedFleet):
         return f"{reply}db0:keys=7,expires=0\r\n" if command == ("INFO",) and name in self.keys else reply
 
     def refuse(self, names: Collection[str], *start: str, text: str = "ERR no") -> None:
-        """Let these nodes refuse all commands that begin with these words."""
+        """Make these nodes reject all commands that start with these words."""
         self.instead = lambda name, command: (
             Rejected(text) if name in names and command[: len(start)] == start else None
         )
 
     def then(self, name: str, *acts: Act) -> None:
-        """Do the `acts` from now on, one with each request."""
+        """Apply the `acts` from now on, one per request."""
         self._script[name] = list(acts)
 
     def low(self) -> None:
@@ -87,7 +87,7 @@ class Fleet(ScriptedFleet):
 
     @property
     def settings(self) -> list[tuple[float, str, str, str]]:
-        """The settings that nodes have taken, each as (seconds since the start, node, setting, value)."""
+        """The settings that nodes accepted, each as (seconds since the start, node, setting, value)."""
         taken = [sent for sent in self.sent if sent.command[:2] == ("CONFIG", "SET") and sent.reply == "OK"]
         return [
             (sent.time - 1000, sent.node, setting, value)
@@ -103,7 +103,7 @@ class Fleet(ScriptedFleet):
 
 @dataclass
 class Helper:
-    """Notes after how many sent commands it is started and dismissed."""
+    """Records how many commands had been sent when it was started and dismissed."""
 
     fleet: ScriptedFleet
     fails: bool = False
@@ -146,7 +146,7 @@ class Run:
 
     @property
     def notes(self) -> list[str]:
-        """The texts of its progress, without repetitions."""
+        """Its progress messages, without repeats."""
         return list(dict.fromkeys(event.text for event in self.events if isinstance(event, Note)))
 
 
@@ -172,7 +172,7 @@ def play(work: Callable[[Tell], Coroutine[Any, Any, Any]], cancelled: float | No
 def up(
     fleet: ScriptedFleet, topology: Topology = TOPOLOGY, *, cancelled: float | None = None, **options: Any
 ) -> Run:
-    """Run `up`; `options` are those of `bootstrap.Request`, and of its deadline."""
+    """Run `up`. `options` are passed to `bootstrap.Request` and to its deadline."""
     begin = bootstrap.dry_run if options.pop("dry_run", False) else bootstrap.up
     limit = {"seconds": options.pop("timeout", 12.0), "bounded": options.pop("bounded", True)}
 

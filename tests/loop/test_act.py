@@ -73,7 +73,7 @@ async def test_keys_in_a_slot_that_another_node_is_to_get(
 
 
 def serving() -> Fleet:
-    """a and b serve, c replicates a, d is new."""
+    """Nodes a and b serve slots, c replicates a, and d is new."""
     fleet = Fleet()
     a, b, c, _ = fleet.nodes.values()
     a.slots, b.slots, c.primary = set(range(8192)), set(range(8192, 16384)), "a"
@@ -88,7 +88,7 @@ def test_a_failover_while_a_cluster_grows_leads_to_a_new_plan_at_once() -> None:
     a, _, c, _ = fleet.nodes.values()
 
     def fail_over(name: str, command: Command) -> None:
-        """Let c take over from a once d has got its REPLICATE."""
+        """Make c take over from a once d has received its REPLICATE."""
         if command[:2] == ("CLUSTER", "REPLICATE") and command not in PROBES and c.primary == "a":
             a.primary, a.slots, c.primary, c.slots = "c", set(), None, a.slots
 
@@ -99,7 +99,7 @@ def test_a_failover_while_a_cluster_grows_leads_to_a_new_plan_at_once() -> None:
 
 @pytest.mark.parametrize("server", ["redis", "valkey"])
 def test_a_newcomer_to_redis_sends_extra_meets_while_it_joins(server: str) -> None:
-    """On Valkey they would cut the links that are being made."""
+    """On Valkey they would cut the links that are being established."""
     fleet = serving()
 
     def lose_meet(name: str, command: Command) -> Reply:
@@ -127,7 +127,7 @@ def test_slots_that_others_move_do_not_lead_to_a_new_plan_each() -> None:
     fleet.instead = reshard
     assert up(fleet, timeout=60).result
     assert [command[1] for command in fleet.changes].count("MEET") == 1
-    # A full look at all nodes is only for a plan: at first, and when nothing has changed for long.
+    # A full look at all nodes is only needed for a plan: at the start, and after a long time without change.
     assert [sent.command for sent in fleet.sent].count(("INFO",)) <= 5 * len(NAMES)
 
 
@@ -190,10 +190,10 @@ def test_a_hundred_nodes_cost_no_more_commands_than_they_must() -> None:
     fleet, topology = Fleet(names), topology_of(names)
     assert up(fleet, topology, timeout=60.0).result
     sent = Counter(sent.command[1] for sent in fleet.sent if len(sent.command) > 1)
-    # One of each is sent, after a probe of the permission on every node that gets the command.
+    # One of each is sent, after a permission probe on every node that gets the command.
     assert (sent["MEET"], sent["REPLICATE"]) == (99 + 1, 2 * 50)
     assert (sent["ADDSLOTSRANGE"], sent["SET-CONFIG-EPOCH"]) == (2 * 50, 2 * 100)
-    # Lowered, nudged twice, and restored in two steps; full views at the start and the end, else a sample.
+    # Lowered, nudged twice, and restored in two steps. Full views at the start and end, samples otherwise.
     assert sent["SET"] <= 5 * 100
     assert sent["NODES"] <= 3 * 100
     fleet.sent.clear()

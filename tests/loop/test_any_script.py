@@ -1,4 +1,4 @@
-"""Whatever nodes answer, or not: `up` ends by its deadline, and changes nothing after a refusal."""
+"""However nodes answer or fail to, `up` stops by its deadline and changes nothing after a refusal."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ ACTS = st.one_of(
     st.builds(Act, kind=st.just("reject"), index=st.integers(0, 9), text=st.sampled_from(ERRORS)),
     st.builds(Act, kind=st.just("nonsense"), index=st.integers(0, 9), reply=REPLIES),
 )
-# Mostly nodes answer well for a while, since an error in the first look ends the run at once.
+# Nodes usually answer correctly at first, because an error in the first look stops the run immediately.
 _SCRIPT = st.builds(lambda good, acts: [Act()] * good + acts, st.integers(0, 20), st.lists(ACTS, max_size=20))
 _LATE = Act(after=0.5)
 SCRIPTS = st.fixed_dictionaries({}, optional=dict.fromkeys(NAMES, _SCRIPT))
 
 
 def changes(sent: Sent) -> bool:
-    """Whether a command changes a node; probes, which every server refuses, do not."""
+    """Whether a command changes a node. Probes do not, because every server rejects them."""
     words = sent.command
     return words[0] == "CLUSTER" and words[1] in _CHANGES and words not in PROBES
 
@@ -85,9 +85,9 @@ def check(fleet: Fleet, run: Run) -> None:
 @given(SCRIPTS)
 @example({})
 @example({name: [Act("silence")] * 9 for name in NAMES})
-# A node is lowered again while it does not say what kind of server it is.
+# A node is lowered again while it does not report what kind of server it is.
 @example({"a": [*[Act()] * 5, _LATE, Act("silence"), Act(), Act(after=1.5), Act("nonsense")]})
-# A node is silent and slow in turn at the deadline.
+# A node alternates between silent and slow at the deadline.
 @example({"a": [*[Act()] * 5, _LATE, *[Act("silence")] * 2, _LATE, Act("nonsense"), *[Act(after=0.25)] * 9]})
 @settings(examples(150), suppress_health_check=[HealthCheck.too_slow])
 def test_up_ends_in_time_and_changes_nothing_after_a_refusal(script: Mapping[str, list[Act]]) -> None:

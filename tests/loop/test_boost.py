@@ -1,4 +1,4 @@
-"""The boost on the model: what is lowered, held, restored and reported; easing."""
+"""The boost on the model: what is lowered, held, restored and reported, and how it eases off."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def timeouts(fleet: Fleet, name: str) -> list[str]:
 
 
 def set_by_hand(fleet: Fleet, by_hand: Mapping[str, str]) -> None:
-    """Let somebody set these on b at the moment in which it is lowered."""
+    """Simulate a user who sets these on b just as it is lowered."""
 
     def lower(name: str, command: Command) -> Reply:
         if name == "b" and command[:2] == ("CONFIG", "SET") and "337" in command:
@@ -178,7 +178,7 @@ async def test_without_lowered_nodes_that_have_keys_a_run_without_boost_changes_
     fleet.keys = keys
     boost, views = await new_boost(fleet)
     boost.find_lowered(views)
-    boost.find_lowered({})  # what was found is not forgotten
+    boost.find_lowered({})  # earlier findings are not forgotten
     assert (await boost.skip("switched off", views)) == (0.337 if low else 15.0)
     assert (boost.report().reason, boost.must_restore) == ("switched off", low)
     assert fleet.changes == []
@@ -376,7 +376,7 @@ async def test_own_values_are_read_again_just_before_they_are_lowered() -> None:
 
 
 async def test_on_an_old_server_a_partial_change_is_undone_with_the_timeout_first() -> None:
-    """Else it would stand low for a moment, with elections on and without a mark."""
+    """Otherwise the timeout would briefly be low, with elections on and no mark."""
     fleet = Fleet("a", old=True)
     fleet.refuse("a", "CONFIG", "SET", DELAY, "0")
     boost, views = await new_boost(fleet)
@@ -559,7 +559,7 @@ async def test_a_held_node_that_has_lost_its_mark_is_released_all_the_same() -> 
 
 
 async def test_new_primaries_join_with_low_timers_but_their_own_timeout() -> None:
-    """With two low ones a slow primary could be failed over."""
+    """With two low timeouts, a slow primary could be failed over."""
     fleet = Fleet("abc")
     helper = Helper(fleet)
     boost, views = await new_boost(fleet, helper)
@@ -597,7 +597,7 @@ async def test_without_new_primaries_no_helper_is_started() -> None:
 
 
 async def test_without_a_helper_that_starts_new_primaries_keep_their_timers() -> None:
-    """Nobody would restore them if this run were killed."""
+    """Nothing would restore them if this run were killed."""
     fleet = Fleet("abc")
     boost, views = await new_boost(fleet, Helper(fleet, fails=True))
     await boost.skip("a already serves", views)
@@ -607,7 +607,7 @@ async def test_without_a_helper_that_starts_new_primaries_keep_their_timers() ->
 
 
 async def newcomer(serves_after: float) -> tuple[Fleet, Boost]:
-    """A new primary b whose timers are lowered; it serves so many seconds after it has a low timeout."""
+    """A new primary b with lowered timers. It serves `serves_after` seconds after its timeout is lowered."""
     fleet = Fleet("ab")
     boost, views = await new_boost(fleet)
     await boost.lower_newcomers([views["b"]])
@@ -624,7 +624,7 @@ async def newcomer(serves_after: float) -> tuple[Fleet, Boost]:
 
 
 def low_seconds(fleet: Fleet) -> float:
-    """For how long b had a low timeout, between its own one and its own one."""
+    """How long b had a low timeout before its original one was restored."""
     (_, own), (since, low), (until, again) = [
         (at, value) for at, node, key, value in fleet.settings if (node, key) == ("b", TIMEOUT)
     ]

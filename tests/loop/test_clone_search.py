@@ -23,10 +23,10 @@ TOPOLOGY = Topology((Node("a", "10.0.0.1", 6379), Node("b", "10.0.0.2", 6379)))
 
 
 class Pair:
-    """Two nodes a and b. b lists a at the addresses in `listed`: with each look at the next one, in a circle.
+    """Two nodes, a and b. Node b lists a at the addresses in `listed`, cycling to the next on each look.
 
-    b has had its link to a since `linked` (loop time); always a new one if that is "new", and none that is
-    shown if it is None. `other` has the id and the run_id of the server at OTHER, or why it cannot be asked.
+    Node b has had its link to a since `linked` (loop time). With "new" the link is always new, and with None
+    no link is shown. `other` holds the ID and run_id of the server at OTHER, or why it cannot be queried.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class Pair:
 
 
 async def search(pair: Any) -> tuple[list[Problem], float]:
-    """Return the clones, and after how many seconds."""
+    """Return the clones, and how many seconds the search took."""
     views = (await look_at(pair, ["a", "b"])).all
     start = asyncio.get_running_loop().time()
     clones = await find_clones(pair, TOPOLOGY, views)
@@ -126,7 +126,7 @@ async def test_another_process_with_its_id_is_a_clone(listed: list[str], linked:
 @pytest.mark.parametrize("after", range(0, 100, 7))
 async def test_a_clone_is_seen_even_if_it_is_listed_only_for_moments(after: int) -> None:
     class Brief(Pair):
-        """The clone connects `after` that many ms of every 100, and a itself 5 ms later."""
+        """The clone connects `after` ms into every 100 ms, and node a connects 5 ms later."""
 
         def reply(self, name: str, command: Command) -> Reply:
             ms = asyncio.get_running_loop().time() * 1000

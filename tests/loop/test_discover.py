@@ -1,4 +1,4 @@
-"""Where the members of a cluster are looked for, and what proves that they are found."""
+"""Where clusterboot looks for a cluster's members, and what proves that it has found them."""
 
 from __future__ import annotations
 

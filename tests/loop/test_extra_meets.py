@@ -1,4 +1,4 @@
-"""MEETs beyond the plan: for newcomers to a serving cluster, nodes that moved, and one-sided pairs."""
+"""MEETs beyond the plan: for newcomers to a live cluster, nodes that moved, and one-sided pairs."""
 
 from __future__ import annotations
 
@@ -92,7 +92,7 @@ def test_a_newcomer_that_is_to_become_a_replica_meets_only_its_primary_until_it_
 
 
 def test_there_is_no_meet_about_a_role_that_the_node_itself_does_not_have() -> None:
-    """After a failover the plan is outdated, not the nodes: MEETs would cut links and change nothing."""
+    """After a failover it is the plan that is outdated, so MEETs would cut links and change nothing."""
     world, names = grown(4)
     world.join(*names)
     assert extra(world, ["n3"], {"n3": Spot("replica", "n0"), "n1": Spot("replica", "n2")}) == []
@@ -168,7 +168,7 @@ def test_a_link_that_is_only_down_gets_no_meet() -> None:
 
 
 def test_a_node_that_is_listed_under_the_name_that_it_announces_has_not_moved() -> None:
-    """CLUSTER NODES has the name instead of the address, the topology the address to which it resolves."""
+    """CLUSTER NODES shows the name instead of the address, and the topology has the resolved address."""
     top, world = restarted("ab", {})
     world["a"].cut, world["b"].cut = {"b"}, {"a"}
     views = world.views()

@@ -1,4 +1,4 @@
-"""The numbers of keys in the result of `up` are read last, and only where there are keys."""
+"""The key counts in the result of `up` are read last, and only from nodes that have keys."""
 
 from __future__ import annotations
 

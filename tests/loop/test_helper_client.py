@@ -32,7 +32,7 @@ def test_dismissing_ends_a_helper_even_if_it_is_stopped(monkeypatch: pytest.Monk
     os.kill(process.pid, signal.SIGSTOP)
     helper.dismiss()
     assert process.returncode == -signal.SIGKILL
-    helper.dismiss()  # once more: nothing happens
+    helper.dismiss()  # a second call does nothing
 
 
 def test_calling_off_ends_only_a_helper_that_has_not_started(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -52,7 +52,7 @@ def test_calling_off_ends_only_a_helper_that_has_not_started(monkeypatch: pytest
 
 @pytest.mark.parametrize("beats", [True, False])
 def test_a_helper_waits_as_long_as_it_gets_beats(beats: bool) -> None:
-    """A run that moves slots may take hours, but one that is stopped in the middle is still noticed."""
+    """A run that moves slots may take hours, but a run that is stopped midway is still noticed."""
     with socket.create_server(("127.0.0.1", 0)) as node:
         node.setblocking(False)
         port = node.getsockname()[1]
@@ -66,7 +66,7 @@ def test_a_helper_waits_as_long_as_it_gets_beats(beats: bool) -> None:
                 if beats:
                     with pytest.raises(TimeoutError):
                         await asyncio.wait_for(loop.sock_accept(node), 4)
-                    # The event loop is held up, as if this process were stopped.
+                    # Block the event loop, as if this process were stopped.
                     node.settimeout(30)
                     node.accept()[0].close()
                 else:

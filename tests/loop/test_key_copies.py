@@ -35,7 +35,7 @@ class Keys:
 
 
 def views_of(world: World, keys: Keys) -> Views:
-    """Return the views of the servers, with the number of their keys."""
+    """Return the servers' views, with their key counts."""
     sizes = {name: sum(map(len, keys.keys.get(name, {}).values())) for name in world.servers}
     return Views(
         {
@@ -101,7 +101,7 @@ async def test_a_replica_whose_primary_is_gone_has_its_keys_unless_they_are_of_a
     asked = Keys({"b": {1: "xyz", 99: "others"}}, refuses=refuses)
     views = views_of(world, asked)
     del views["a"]
-    # If the keys cannot be counted by slot, all of them count: none may be given up.
+    # If the keys cannot be counted by slot, they all count, because none may be given up.
     assert (await with_shard_keys(asked, views))["b"].shard_keys == (9 if refuses else 3)
 
 

@@ -1,4 +1,4 @@
-"""Details that take a second question to the nodes: about links, passwords and replicas."""
+"""Details that need a second query to the nodes: links, passwords and replicas."""
 
 from __future__ import annotations
 

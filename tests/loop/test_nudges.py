@@ -1,4 +1,4 @@
-"""Nodes that are many or busy, on the model: their high timeout, and how many are nudged at once."""
+"""Many or busy nodes, on the model: their high timeout, and how many are nudged at a time."""
 
 from __future__ import annotations
 
@@ -113,7 +113,7 @@ def test_a_run_raises_the_timeouts_of_nodes_that_become_busy_and_restores_them()
 
 
 class Machine:
-    """Stands for the boost of nodes on a machine that answers this many pings in a second."""
+    """Stands in for the boost of nodes on a machine that answers this many pings per second."""
 
     def __init__(self, pings_per_second: float) -> None:
         self.batches: list[list[str]] = []

@@ -1,7 +1,7 @@
 """The order of the steps of a run.
 
-Nothing is sent before all that forbids it was looked for; nothing is lowered before it can be restored, and
-whatever ends the run restores it. tests/mutants/rules.py takes these rules out one by one.
+Nothing is sent until everything that could forbid it has been checked. Nothing is lowered until it can be
+restored, and it is restored however the run ends. tests/mutants/rules.py removes these rules one by one.
 """
 
 from __future__ import annotations
@@ -184,7 +184,7 @@ def test_old_servers_get_several_settings_in_a_transaction_the_mark_first() -> N
 
 def test_a_large_cluster_is_ready_in_one_snapshot_only() -> None:
     """At first all views are complete but slots fail. Once slots are fine, some views are incomplete."""
-    # More than a sample and the next one, which is four times as large, can cover.
+    # More nodes than two samples can cover, the second being four times as large as the first.
     names = [f"n{number}" for number in range(130)]
     fleet = Fleet(names)
     fine, mended = 1000.8, 1001.8

@@ -24,7 +24,7 @@ CLOCK = 1_800_000_000
 
 
 class Trio:
-    """Nodes b and c answer at once; `delay` says how long a takes, by the seconds since the start."""
+    """Nodes b and c answer immediately. `delay` maps the seconds since the start to a's response time."""
 
     def __init__(self, delay: Callable[[float], float] = lambda at: 0, log: Reply = None) -> None:
         self.delay, self.log = delay, log

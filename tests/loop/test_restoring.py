@@ -1,6 +1,6 @@
-"""Restoring lowered settings, on a model with a clock of its own: what is restored when, and what waits.
+"""Restoring lowered settings, on a model with a virtual clock: what is restored when, and what waits.
 
-Servers show why the order matters (tests/servers/test_boost.py); here every moment can be chosen.
+tests/servers/test_boost.py shows on real servers why the order matters. Here a test controls all timing.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ OWN = {TIMEOUT: "5000", DELAY: "5", LOAD: "disabled", NO_FAILOVER: "no", BARRIER
 LOW = to_lower(OWN, 537) or {}
 PRIMARIES = {"a": None, "b": None, "c": None, "d": "a", "e": "b", "f": "c"}
 ALWAYS = (0.0, float("inf"))
-# Twice the own timeout and a second, from when timeouts are restored.
+# Twice the original timeout plus a second, counted from when timeouts are restored.
 BOUND = CALM_SECONDS + 2 * 5 + 1
 
 Spans = Mapping[str, tuple[float, float]]
@@ -43,9 +43,9 @@ Spans = Mapping[str, tuple[float, float]]
 
 
 class Cluster(Fleet):
-    """Six nodes that a run has left lowered; which of them are failing, silent, odd or in a sync, and when.
+    """Six nodes that a run left lowered, and when each is failing, silent, odd or syncing.
 
-    `seen_by` are the nodes that find others failing, with this `flag`.
+    `seen_by` are the nodes that report others as failing, with this `flag`.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class Cluster(Fleet):
         return since <= now() - 1000 < until
 
     async def ask(self, name: str, *commands: Command, **options: float | None) -> list[Reply]:
-        """Answer as the model, unless the node is silent now, or deaf to what is set."""
+        """Answer as the model does, unless the node is currently silent or ignores what is set."""
         if self._is("silent", name) or (self._is("deaf", name) and commands[0][1] == "SET"):
             self.then(name, Act("silence"))
         return await super().ask(name, *commands, **options)
@@ -91,7 +91,7 @@ class Cluster(Fleet):
         return {name: node.config for name, node in self.nodes.items()}
 
     def when(self, name: str, key: str) -> float:
-        """When a setting of a node was last set to its own value."""
+        """When a node's setting was last set to its original value."""
         return max(time for time, *setting in self.settings if setting == [name, key, OWN[key]])
 
 
@@ -104,7 +104,7 @@ def restore(
     lowered: Mapping[str, Mapping[str, str]] | None = None,
     by_hand: tuple[float, Mapping[str, str]] = (0.0, {}),
 ) -> Restoring:
-    """Run a `Restoring`, cancelled `within` seconds; somebody sets something on d at some moment."""
+    """Run a `Restoring`, canceled after `within` seconds. A user sets something on d at some moment."""
 
     async def work() -> Restoring:
         asyncio.get_running_loop().call_later(by_hand[0], fleet.nodes["d"].config.update, by_hand[1])
@@ -134,7 +134,7 @@ def test_without_trouble_all_is_restored_at_once_and_elections_after_every_timeo
 
 @pytest.mark.parametrize(("trouble", "until"), [("failing", 0.7), ("odd", 0.7), ("silent", 1.05)])
 def test_timeouts_wait_for_calm_for_a_moment(trouble: str, until: float) -> None:
-    """A node that has just stopped is silent, and not found failing yet."""
+    """A node that has just stopped is silent, but not yet flagged as failing."""
     fleet = Cluster(**{trouble: {"a": (0.0, until)}})
     assert restore(fleet).waited
     assert fleet.configs == dict.fromkeys(PRIMARIES, OWN)
@@ -179,7 +179,7 @@ def test_a_node_whose_primary_is_unknown_waits_as_long_as_any_node_fails() -> No
 
 
 def test_a_node_that_fell_silent_is_read_again_before_it_is_restored() -> None:
-    """It was started again, or its values were set by hand meanwhile."""
+    """It was restarted, or its values were set by hand, while it was silent."""
     own = {**OWN, TIMEOUT: "7000"}
     # It answers again right after a look that it has missed.
     fleet = Cluster(failing={"a": (0.0, 5.0)}, silent={"d": (1.45, 2.45)})
@@ -235,7 +235,7 @@ def test_settings_that_a_user_changes_before_they_are_restored_stay(
     ids=["mark", "mark and timeout", "all but the mark", "started again"],
 )
 def test_the_run_that_lowered_a_node_restores_it_without_its_mark(by_hand: dict[str, str]) -> None:
-    """It knows the own values of what it has lowered, and waits with elections as for all others."""
+    """It knows the original values of what it lowered, and delays elections as it does for other nodes."""
     fleet = Cluster(failing={"a": (0.0, 8.0)})
     fleet.nodes["d"].config |= by_hand
     restoring = restore(fleet, lowered=dict.fromkeys(PRIMARIES, OWN))
@@ -272,7 +272,7 @@ OWN_HELD = {**OWN, MIGRATION: "yes"}
 
 
 def holding(names: str, *, only_migration: str = "", old: bool = False, **spans: Spans) -> Cluster:
-    """Nodes of which only these are held, and no timer is lowered."""
+    """Nodes with no lowered timer, of which only those in `names` are held."""
     fleet = Cluster(old=old, **spans)
     for name, node in fleet.nodes.items():
         node.config = dict(OWN_HELD)
@@ -324,7 +324,7 @@ def test_restoring_that_is_cancelled_names_the_nodes_that_are_still_lowered(
 
 
 class Redis6:
-    """A node that takes one setting in a command."""
+    """A node that accepts only one setting per command."""
 
     async def ask(self, name: str, *commands: Command, **options: object) -> list[Reply]:
         if any(len(command) > 3 for command in commands):

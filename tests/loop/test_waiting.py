@@ -33,9 +33,9 @@ FOREVER = 1e9
 
 
 class Late(Fleet):
-    """Each node of `away` first has these problems, each until that many seconds after the start.
+    """Each node in `away` first has these problems, each until the given second after the start.
 
-    An empty code is no problem. A silent node fails only after five seconds.
+    An empty code means no problem. A silent node fails only after five seconds.
     """
 
     def __init__(self, away: Mapping[str, Sequence[tuple[float, str]]], names: Iterable[str] = NAMES) -> None:
@@ -97,7 +97,7 @@ def test_after_waiting_in_vain_every_missing_node_is_named_with_its_last_problem
 
 @pytest.mark.parametrize("command", ["up", "status"])
 def test_a_problem_that_does_not_pass_ends_the_waiting_at_once_and_comes_first(command: str) -> None:
-    """This holds while another node is silent, too."""
+    """This holds even while another node is silent."""
     fleet = Late({"a": [(FOREVER, REFUSED)], "b": [(FOREVER, SILENT)], "c": [(9, REFUSED), (99, PASSWORD)]})
     ended = run(fleet, 60, command=command)
     problems = ended.ended.problems if command == "up" else ended.ended.verdict.reasons
@@ -111,7 +111,7 @@ def test_a_problem_that_does_not_pass_ends_the_waiting_at_once_and_comes_first(c
     ("away", "wait", "least", "most"),
     [
         ({"a": [(8, ""), (14, REFUSED)], "b": [(10, REFUSED)]}, 30, 14, 18),
-        # The run waits for a node that loads its data until the time limit, as without --wait.
+        # The run waits until the timeout for a node that is loading its data, as it does without --wait.
         ({"b": [(599, REFUSED), (640, LOADING)]}, 600, 640, 660),
     ],
     ids=["one goes away meanwhile", "after a long wait a run still has its time"],
@@ -132,7 +132,7 @@ def test_a_time_limit_bounds_the_wait_and_leaves_time_to_name_the_nodes() -> Non
 
 @pytest.mark.parametrize("wait", [5.0, 600.0, 6000.0])
 async def test_connections_outlast_wait_but_not_the_run(wait: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Their time also runs while redis-py is imported, which takes four seconds here."""
+    """Their clock also runs while redis-py is imported, which takes four seconds here."""
     deadlines: list[float] = []
 
     class Slow(ModuleType):
@@ -149,7 +149,7 @@ async def test_connections_outlast_wait_but_not_the_run(wait: float, monkeypatch
 
 
 def test_a_start_that_takes_all_the_time_does_not_blame_the_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No name server answers here: clusterboot does not know yet whether a node takes connections."""
+    """No name server answers here, so clusterboot does not know yet whether a node accepts connections."""
 
     async def resolve(host: str, port: int) -> tuple[str, ...]:
         await asyncio.Event().wait()
@@ -195,7 +195,7 @@ async def test_many_nodes_are_asked_a_hundred_times_a_second_at_most() -> None:
 
 @pytest.mark.parametrize("command", ["up", "status", "reset"])
 def test_nodes_that_answer_only_after_seconds_are_named_at_the_deadline(command: str) -> None:
-    """A look is two questions: the first answer comes in time and the second does not."""
+    """A look is two queries. The first reply arrives in time and the second does not."""
     fleet = Fleet()
     for name in "bcd":
         fleet.then(name, *[Act(after=1.3)] * 99)
@@ -213,7 +213,7 @@ def test_nodes_that_answer_only_after_seconds_are_named_at_the_deadline(command:
 
 
 async def test_a_node_that_answers_while_it_loads_is_named_at_the_beginning_and_at_the_end() -> None:
-    """As Valkey 9.1 does."""
+    """Valkey 9.1 behaves this way."""
     fleet = Fleet("a")
     fleet.instead = lambda name, command: "redis_version:7.2.4\r\nvalkey_version:9.1.0\r\nloading:1\r\n"
     look = await look_at(fleet, "a")
@@ -235,7 +235,7 @@ def not_in_sync(code: str) -> Problem:
     ("codes", "wait", "head"),
     [
         ([_STAYS], 0, "not Ready after 3 s, all slots served: this does not pass by itself."),
-        # A reason may pass, or with --wait the user may be correcting it.
+        # A reason may be temporary, or with --wait the user may be fixing it.
         ([_STAYS, _PASSES], 0, "not Ready within 5 s, all slots served."),
         ([_STAYS], 3, "not Ready within 5 s, all slots served."),
     ],
@@ -304,5 +304,5 @@ def test_a_run_continues_while_something_has_changed_a_moment_ago(
 
 
 def last_step(problem) -> str:
-    """The advice for a new server; the steps before it are for one that has data."""
+    """The advice for a new server. The steps before it apply to a server that has data."""
     return problem.advice.rpartition("if a node has no data, ")[2]

@@ -1,5 +1,5 @@
-"""Tests of the tests: code that keeps people safe is removed, and a test has to fail.
+"""Tests of the tests: when code that keeps users safe is removed, a test must fail.
 
-`rules` has the most important rules, each with the text to remove (test_rules.py tries them in turn).
-`python -m tests.mutants` changes everything else that can be changed, one thing at a time.
+`rules` lists the most important rules, each with the text to remove (test_rules.py tries them in turn).
+`python -m tests.mutants` mutates everything else that it can, one change at a time.
 """

@@ -1,10 +1,10 @@
-"""The mutation run: every module that decides or restores settings, changed in one place at a time (mutmut).
+"""The mutation run (mutmut): mutates every module that decides or restores settings, one place at a time.
 
     python -m tests.mutants [--folder FOLDER] [--children N] [MODULE ...]
 
-A change that no fast test notices survives. survivors.txt says which changes may survive and why; any other
-survivor fails the run, and so does an entry without a survivor. The run works on a copy, in `--folder` or in
-a temporary folder. mutmut changes functions and methods, but no constants of modules and no properties.
+A change survives if no fast test notices it. survivors.txt lists the changes that may survive, and why. Any
+other survivor fails the run, and so does an entry without a survivor. The run works on a copy, in `--folder`
+or in a temporary directory. mutmut changes functions and methods, but not module constants or properties.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.mutants import tree
 from tests.mutants.survivors import Survivor, accepted, explained, read
 
 # Modules that only write messages are left out: wording, results and most of `diagnosis`. So is topology,
-# which reads a file or refuses it, and has hundreds of tests.
+# which either reads or rejects a file and has hundreds of tests.
 RESTORING = (
     "nodes/borrowed",
     "nodes/leftover_settings",
@@ -34,7 +34,7 @@ DECIDING = (
     *("safety/preflight", "goal/refusals", "goal/situation", "diagnosis/verdict"),
     *("nodes/versions", "nodes/addressing", "loop/extra_meets", "wire/replies"),
 )
-# Only on request: nobody has looked yet at what survives there.
+# Only on request, because the survivors in these modules have not been reviewed yet.
 PLACING = ("nodes/views", "plan/spread", "plan/placement", "plan/steps", "slots")
 _DECISIONS = (
     *("tests/nodes", "tests/plan", "tests/safety", "tests/goal", "tests/diagnosis"),
@@ -53,15 +53,15 @@ PARTS = {
     DECIDING: _DECISIONS,
     PLACING: _DECISIONS,
 }
-# It is about other modules, and takes long.
+# This test is slow and covers other modules.
 _NOT = "tests/loop/test_order.py::test_a_large_cluster_is_ready_in_one_snapshot_only"
 
-# How a mutant ended, by its exit status: the tests passed, or no test runs the function at all.
+# The exit statuses of a surviving mutant: the tests passed, or no test runs the function at all.
 _SURVIVED = {0, 33}
 
 
 def main() -> int:
-    """Run it and print what survived; return 0 if all of that may."""
+    """Run the mutations and print the survivors. Return 0 if all of them are allowed."""
     options = argparse.ArgumentParser(prog="python -m tests.mutants")
     options.add_argument("--folder", type=Path, help="work in here and keep it (default: a temporary folder)")
     options.add_argument("--children", type=int, default=2, help="processes at once (default: 2)")
@@ -78,7 +78,7 @@ def main() -> int:
 
 
 def _mutate(folder: Path, modules: list[str], tests: Iterable[str], children: int) -> bool:
-    """Try all changes to `modules`, or continue in this folder; return whether mutmut could."""
+    """Try all changes to `modules`, or resume in this directory. Return whether mutmut succeeded."""
     if not (folder / "clusterboot").exists():
         _configure(tree.copy(folder), modules, tests)
     log = folder / "mutmut.log"
@@ -122,11 +122,11 @@ def _configure(folder: Path, modules: list[str], tests: Iterable[str]) -> None:
         "only_mutate": [f"clusterboot/{module}.py" for module in modules],
         "also_copy": ["topologies", "docs", "README.md"],
         "pytest_add_cli_args": ["-p", "no:cacheprovider", "-m", "not server", "--deselect", _NOT],
-        # `make check` notices some changes; the code around the changed functions does not use its ignores.
+        # `make check` catches some changes. The code around the changed functions leaves its ignores unused.
         "type_check_command": [sys.executable, "-m", "mypy", "--output", "json", "--no-warn-unused-ignores"],
         "pytest_add_cli_args_test_selection": list(tests),
         "use_git_change_detection": False,
-        # A changed loop may never end. After this many times its usual time, a test has noticed the change.
+        # A changed loop may never end. A test that takes this many times longer than usual has caught it.
         "timeout_multiplier": 5.0,
     }
     lines = [f"{key} = {json.dumps(value)}" for key, value in keys.items()]
@@ -135,7 +135,7 @@ def _configure(folder: Path, modules: list[str], tests: Iterable[str]) -> None:
 
 
 def _difference(folder: Path, module: str, name: str) -> str:
-    from mutmut.mutation.diff_apply import get_diff_for_mutant  # of the dependency group `mutants`
+    from mutmut.mutation.diff_apply import get_diff_for_mutant  # from the dependency group `mutants`
 
     with chdir(folder):
         return str(get_diff_for_mutant(name, path=Path("clusterboot", f"{module}.py")))

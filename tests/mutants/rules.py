@@ -1,4 +1,4 @@
-"""The rules that keep people safe (rules.txt): the code that holds each rule, and the code without it."""
+"""The rules that keep users safe (rules.txt): the code that enforces each rule, and the code without it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 @dataclass(frozen=True)
 class Rule:
-    """A rule: in `module`, `text` holds it; with `without` in its place it does not hold."""
+    """A rule that `text` enforces in `module`. Replacing `text` with `without` breaks the rule."""
 
     name: str
     module: str

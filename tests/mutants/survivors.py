@@ -22,7 +22,7 @@ class Survivor:
 
     @classmethod
     def of(cls, name: str, difference: str) -> Survivor:
-        """Read the name of a mutant and the difference, as mutmut shows them."""
+        """Parse a mutant's name and diff, as mutmut shows them."""
         lines = difference.splitlines()
         body = lines[next(i for i, line in enumerate(lines) if line.startswith("@@")) :]
         return cls(
@@ -33,7 +33,7 @@ class Survivor:
 
     @property
     def difference(self) -> str:
-        """The change as people read it."""
+        """The change in readable form."""
         removed, added = (f"  - {line}" for line in self.removed), (f"  + {line}" for line in self.added)
         return "\n".join([*removed, *added])
 
@@ -49,7 +49,7 @@ def spelled(name: str) -> str:
 class Entry:
     """One line of survivors.txt: `function | text | reason`.
 
-    `function` may have wildcards. `text` is in a removed line; after a `+`, in an added line.
+    `function` may have wildcards. `text` matches a removed line, or an added line if it follows a `+`.
     """
 
     function: str
@@ -81,15 +81,15 @@ def read(text: str | None = None) -> list[Entry]:
 
 
 def accepted(survivor: Survivor, entries: Iterable[Entry]) -> Entry | None:
-    """Return the entry that says why a survivor may be, or None."""
+    """Return the entry that allows a survivor, or None."""
     return next((entry for entry in entries if entry.fits(survivor)), None)
 
 
 def explained(survivor: Survivor) -> str | None:
-    """Return the reason of survivors that need no entry, or None.
+    """Return the reason why a survivor needs no entry, or None.
 
-    Sentences, which are strings with a space in them, may change. Hints, and the node that a problem is
-    about, have tests with servers and tests of the output (tests/servers/test_hints.py, tests/render).
+    Sentences, meaning strings that contain a space, may change. Hints, and the node that a problem is about,
+    are covered by server tests and output tests (tests/servers/test_hints.py, tests/render).
     """
     removed, added = " ".join(survivor.removed), " ".join(survivor.added)
     if _plain(removed) == _plain(added):

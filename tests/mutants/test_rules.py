@@ -1,4 +1,4 @@
-"""Every rule that keeps people safe is held by a test that needs no server: without the rule it fails."""
+"""Every rule that keeps users safe has a test that needs no server and fails without the rule."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from tests.mutants import tree
 from tests.mutants.rules import RULES, Rule
 
-# Long enough for the tests of a rule on a busy machine; without some rules they go on for ever.
+# Long enough for a rule's tests on a busy machine. Without some rules, the tests never finish.
 _SECONDS = 120.0
 
 

@@ -1,4 +1,4 @@
-"""A copy of the package and its tests, to be changed, and pytest in there."""
+"""A copy of the package and its tests to mutate, and a way to run pytest in it."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _NEEDED = ("clusterboot", "tests", "topologies", "docs", "pyproject.toml", "READ
 
 
 def copy(to: Path) -> Path:
-    """Copy what tests without servers need to the folder `to`, and return it."""
+    """Copy everything that tests without servers need to the directory `to`, and return it."""
     to.mkdir(parents=True, exist_ok=True)
     for name in _NEEDED:
         source = ROOT / name
@@ -26,7 +26,7 @@ def copy(to: Path) -> Path:
 
 
 def environment(folder: Path) -> Mapping[str, str]:
-    """Return the environment for Python in a copy: its modules win over installed ones."""
+    """Return the environment for Python in a copy, whose modules take precedence over installed ones."""
     return {**os.environ, "PYTHONPATH": str(folder), "PYTHONDONTWRITEBYTECODE": "1"}
 
 

@@ -1,4 +1,4 @@
-"""Addresses: what nodes announce against what the file says, shared ones, and where nodes are met."""
+"""Addresses: announced ones compared with the topology, shared ones, and where nodes are met."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.harness.world import Server, World, fresh, node, topology
 
 
 def configured(view: View, **config: str) -> View:
-    """The view with settings that CONFIG GET gave."""
+    """The view with settings from CONFIG GET."""
     return replace(view, config={name.replace("_", "-"): value for name, value in config.items()})
 
 
@@ -51,7 +51,7 @@ def test_a_node_at_loopback_is_not_met_there_by_other_hosts() -> None:
     assert (problem.node, problem.peer) == ("a", "b"), "others know it by another address"
 
 
-AT = "10.0.0.1"  # of the node in the file, and in its own line
+AT = "10.0.0.1"  # the node's address in the topology and in its own line
 SAID = {"announce": Announce("198.51.100.1", 30001, 40002)}
 
 
@@ -65,14 +65,14 @@ SAID = {"announce": Announce("198.51.100.1", 30001, 40002)}
         ({}, {"port": 0, "bus_port": 0}, {}, (AT, 7001, None)),
         ({}, {}, {"cluster-announce-ip": "203.0.113.7"}, ("203.0.113.7", 7001, None)),
         (SAID, {}, {"cluster-announce-ip": "203.0.113.7"}, ("198.51.100.1", 30001, 40002)),
-        # Dialled on this host, and known to the others by its real address.
+        # Dialed on this host, and known to the other nodes by its real address.
         ({"host": "127.0.0.1"}, {}, {"cluster-announce-ip": ""}, (AT, 7001, None)),
         # Its own line has an address for clients.
         ({"host": "127.0.0.1"}, {}, {"cluster-announce-client-ipv4": AT}, ("127.0.0.1", 7001, None)),
-        # It has started again at another loopback address, or elsewhere: the last one is left over.
+        # It restarted at another loopback address, or elsewhere, and the previous address is left over.
         ({"host": "127.0.0.2"}, {"ip": "127.0.0.1"}, {"cluster-announce-ip": ""}, ("127.0.0.2", 7001, None)),
         ({"host": "10.0.0.2"}, {}, {"cluster-announce-ip": ""}, ("10.0.0.2", 7001, None)),
-        # CONFIG is refused: its own line has what others told it, or if there are none what it announces.
+        # CONFIG is refused. Its own line has what other nodes told it or, if it is alone, what it announces.
         ({"host": "10.0.0.2"}, {}, {}, ("10.0.0.2", 7001, None)),
         ({"host": "10.0.0.2", "zone": "alone"}, {}, {}, (AT, 7001, None)),
     ],
@@ -107,7 +107,7 @@ def test_a_bus_port_that_differs_from_the_file_is_refused(info: dict[str, str], 
     top = topology("a", node("b", bus_port=9000))
     world = fresh(top)
     world["b"].info |= info
-    (problem,) = contradictions(top, Views({"b": world.view("b")}))  # a is away
+    (problem,) = contradictions(top, Views({"b": world.view("b")}))  # a is unreachable
     assert (problem.code, problem.node, problem.exit) == ("bus-port-contradiction", "b", Exit.REFUSED)
     assert problem.message == "b has its cluster bus at port 17002, the topology says 9000."
     assert problem.hint == f"take bus_port out of the topology{advice}"
@@ -119,7 +119,7 @@ SETTINGS |= {"tls": "tls-cluster", "type": "cluster-preferred-endpoint-type"}
 
 
 def view(text: str) -> View:
-    """A node by words: where it answers, its own line (else without an ip), settings, and its host name.
+    """A node in words: where it answers, its own line (by default without an IP), settings, and hostname.
 
     As in "10.0.0.1 :7001@17001 ip=192.0.2.1 name=redis".
     """
@@ -156,7 +156,7 @@ CONTRADICTIONS = sections("contradictions.txt")
 
 @pytest.mark.parametrize("name", CONTRADICTIONS)
 def test_an_announcement_that_differs_from_the_file_is_refused(name: str) -> None:
-    """Each name ends with address, port and bus port as the file says, and the settings of the node."""
+    """Each name ends with the topology's address, port and bus port, and the node's settings."""
     says, *words = name.partition(": ")[2].split()
     host, *ports = says.split(",")
     top = topology(node("a", announce=Announce(host, *(int(port) if port else None for port in ports))), "b")
@@ -171,12 +171,12 @@ PLACES = sections("addresses.txt")
 
 @pytest.mark.parametrize("name", PLACES)
 def test_nodes_that_announce_the_same_address_are_refused(name: str) -> None:
-    """Each name ends with the nodes; one without a problem can be right."""
+    """Each name ends with the nodes. A case without a problem can be a valid setup."""
     assert shown(problems_of(name.partition(": ")[2])) == PLACES[name]
 
 
 def test_other_problems_are_not_reported_as_shared_addresses() -> None:
-    """One server that is listed twice; and announcements of the topology that nodes lack."""
+    """One server that is listed twice, and announcements that the topology has but the nodes lack."""
     twice = Views({name: replace(view("10.0.0.1"), name=name) for name in "ab"})
     assert list(unusable_announcements(topology("a", "b"), twice)) == []
     apart = Views({name: replace(view, info={}) for name, view in views_of("10.0.0.1 | 10.0.0.1").items()})

@@ -1,4 +1,4 @@
-"""Settings that a run lowers or holds, and the marks from which a node gets its own values back."""
+"""Settings that a run lowers or holds, and the marks from which a node's original values are restored."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def node(config: Mapping[str, str], server: str = "valkey", **fields: Any) -> Vi
 
 
 def lowered(own: Mapping[str, str], timeout: int = 537) -> dict[str, str]:
-    """A node with `own` values after it was lowered."""
+    """A node whose original values are `own`, after it was lowered."""
     return {**CHOSEN, **own, **(borrowed.to_lower(own, timeout) or {})}
 
 
@@ -146,7 +146,7 @@ def test_counting_load_keeps_what_was_counted_before(counted: str, word: str, ex
 def test_held_settings_are_restored_and_no_others_change(
     config: dict[str, str], elections: bool, migration: bool, counts: bool
 ) -> None:
-    # Servers that count memory or the network by itself have another word for it.
+    # Servers that count memory or network use on their own have another word for it.
     word = "yes" if config.get(COUNTING) == "no" else "cpu"
     changed = held(config, elections=elections, migration=migration, counting=word if counts else "")
     borrows = (elections and config[NO_FAILOVER] == "no") or (migration and config.get(MIGRATION) == "yes")

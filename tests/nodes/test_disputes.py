@@ -1,4 +1,4 @@
-"""Which disagreements about the owner of a slot never end through gossip."""
+"""Which disagreements about a slot's owner gossip never resolves."""
 
 from __future__ import annotations
 

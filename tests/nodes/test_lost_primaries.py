@@ -1,4 +1,4 @@
-"""Who takes over for primaries that are gone: by keys and offsets, and whether the others can vote."""
+"""Which replica takes over from a lost primary, by keys and offsets, and whether the rest can vote."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ LOST = frozenset({"fail?"})
 
 
 def cluster(primaries: int, dead: str, **info: str) -> Views:
-    """What the living say in a cluster of primaries "a", "b", … whose replicas are "A", "B", …."""
+    """The surviving nodes' views in a cluster of primaries "a", "b", … with replicas "A", "B", …."""
     names = "abcdefgh"[:primaries]
     world = World()
     for number, (name, slots) in enumerate(zip(names, split(ALL, [1] * primaries), strict=True)):
@@ -94,7 +94,7 @@ def test_a_primary_that_a_member_sees_is_not_gone() -> None:
 @pytest.mark.parametrize(
     ("replicas", "heir"),
     [
-        # Of each replica: shard_keys, keys, offset, replication id, seconds since its link went down.
+        # For each replica: shard_keys, keys, offset, replication ID, and seconds since its link went down.
         ({"A": (9, 9, 70, "x", 5), "B": (9, 9, 71, "x", 5)}, "B"),
         ({"A": (0, 9, 99, "x", 5), "B": (1, 1, 0, "x", -1)}, "B"),
         ({"A": (9, 9, 99, "y", 50), "B": (9, 9, 7, "x", 5)}, "B"),

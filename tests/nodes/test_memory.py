@@ -1,4 +1,4 @@
-"""How full nodes are, and when sharing out their memory is worth a warning."""
+"""How full nodes are, and when a warning should suggest balancing their memory."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ def test_memory_is_compared_with_maxmemory_as_the_server_does(
     ("node", "changed", "full"),
     [
         ("a", {}, True),
-        # As much as allowed is not too much, and buffers of replicas do not count.
+        # Exactly the limit is not too much, and replica buffers do not count.
         ("a", {"used_memory": "1000"}, False),
         ("a", {"mem_not_counted_for_evict": "1"}, False),
         ("a", {"maxmemory": "0"}, False),
-        # A client was refused that is gone with its buffers; long ago, if there is more room by now.
+        # A rejected client has gone, along with its buffers. If there is more room now, that was long ago.
         ("a", {"used_memory": "999", "errorstat_OOM": "count=1"}, True),
         ("a", {"used_memory": "9000000", "maxmemory": "10000001", "errorstat_OOM": "count=1"}, False),
         ("a", {"used_memory": "9000000", "maxmemory": "9900000", "errorstat_OOM": "count=1"}, False),
@@ -47,11 +47,11 @@ def test_memory_is_compared_with_maxmemory_as_the_server_does(
         ("a", {"maxmemory_policy": "volatile-lru", "db9": "keys=5,expires=10,avg_ttl=0"}, False),
         ("a", {"maxmemory_policy": "allkeys-lfu"}, False),
         ("b", {"maxmemory_policy": "allkeys-lfu"}, True),  # it has no keys
-        # INFO is hidden, or a server has a policy of its own.
+        # INFO is hidden, or a server has its own policy.
         ("a", {"used_memory": "", "maxmemory": ""}, False),
         ("a", {"maxmemory_policy": ""}, False),
         ("a", {"maxmemory_policy": "new"}, False),
-        # A replica ignores its maxmemory, and without slots nobody writes.
+        # A replica ignores its maxmemory, and a node without slots gets no writes.
         ("c", {}, False),
         ("d", {}, False),
     ],
@@ -70,15 +70,15 @@ def test_a_primary_is_full_over_its_maxmemory_with_nothing_to_evict(
     ("nodes", "sizes", "message"),
     [
         ("a b c d", "a=95/100 b=40/100 c=60/100 d=95/100", "a uses 95 % … no other primary more than 60 %"),
-        # Not nearly full; only a replica is.
+        # No primary is nearly full, only a replica.
         ("a b c d", "a=89/100 b=40/100 c=60/100 d=99/100", ""),
         # All are full, or would be.
         ("a b c d", "a=95/100 b=95/100 c=95/100 d=95/100", ""),
         ("a b c d", "a=99/100 b=74/100 c=73/100 d=99/100", ""),
-        # Without a limit, or with INFO hidden, nobody knows how full the others are.
+        # Without a limit, or with INFO hidden, it is unknown how full the other nodes are.
         ("a b c d", "a=95/100 b=40/0 c=60/100 d=95/100", ""),
         ("a b c d", "a=95/100 b=0/0 c=60/100 d=95/100", ""),
-        # Parts count, not bytes: a bigger machine gets more by its weight, and without one as much as others.
+        # Shares count, not bytes. A bigger machine gets more through its weight, or the same without one.
         (
             "a b c*4 d",
             "a=95/100 b=40/100 c=200/400 d=95/100",

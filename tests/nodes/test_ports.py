@@ -1,4 +1,4 @@
-"""At which port and address nodes reach each other, and which node a replica copies."""
+"""The port and address at which nodes reach each other, and which node a replica syncs from."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ TLS_PORT, PLAIN_PORT = {"tls-port": "7001"}, {"tcp_port": "8001"}
         ("8.0.0", {}, (8001, 8001)),
         ("8.0.0", {"tls-cluster": "yes"}, (7001, 8001)),
         ("8.0.0", {"tls-replication": "yes"}, (8001, 7001)),
-        # Before Redis 7.2, tls-cluster decides for replicas too.
+        # Before Redis 7.2, tls-cluster also applies to replicas.
         ("7.0.0", {"tls-cluster": "yes"}, (7001, 7001)),
         ("7.0.0", {"tls-replication": "yes"}, (8001, 8001)),
     ],
@@ -89,7 +89,7 @@ def test_an_announced_port_counts_before_that_of_the_server() -> None:
     config = TLS_PORT | {"cluster-announce-port": "9001", "cluster-announce-tls-port": "0"}
     node = View("b", "", parse_nodes(line), PLAIN_PORT, config=config)
     assert (port(node, tls=False), port(node, tls=True)) == (9001, 7001)
-    # Where CONFIG is refused, the port in CLUSTER NODES has to do.
+    # If CONFIG is refused, fall back to the port in CLUSTER NODES.
     assert port(View("b", "", parse_nodes(line)), tls=True) == 9001
 
 

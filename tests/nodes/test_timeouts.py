@@ -1,4 +1,4 @@
-"""The high timeout of nodes that are many or busy."""
+"""The high timeout for many or busy nodes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def test_the_high_timeout_grows_with_the_number_of_pairs() -> None:
 @pytest.mark.parametrize(
     ("timeout", "seconds", "raised"),
     [
-        (337, 1.0, None),  # a handshake lives for a second with any timeout
+        (337, 1.0, None),  # a handshake lasts a second, whatever the timeout
         (337, 1.1, 14_037),
         (14_037, 7.0, None),
         (14_037, 7.1, 56_037),

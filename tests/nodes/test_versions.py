@@ -33,8 +33,8 @@ def running(server: str, name: str = "a") -> View:
     return View(name, "127.0.0.1", peers, info | ({"module": "\n".join(modules)} if modules else {}))
 
 
-# Tried on real servers, with a key of each type: the primary or source in the row, the replica or target in
-# the column. With an s, a replica can follow until a hash field has a time to live, and no key can move.
+# Tested on real servers with a key of each type. Rows are the primary or source, and columns the replica or
+# target. An s means that a replica can follow until a hash field has a TTL, and that no key can move.
 SERVERS = ("redis 6.2.14", "redis 7.0.15", "redis 7.4.1", "redis 8.0.2", "redis 8.2.3", "redis 8.6.2")
 SERVERS += ("valkey 8.0.1", "valkey 8.1.1", "valkey 9.0.0", "valkey 9.1.2")
 MEASURED = """
@@ -65,7 +65,7 @@ def test_versions_replicate_and_move_slots_as_measured_on_real_servers() -> None
 
 
 def test_a_redis_newer_than_all_known_ones_counts_as_newer_than_each() -> None:
-    """And of two such ones the one with the higher version is the newer."""
+    """Between two such versions, the higher one is the newer."""
     ages = ("8.8.0", "8.10.3", "8.12.0", "8.14.1", "8.16.0", "9.0.0", "9.2.0", "255.255.255")
     for older, newer in combinations([running(f"redis {version}") for version in ages], 2):
         assert versions.can_replicate(older, newer)
@@ -99,7 +99,7 @@ def test_versions_that_misread_each_other_cannot_meet(sender: str, reader: str, 
     assert all(f"{reader} {how} the bus messages of {sender}" in problem.message for problem in refusals)
     assert all(str(problem.hint).startswith("upgrade one of them") for problem in refusals)
     assert not list(versions.cannot_meet(Views({"a": a, "b": b}), members=True))
-    # Where they have met, this is no reason to refuse what gets them apart.
+    # If they have already met, this is no reason to refuse a change that separates them.
     met = replace(b, peers=(*b.peers, a.me._replace(flags=frozenset({"master"}))))
     assert not list(versions.cannot_meet(Views({"a": a, "b": met})))
     met_already = list(versions.cannot_meet(Views({"a": a, "b": met}), members=True))
@@ -202,7 +202,7 @@ def test_replicas_that_cannot_follow_are_named_together(old: str) -> None:
     assert (problem.node, problem.peer, problem.kind) == (names[0], "c", Kind.CANNOT_ATTACH)
     what = f"{len(names)} nodes cannot replicate their primaries" if names[1:] else "d cannot replicate c"
     assert problem.message.startswith(f"{what}: ")
-    # They were never in sync, and the hint names each; then they are.
+    # First they were never in sync, and the hint names each of them. Then they are in sync.
     for name in names:
         me = views[name].me._replace(primary=views["c"].id)
         info = {**views[name].info, "master_link_status": "down", "master_link_down_since_seconds": "-1"}
@@ -224,21 +224,21 @@ def test_formats_are_empty_where_all_nodes_have_the_same() -> None:
 
 
 CASES = [
-    # Older first in the file: as ever.
+    # Older nodes first in the file: the usual placement.
     ("", "9 9 9 10 10 10", "a b c d>a e>b f>c"),
     # Newer first: the older ones are primaries.
     ("", "10 10 10 9 9 9", "a>d b>e c>f d e f"),
-    # Every other one.
+    # Alternating versions.
     ("", "10 9 10 9 10 9", "a>b b c>d d e>f f"),
-    # Each version a shard of its own: nothing has to change.
+    # Each version has its own shard, so nothing needs to change.
     ("", "9 10 9 10", "a b c>a d>b"),
     # One upgraded already, first in the file.
     ("", "10 9 9 9 9 9", "a>c b c d e>b f>d"),
     # One not upgraded yet.
     ("", "10 10 10 10 10 9", "a b c>a d>b e>f f"),
-    # Neither reads the other: a shard each.
+    # Neither format reads the other, so each gets a shard.
     ("", "12 80 80 12", "a b c>b d>a"),
-    # Neither reads the other, one behind the other.
+    # The same, with one format listed after the other.
     ("", "12 12 80 80", "a b>a c d>c"),
     # Unknown versions go anywhere.
     ("", "10 - 9 9", "a>c b>d c d"),
@@ -261,7 +261,7 @@ def test_newer_nodes_replicate_older_ones(zones: str, numbers: str, expected: st
 
 
 def test_a_node_that_can_replicate_any_primary_leaves_the_place_to_one_that_cannot() -> None:
-    """Although c is better off with b and d with a, as far as zones go."""
+    """This holds although zones alone would put c with b and d with a."""
     a, b, c, d = zoned("x y x y").nodes
     top = Topology((a._replace(role="primary"), b._replace(role="primary"), c, d), replicas=1)
     assert described(place(top))[2:] == ["c > b", "d > a"]
@@ -270,7 +270,7 @@ def test_a_node_that_can_replicate_any_primary_leaves_the_place_to_one_that_cann
 
 @st.composite
 def solvable_clusters(draw: st.DrawFn) -> tuple[Topology, dict[str, Spot], dict[str, Format]]:
-    """A file, what exists already, and the format of each node; there is a way in which all can replicate."""
+    """A file, the existing placement, and each node's format, such that all replicas can replicate."""
     formats: tuple[Format, ...] = (9, 10, 11, 12, 80, None)
     replicas = draw(st.integers(0, 2))
     heads = draw(st.lists(st.sampled_from(formats), min_size=1, max_size=3))

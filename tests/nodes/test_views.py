@@ -1,4 +1,4 @@
-"""Reading CLUSTER NODES and INFO: every form of a line, and text that means no good."""
+"""Parsing CLUSTER NODES and INFO: every form of a line, and malicious text."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ME = f"{ID} 10.0.0.1:7001@17001 myself,master - 0 0 1 connected"
 
 
 def peer(line: str) -> Peer:
-    """The peer that a line makes beside one that is the teller's own."""
+    """The peer parsed from a line that appears alongside the reporting node's own line."""
     return parse_nodes(f"{ME}\n{OTHER} {line}\n")[1]
 
 
@@ -167,7 +167,7 @@ def _seen(nodes: str, received: str = "9") -> dict[str, bool]:
 
 
 def _nodes(b: str, c: str) -> str:
-    """What a lists; `b` and `c` are the time of a ping that waits for an answer, and of the last answer."""
+    """What a lists. `b` and `c` each hold the times of a pending ping and of the last reply."""
     return (
         f"{_A} 10.0.0.1:6379@16379 myself,master - 0 0 1 connected\n"
         f"{_B} 10.0.0.2:6379@16379 master - {b} 2 connected\n"
@@ -182,13 +182,13 @@ def test_a_node_that_has_heard_nothing_since_its_start_sees_nobody() -> None:
 
 
 def test_a_peer_that_owes_a_pong_for_seconds_is_not_seen() -> None:
-    """By the clock of the server: clusterboot's may differ."""
+    """This uses the server's clock, because clusterboot's may differ."""
     assert _seen(_nodes("2000 1900", "0 4001")) == {"a": True, "b": False, "c": True}
     assert _seen(_nodes("2000 1900", "0 4000")) == {"a": True, "b": True, "c": True}
 
 
 def test_only_established_links_count_in_cluster_links() -> None:
-    """A connection that is being made waits for no event; one from the other end says nothing."""
+    """A connection in progress waits for no event, and one from the other end proves nothing."""
 
     def link(node: str, events: str, direction: str = "to") -> list[object]:
         return ["direction", direction, "node", node, "create-time", 1, "events", events]

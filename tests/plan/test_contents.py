@@ -1,4 +1,4 @@
-"""Which slots move by what they contain: what is too much leaves its primary, and nothing else does."""
+"""Which slots move, based on their contents: only a primary's excess leaves it."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ Weights = dict[str, float]
 
 @st.composite
 def loaded(draw: st.DrawFn) -> tuple[Owned, Weights, Contents]:
-    """Owners of all slots, some of which leave or are new, and slots of which few have nearly everything."""
+    """Owners of all slots, some retiring or new, and slots of which a few hold nearly everything."""
     chance = Random(draw(st.integers(0, 2**32)))
     count = draw(st.integers(2, 9))
     names = [f"n{number}" for number in range(count)]
@@ -71,7 +71,7 @@ def loaded(draw: st.DrawFn) -> tuple[Owned, Weights, Contents]:
 
 
 def parts(owned: Owned, weights: Weights, contents: Contents) -> dict[str, float]:
-    """How many times its share each primary that stays has."""
+    """Each remaining primary's data as a multiple of its share."""
     whole = contents.of(ALL) / sum(weights.values())
     return {name: contents.of(owned[name]) / (whole * weight) for name, weight in weights.items()}
 
@@ -87,7 +87,7 @@ def test_only_the_excess_of_a_primary_leaves_it(cluster: tuple[Owned, Weights, C
     assert len({(step.node, step.peer) for step in steps}) == len(steps)
     assert {name for name, slots in ends.items() if slots} == weights.keys()
 
-    # Nobody is worse off than the fullest was, nor than a slot that cannot be split makes it.
+    # No primary ends up fuller than the fullest was, or than an indivisible slot makes it.
     was, now = parts(owned, weights, contents), parts(ends, weights, contents)
     whole = contents.of(ALL) / sum(weights.values())
     leavers = owned.keys() - weights.keys()
@@ -96,7 +96,7 @@ def test_only_the_excess_of_a_primary_leaves_it(cluster: tuple[Owned, Weights, C
         assert max(now.values()) <= max(was.values()) + 1e-9
     assert max(now.values()) <= max(1.2, *was.values(), 1 + biggest / (whole * min(weights.values())))
 
-    # Each gives what it has too much, and at most one slot more.
+    # Each primary gives up its excess, and at most one slot more.
     for name, before in owned.items():
         given_away = contents.of(before - ends[name])
         share = whole * weights.get(name, 0)
@@ -137,7 +137,7 @@ def test_of_equal_runs_the_one_with_fewer_ranges_moves() -> None:
     owned, weights, contents = three(150, 100, 50)
     [step] = moves_by_contents(owned, weights, contents)
     assert (step.node, step.peer, len(step.slots.ranges)) == ("a", "c", 1)
-    assert step.slots.ranges[0][0] == 0  # beside the last slots of c there are none of a
+    assert step.slots.ranges[0][0] == 0  # a has no slots next to the last slots of c
 
 
 def test_slots_with_much_load_and_little_data_go_first() -> None:
@@ -165,7 +165,7 @@ def test_a_slot_that_is_more_than_a_share_stays_alone_and_is_reported() -> None:
     [
         # Small slots alone would fill the others, and leave both here.
         {1: 74, 2: 77},
-        # The second one would not leave for the share of the first.
+        # The second slot would not leave on account of the first one's share.
         {1: 500, 2: 117},
     ],
 )

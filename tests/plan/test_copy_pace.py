@@ -1,4 +1,4 @@
-"""How much moves at once by copy."""
+"""How much data moves at a time when slots are copied."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.harness.world import examples
 
 
 def move(pace: Pace, *, call: float, key: float, calls: int = 20, slot: int = 1000) -> float:
-    """Let slots with `slot` keys move; returns the seconds of the last MIGRATE.
+    """Move slots with `slot` keys each, and return the seconds that the last MIGRATE took.
 
     Any MIGRATE takes `call` seconds, and `key` more for each key.
     """
@@ -49,7 +49,7 @@ def test_a_call_blocks_the_source_for_a_millisecond_at_most(key: float) -> None:
 
 
 def test_over_a_long_distance_calls_have_many_keys() -> None:
-    """Between two zones; one key at a time would take a hundred times as long."""
+    """Between two zones, for example, one key at a time would take a hundred times as long."""
     pace = Pace()
     assert move(pace, call=0.002, key=1e-5) < 0.005
     assert pace.keys > 100

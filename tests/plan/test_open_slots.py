@@ -1,4 +1,4 @@
-"""What is done with slots that are half moved, case by case: a small table of views and what follows."""
+"""How open slots are handled, case by case: a small table of views and the resulting actions."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ IDS = {name: name * 40 for name in "abcdef"}
 
 
 def views(text: str) -> Views:
-    """Nodes with their slots and marks, as in "a 0-9 7->b | b 10-19 7-<a"; names stand for ids.
+    """Nodes with their slots and marks, as in "a 0-9 7->b | b 10-19 7-<a". Names stand for IDs.
 
-    `@5` is an epoch (else 1), `>a` a primary, `!` a former replica, `v8.6.0` a version. `a=0-6,8-9` are the
-    slots of a as this node lists them, where that differs from what a says.
+    `@5` is an epoch (default 1), `>a` a primary, `!` a former replica, and `v8.6.0` a version. `a=0-6,8-9`
+    gives a's slots as this node lists them, if that differs from what a reports.
     """
     nodes = {name: words for name, *words in map(str.split, text.split(" | "))}
     made = {}
@@ -58,7 +58,7 @@ def _lines(lister: str, nodes: dict[str, list[str]]) -> str:
 
 
 def counted(text: str) -> dict[str, dict[int, int]]:
-    """The numbers of keys by node and slot: "a7 b8*3" is one key in slot 7 of a, and three in slot 8 of b."""
+    """Key counts by node and slot. "a7 b8*3" is one key in slot 7 of a, and three in slot 8 of b."""
     keys: dict[str, dict[int, int]] = {}
     for name, slot, count in re.findall(r"(\w)(\d+)(?:\*(\d+))?", text):
         keys.setdefault(name, {})[int(slot)] = int(count or 1)
@@ -66,7 +66,7 @@ def counted(text: str) -> dict[str, dict[int, int]]:
 
 
 def described(settlement: Settlement) -> str:
-    """What is to be done, as in "tell b c 7, move a b 8": tell b that c serves 7; `left` has who counts."""
+    """The actions, as in "tell b c 7, move a b 8" (tell b that c serves 7). `left` names whose keys count."""
     names = {node_id: name for name, node_id in IDS.items()}
     assert not settlement.problems
     return ", ".join(
@@ -80,7 +80,7 @@ def described(settlement: Settlement) -> str:
     )
 
 
-# What the nodes say, the keys that they have, and what is done.
+# What the nodes report, the keys that they have, and the actions.
 CASES = [
     # Nothing is open.
     ("a 0-9 | b 10-19", "", ""),
@@ -98,7 +98,7 @@ CASES = [
     ("a 0-9 ! | b 10-19 !", "a7 b7", "move a b 7"),
     # No mark, and one was promoted: a copy.
     ("a 0-9 | b 10-19 !", "a7 b7", "left b a 7"),
-    # Slots that nobody serves go to who has most of their keys.
+    # Unassigned slots go to the node that has most of their keys.
     ("a 0-9 | b 10-19", "a25*3 b25*1", "give a 25, tell b a 25, left b a 25"),
     # SETSLOT NODE has reached the source only.
     (
@@ -110,7 +110,7 @@ CASES = [
     ("a 0-6 8-9 b=7,10-19 | b 10-19 7-<a a=0-9", "", "give b 7, clear b 7"),
     # The same, and the target has lost its mark.
     ("a 0-6 8-9 b=7,10-19 | b 10-19 a=0-9", "b7", "give b 7"),
-    # The same, and the source has got keys again by a failover: the move goes on.
+    # The same, and the source has keys again after a failover, so the move continues.
     ("a 0-6 8-9 b=7,10-19 | b 10-19 7-<a a=0-9", "a7 b7*3", "give a 7, move a b 7"),
     # Only the source is marked, and nothing has moved.
     ("a 0-9 7->b | b 10-19", "a7", "clear a 7"),
@@ -124,7 +124,7 @@ CASES = [
     ("a 0-9 7->b | b >c | c 10-19 @5", "a7 c7", "move a c 7"),
     # The target failed over before a key had moved.
     ("a 0-9 7->b | b >c | c 10-19 @5", "a7", "clear a 7"),
-    # The target is a stranger by now, but a primary has the keys.
+    # The target is no longer listed, but a primary has the keys.
     ("a 0-9 7->f | c 10-19 @5", "a7 c7", "move a c 7"),
     # The target serves the slot, and the others have not heard.
     ("a 0-9 7->b b=10-19 | b 7 10-19 @5 a=0-6,8-9 | c 20-29 a=0-9 b=10-19", "b7", "tell a b 7, tell c b 7"),
@@ -142,17 +142,17 @@ CASES = [
         "b7 b8 c7 c8",
         "left c ab 7-8, clear c 7-8, move a b 7-8",
     ),
-    # The target has none, but a node that is no end.
+    # The target has no keys, but a node outside the move does.
     ("a 0-9 7->b | b 7-<a | c 10-19", "c7", "left c a 7, move a b 7"),
     # A source has its mark and keys, and gave the slot away.
     ("a 0-6 7->b | b 7 @5", "a7 b7", "tell a b 7, left a b 7"),
     # No slot is open, and a node without slots has keys.
     ("a 0-9 | b 10-19 | c", "a7 c7 c12", "left c a 7, left c b 12"),
-    # A replica of Valkey repeats the marks of its primary.
+    # A Valkey replica repeats its primary's marks.
     ("a 0-9 7->b | b 10-19 7-<a | c 7->b >a", "", "move a b 7"),
-    # A replica keeps marks that its primary has not any more.
+    # A replica keeps marks that its primary no longer has.
     ("a 0-9 | b 10-19 | c 7->b 8-<b >a", "a7", "clear a 7-8"),
-    # A replica keeps the mark of a slot that is moved to its primary now.
+    # A replica keeps the mark of a slot that is now moving to its primary.
     ("a 0-9 7->b | b 10-19 | c 7->a >b", "b7", "move a b 7"),
 ]
 

@@ -1,4 +1,4 @@
-"""Placement: what each file gives, what pins force, and how near to the best the spreading comes."""
+"""Placement: what each file produces, what pins force, and how close to optimal the spreading is."""
 
 from __future__ import annotations
 
@@ -45,23 +45,23 @@ CASES = [
     (sketch("a b c"), "a 0-5460, b 5461-10922, c 10923-16383"),
     # One replica each.
     (sketch("a b c d", replicas=1), "a 0-8191, b 8192-16383, c > a, d > b"),
-    # More nodes than shards need: the rest are replicas, evenly.
+    # More nodes than the shards need. The rest become replicas, spread evenly.
     (sketch("a b c d e", replicas=1), "a 0-8191, b 8192-16383, c > a, d > b, e > a"),
     # Mesh only.
     (sketch("a b", slots="none"), "a, b"),
-    # Weights share the slots.
+    # Weights divide the slots.
     (sketch("a*3 b"), "a 0-12287, b 12288-16383"),
     # A weight too small for one slot leaves a primary without any.
     (sketch("a b*1e-6 c"), "a 0-8191, b, c 8192-16383"),
-    # Slots that are given are kept and the others take the rest.
+    # Explicit slots are kept, and the other primaries get the rest.
     (sketch("a:100-199,16383 b c"), "a 100-199,16383, b 0-99,200-8241, c 8242-16382"),
-    # Slots: none is a primary without any, which may have replicas.
+    # `slots: none` makes a primary without slots, which may have replicas.
     (sketch("a: b c>a d>b"), "a, b 0-16383, c > a, d > b"),
     # A node that another one replicates is a primary.
     (sketch("a b c>b", replicas=1), "a > b, b 0-16383, c > b"),
-    # Roles that are spelled out count, whatever `replicas` says.
+    # Explicit roles count, whatever `replicas` says.
     (sketch("a=replica b=primary c=primary"), "a > b, b 0-8191, c 8192-16383"),
-    # Primaries go to different zones, replicas to others than their primary.
+    # Primaries go to different zones, and replicas to a different zone than their primary.
     (zoned("x x y y z z", replicas=1), "a 0-5460, b > c, c 5461-10922, d > e, e 10923-16383, f > a"),
     # Within one zone they go to different hosts.
     (zoned("-/1 -/1 -/2 -/2", replicas=1), "a 0-8191, b > c, c 8192-16383, d > a"),
@@ -76,7 +76,7 @@ def test_fresh_nodes_are_placed_as_the_file_says(top: Topology, expected: str) -
 SIX = sketch("a b c d e f", replicas=1)
 SERVING = "a 0-5460, b 5461-10922, c 10923-16383, d > a, e > b, f > c"
 PINNED = [
-    # Slots that are served stay, and only unserved slots are given out.
+    # Served slots stay, and only unassigned slots are distributed.
     (sketch("a b c"), "a 0-9999", "a 0-9999, b 10000-10922, c 10923-16383"),
     # Growth by a replica.
     (sketch("a b c d e f g", replicas=1), SERVING, f"{SERVING}, g > a"),
@@ -95,24 +95,24 @@ PINNED = [
     (sketch("a b c>a d>b"), "c 0-8191, b 8192-16383, d > b", "a > c, b 8192-16383, c 0-8191, d > b"),
     # So do the other replicas that the file gives it.
     (sketch("a b c>a d>a"), "c 0-8191, b 8192-16383", "a > c, b 8192-16383, c 0-8191, d > c"),
-    # A primary that the file adds is one, in spite of that.
+    # A primary that the file adds still becomes a primary.
     (
         *(sketch("a b e c>a d>b f>e"), "c 0-8191, b 8192-16383, d > b"),
         "a > c, b 8192-16383, e, c 0-8191, d > b, f > e",
     ),
-    # A wish of the file does not make counts uneven.
+    # A preference in the file does not make the counts uneven.
     (
         *(sketch("a b c d e f g", replicas=1), "a 0-5460, b 5461-10922, c 10923-16383, f > a, e > b"),
         "a 0-5460, b 5461-10922, c 10923-16383, d > a, e > b, f > a, g > c",
     ),
-    # Mesh only: what is there is kept.
+    # Mesh only: the existing placement is kept.
     (sketch("a b", slots="none"), "a 0-9, b > a", "a 0-9, b > a"),
 ]
 
 
 @pytest.mark.parametrize(("top", "pins", "expected"), PINNED)
 def test_new_nodes_are_placed_around_existing_ones(top: Topology, pins: str, expected: str) -> None:
-    """`pins` are written as the result is: "a 0-9, b > a"."""
+    """`pins` use the same format as the result: "a 0-9, b > a"."""
     spots = {}
     for text in pins.split(", "):
         name, sign, primary = text.partition(" > ")
@@ -159,7 +159,7 @@ def dealt_evenly(before: Mapping[str, int], after: Mapping[str, int]) -> bool:
 @examples(150)
 @given(topologies(), st.randoms(use_true_random=False))
 def test_pins_are_never_changed(top: Topology, chance: random.Random) -> None:
-    """Pins as a cluster has them: a part of the placement, roles swapped within shards here and there."""
+    """Realistic pins: part of the placement, with roles swapped within some shards."""
     if top.slots == "none":
         return
     spots = dict(place(top).spots)
@@ -179,9 +179,9 @@ def test_pins_are_never_changed(top: Topology, chance: random.Random) -> None:
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("grown", [False, True])
 def test_replicas_are_as_far_from_their_primaries_as_possible(seed: int, *, grown: bool) -> None:
-    """Against every way there is, with zones and hosts as they are in life: a host is in one zone.
+    """Compared with every possible placement. As in real life, each host is in one zone.
 
-    Where some primaries have replicas already, one pair in a thousand clusters may be in one zone.
+    If some primaries already have replicas, one pair in a thousand clusters may share a zone.
     """
     worse = 0
     chance = random.Random(seed)

@@ -1,4 +1,4 @@
-"""In which order nodes are restarted, which are done, and what forbids it."""
+"""The order in which nodes restart, which nodes are done, and what forbids a restart."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ def test_roles_stay_while_a_primary_is_emptied() -> None:
     ("info", "config", "needs"),
     [
         ({"redis_version": "7.0.15"}, {}, True),
-        # It knows the setting, and begins with "no" whatever its configuration says.
+        # It knows the setting, and starts with "no" whatever its configuration says.
         ({"redis_version": "8.10.2"}, {"cluster-bus-port-protected-mode": "no", "tls-cluster": "no"}, True),
         ({"redis_version": "8.10.2"}, {"tls-cluster": "yes"}, False),
         ({"redis_version": "8.12.0"}, {}, False),

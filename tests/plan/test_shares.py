@@ -1,4 +1,4 @@
-"""Which slots move: to the shares of the file, the least of them, and the rest whatever was done already."""
+"""Which slots move: the fewest that reach the topology's shares, and the same rest after a partial run."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Owned = dict[str, Slots]
 
 @st.composite
 def clusters(draw: st.DrawFn) -> tuple[Owned, Wanted]:
-    """Owners of all slots, some of which leave, and what those that stay want; some of them have nothing."""
+    """Owners of all slots, some retiring, and what the remaining ones want. Some own no slots."""
     names = [f"n{number}" for number in range(draw(st.integers(2, 7)))]
     order = draw(st.permutations(names))
     owned = dict.fromkeys(order, NONE)
@@ -49,7 +49,7 @@ def clusters(draw: st.DrawFn) -> tuple[Owned, Wanted]:
 
 
 def after(owned: Mapping[str, Slots], steps: Sequence[MoveSlots]) -> Owned:
-    """Who owns what after these moves; each must start at its owner."""
+    """The slot owners after these moves. Each move must start at the slot's owner."""
     owners = dict(owned)
     for step in steps:
         assert step.slots
@@ -64,7 +64,7 @@ def explicit(wants: Wanted) -> Slots:
 
 
 def deltas(steps: Sequence[MoveSlots]) -> dict[int, tuple[str, str]]:
-    """From where to where each slot moves."""
+    """The source and target of each slot that moves."""
     ways = {slot: (step.node, step.peer) for step in steps for slot in step.slots}
     assert len(ways) == sum(len(step.slots) for step in steps), "a slot moves once"
     return ways
@@ -75,7 +75,7 @@ def near(have: int, share: int) -> bool:
 
 
 def part(data: st.DataObject, steps: Sequence[MoveSlots]) -> list[MoveSlots]:
-    """Any slots of any of the steps: sources work side by side, and a run may be killed at any time."""
+    """Any slots from any steps, because sources work in parallel and a run may be killed at any time."""
     done = []
     for step in steps:
         low = data.draw(st.integers(0, len(step.slots)))
@@ -111,7 +111,7 @@ def test_after_the_moves_every_primary_has_its_slots(case: tuple[Owned, Wanted])
 @examples(60)
 @given(clusters(), st.sampled_from([0, TOLERANCE]))
 def test_no_fewer_slots_could_move(case: tuple[Owned, Wanted], tolerance: int) -> None:
-    """Who ends with more must take, and a slot that is given to a node explicitly must get there."""
+    """A node that ends up with more must receive slots, and an explicit slot must reach its node."""
     owned, wants = case
     steps = moves(owned, wants, tolerance)
     end = after(owned, steps)
@@ -126,7 +126,7 @@ def test_no_fewer_slots_could_move(case: tuple[Owned, Wanted], tolerance: int) -
 @examples(60)
 @given(clusters(), st.data())
 def test_a_new_plan_moves_no_slot_again(case: tuple[Owned, Wanted], data: st.DataObject) -> None:
-    """Within the tolerance a run may end sooner. Nobody who took gives, and nobody who gave takes."""
+    """A run may finish sooner within the tolerance. No target becomes a source, and no source a target."""
     owned, wants = case
     moved: dict[int, tuple[str, str]] = {}
     for _ in range(data.draw(st.integers(1, 3))):
@@ -165,7 +165,7 @@ GIVEN: Wanted = {"a": slots("0-99,16000-16383"), "b": 1, "c": 1}
         (three(), dict.fromkeys("ab", 1.0), "c a 13653-16383, c b 10923-13652"),
         (three(), GIVEN, "a b 2973-5460, a c 100-2972, c a 16000-16383"),
         (three(), {"a": NONE, "b": 1.0, "c": 1.0}, "a b 2731-5460, a c 0-2730"),
-        # Who has nothing gets even a single slot, and keeps one too many.
+        # An empty primary gets even a single slot, and keeps one too many.
         ({"a": ALL, "b": NONE}, {"a": 1000.0, "b": 0.06}, "a b 16383"),
         ({"a": slots("0-16381"), "b": slots("16382-16383")}, {"a": 1000.0, "b": 0.06}, ""),
     ],
@@ -183,7 +183,7 @@ def test_shares_are_as_on_fresh_nodes() -> None:
 
 
 def test_primaries_within_two_percent_of_their_share_are_left_alone() -> None:
-    """Of 4,096 that is 81. Who is further off is helped by those above their share, the furthest first."""
+    """Of 4,096 slots that is 81. Primaries further off get slots from any surplus, furthest first."""
     sizes = {"a": 4096 + 81, "b": 4096 - 81, "c": 4096 + 30, "d": 4096 - 30}
     owned = dict(zip(sizes, split(ALL, list(sizes.values())), strict=True))
     wants = dict.fromkeys("abcd", 1.0)

@@ -1,4 +1,4 @@
-"""The plan: the fewest MEETs that connect all nodes, and the same rest after every prefix of it."""
+"""The plan: the fewest MEETs that connect all nodes, and the same remaining steps after any prefix of it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.harness.world import World, examples, fresh, judged, node, slots, str
 
 
 def again(top: Topology, world: World) -> Plan:
-    """Plan as a second run would; fails when it is refused."""
+    """Plan as a second run would. Fails if the plan is refused."""
     views = world.views(listed.name for listed in top.nodes)
     adopted = adopt(top, views)
     assert (*node_refusals(top, views), *adopted.refusals) == ()
@@ -87,7 +87,7 @@ def test_after_any_first_steps_of_a_plan_the_others_are_planned_again(top: Topol
 @examples(150)
 @given(topologies(), st.data())
 def test_a_run_that_lost_steps_is_finished_by_the_next_one(top: Topology, data: st.DataObject) -> None:
-    """Steps go to all nodes at once: without those for nodes that are away."""
+    """Steps go to all nodes at the same time, and the steps for unreachable nodes are lost."""
     world = fresh(top)
     away = {listed.name for listed in top.nodes if data.draw(st.booleans(), label=listed.name)}
     for step in plan(top, place(top)).steps:
@@ -106,7 +106,7 @@ def test_a_run_that_lost_steps_is_finished_by_the_next_one(top: Topology, data: 
 def test_groups_are_connected_by_the_fewest_meets(
     labels: list[int], strategy: Literal["star", "chain"], data: st.DataObject
 ) -> None:
-    """Nodes with one label know each other. One-sided knowledge, handshakes and strangers join nobody."""
+    """Nodes with the same label know each other. One-sided views, handshakes and unlisted nodes join none."""
     label = {f"n{index}": number for index, number in enumerate(labels)}
     top = topology(*label, strategy=strategy, slots="none")
     world = fresh(top)

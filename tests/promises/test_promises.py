@@ -1,14 +1,13 @@
-"""What people have built on clusterboot keeps working: these tests hold what it has promised.
+"""Whatever users have built on clusterboot keeps working. These tests enforce its promises.
 
-The promises are what two commits did, 24958711 and 526c3c5. Each is recorded in a folder of its
-name: command lines with their exit status, keys of JSON documents, problem codes, topologies and their
-plans, names in files of users, rules of ACL users, records of spawned clusters, and marks of lowered
-settings.
+The promises are the behavior of two commits, 24958711 and 526c3c5. Each is recorded in a directory named
+after it: command lines with their exit status, JSON document keys, problem codes, topologies and their plans,
+names used in users' files, ACL rules, records of spawned clusters, and marks of lowered settings.
 
 `python -m tests.promises.record COMMIT` in a checkout of 76d8253 records another one.
 
-If this fails, keep the promise: change clusterboot, not the data. Only a result that was wrong may change:
-then its line of the data is in `CORRECTED`, with the reason.
+If a test fails, keep the promise by changing clusterboot, not the data. Only a result that was wrong may
+change. In that case, add its line of data to `CORRECTED` with the reason.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ from tests.throwaway.test_pytest_plugin import LOAD
 
 HERE = Path(__file__).parent
 COMMITS = ("24958711", "526c3c5")
-# Keys that are names, of nodes or of settings.
+# Keys that are names of nodes or settings.
 _NAMED = ("placement", "settings")
 _VARIABLE = re.compile(r"CLUSTERBOOT_\w+=")
 
@@ -56,7 +55,7 @@ CORRECTED = {
 
 
 def execute(line: str, folder: Path) -> Outcome:
-    """Run a command line, of clusterboot or of pytest with its plugin."""
+    """Run a command line, either clusterboot or pytest with its plugin."""
     words = shlex.split(line)
     variables = dict(word.split("=", 1) for word in itertools.takewhile(_VARIABLE.match, words))
     words = words[len(variables) :]
@@ -70,7 +69,7 @@ def execute(line: str, folder: Path) -> Outcome:
 
 
 def result(outcome: Outcome) -> str:
-    """Return the exit status of a command, and what its stdout is: text, nothing, or JSON with its codes."""
+    """Return a command's exit status and its kind of stdout: text, nothing, or JSON with its codes."""
     if not outcome.out.startswith("{"):
         return f"{outcome.exit} {'text' if outcome.out else '-'}"
     document = outcome.json()
@@ -80,7 +79,7 @@ def result(outcome: Outcome) -> str:
 
 
 def keys(outcomes: Iterable[Outcome]) -> dict[str, set[str]]:
-    """Return the types of each key, at every depth, in the JSON documents of `outcomes`; null is none."""
+    """Return the types of each key, at every depth, in the JSON of `outcomes`. null is not a type."""
     types: dict[str, set[str]] = {}
 
     def look(value: Any, at: str) -> None:
@@ -123,7 +122,7 @@ def names() -> list[str]:
 
 
 def play(lines: Sequence[str], folder: Path, servers: Servers | None = None) -> list[Outcome]:
-    """Run command lines: side by side, or on four fresh servers in their order."""
+    """Run command lines in parallel, or in order on four fresh servers."""
     shutil.copytree(HERE / "files", folder, dirs_exist_ok=True)
     words = _write_topologies(folder, servers) if servers else {}
     filled = [swap(line, words) for line in lines]
@@ -132,7 +131,7 @@ def play(lines: Sequence[str], folder: Path, servers: Servers | None = None) -> 
 
 
 def swap(text: str, words: Mapping[str, str]) -> str:
-    """Return `text` with other words in the place of `words`."""
+    """Return `text` with `words` replaced."""
     any_of = "|".join(map(re.escape, words))
     return re.sub(rf"(?<!\w)(?:{any_of})(?!\w)", lambda match: words[match[0]], text) if words else text
 
@@ -171,7 +170,7 @@ def planned(document: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def record_name(key: str) -> str:
-    """Return the name that both commits give to the record and the folder of a spawned cluster."""
+    """Return the name that both commits give to a spawned cluster's record and directory."""
     readable = re.sub(r"[^A-Za-z0-9._-]+", "-", key).strip(".-")[-60:]
     return f"{readable}-{hashlib.sha256(key.encode()).hexdigest()[:12]}"
 
@@ -186,7 +185,7 @@ def recorded(commit: str, file: str) -> list[str]:
 
 
 def keeps_commands(commit: str, section: str, folder: Path, servers: Servers | None = None) -> None:
-    """Run the command lines of a file: each ends as it did, and no document has lost a key."""
+    """Run a file's command lines. Each must exit as recorded, and no document may have lost a key."""
     promised = recorded(commit, f"{section}.txt")
     middle = promised.index("")
     lines = [line.partition(" | ")[2] for line in promised[:middle]]
@@ -197,7 +196,7 @@ def keeps_commands(commit: str, section: str, folder: Path, servers: Servers | N
     for line in promised[middle + 1 :]:
         key, _, kind = line.partition(": ")
         assert key in types, f"{key} was {kind or 'null'}"
-        # What was always null may have a value now, and the other way round.
+        # A key that was always null may have a value now, and vice versa.
         assert not kind or types[key] <= {kind}, key
 
 
@@ -297,7 +296,7 @@ def test_users_with_older_rules_keep_working(
     nodes = servers(require("redis70"), 2)
     for index in range(2):
         for line in recorded(commit, "rules.txt"):
-            # Those for other servers add what these do not ask for, or are refused.
+            # The rules for other servers either add permissions that these do not need, or are rejected.
             rules = line.removeprefix("on >PASSWORD -@all ").split()
             nodes.call(index, "ACL", "SETUSER", "clusterboot", "on", ">PASSWORD", *rules)
     auth = {"username": "clusterboot", "password": "PASSWORD"}
@@ -306,7 +305,7 @@ def test_users_with_older_rules_keep_working(
     run("up", file)
     if commit == "24958711":
         return  # without --rebalance
-    # This version also keeps keys safe when a server dies. For that it needs more rules, which it names.
+    # This version also keeps keys safe when a server dies. That needs more rules, which it names.
     file.write_text(nodes.topology(nodes=nodes.entries(slots=("0-8189", "8190-16383")), auth=auth))
     refused = run("up", file, "--rebalance", "-o", "json", exit=5)
     line = refused.json()["errors"][0]["hint"].splitlines()[-1]
@@ -316,7 +315,7 @@ def test_users_with_older_rules_keep_working(
 
 
 def marks(commit: str) -> Iterator[tuple[dict[str, str], dict[str, str]]]:
-    """Yield own settings of a node, and the same node while a run has lowered or holds some."""
+    """Yield a node's original settings, and its settings while a run has lowered or holds some."""
     names, *lines = recorded(commit, "marks.txt")
     for line in lines:
         own, _, lowered = line.partition(" -> ")
@@ -329,7 +328,7 @@ def test_marks_of_older_versions_are_understood() -> None:
 
 
 def leave_marks(nodes: Servers, state_folder: Path) -> list[dict[str, str]]:
-    """Leave marks on the nodes, as killed runs of 526c3c5 do; return each node's own settings."""
+    """Leave marks on the nodes, as killed runs of 526c3c5 do. Return each node's original settings."""
     usual = ["15000", "5", "disabled", "no", "yes", "1"]
     marked = [pair for pair in marks("526c3c5") if list(pair[0].values()) == usual]
     for index in range(len(nodes)):
@@ -339,7 +338,7 @@ def leave_marks(nodes: Servers, state_folder: Path) -> list[dict[str, str]]:
 
 
 def leave_record(nodes: Servers, state_folder: Path) -> list[dict[str, str]]:
-    """Leave lowered nodes and the record of their own settings, as a killed run of 24958711 does."""
+    """Leave lowered nodes and the record of their original settings, as a killed run of 24958711 does."""
     words, settings = {}, ("cluster-replica-no-failover", "repl-diskless-sync-delay", "cluster-node-timeout")
     lowered = dict(zip(settings, ("yes", "0", "537"), strict=True))
     for index, address in enumerate(nodes.addresses):

@@ -1,6 +1,6 @@
 """Primaries and replicas to which slots are copied: a model that fails as soon as a key could be lost.
 
-Every command of a move by copy is checked when it comes: what may never happen is an AssertionError here.
+Every command of a move by copy is checked on arrival. Anything forbidden raises an AssertionError.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ class Node:
     epoch: int = 1
     offset: int = 0
     replicated: int = 0
-    promoted_at: int = -1  # the offset after which it has written itself
-    # Keys that clients make in a slot while it is open, after all others were sent.
+    promoted_at: int = -1  # the offset after which the writes are its own
+    # Keys that clients create in a slot while it is open, after all other keys were sent.
     late: dict[int, dict[str, str]] = field(default_factory=dict)
 
     @property
@@ -79,7 +79,7 @@ class Model:
         return sum(len(node.importing) + len(node.migrating) for node in self.nodes.values())
 
     def data(self) -> dict[str, str]:
-        """Return all keys; each has to be at one place, the owner of its slot."""
+        """Return all keys. Each must be in exactly one place, on the owner of its slot."""
         present: dict[str, str] = {}
         for node in self.nodes.values():
             for slot, keys in node.keys.items():
@@ -108,7 +108,7 @@ class Model:
         await asyncio.sleep(0)
         replies: list[Reply] = []
         for place, command in enumerate(commands):
-            # A packet is sent when the one before the last is answered, and not after an error.
+            # A packet is sent once the second-to-last one is answered, and never after an error.
             known = replies[: (place // at_once - 1) * at_once] if at_once and place >= at_once else ()
             if any(isinstance(reply, Rejected) for reply in known):
                 break
@@ -168,7 +168,7 @@ class Model:
     def _of_replica(self, primary: Node, words: Sequence[str]) -> Reply:
         if words[0] == "CLUSTER":
             return self._listed(primary.replica)
-        # It gets there in several looks.
+        # The replica catches up over several looks.
         primary.replicated = min(primary.offset, primary.replicated + 1 + primary.offset // 4)
         return f"role:slave\r\nmaster_link_status:up\r\nslave_repl_offset:{primary.replicated}\r\n"
 
@@ -182,7 +182,7 @@ class Model:
         elif how == "MIGRATING":
             if slot not in node.slots:
                 return Rejected(f"ERR I'm not the owner of hash slot {slot}")
-            if node.migrating.get(slot) != other.id:  # else the same window goes on
+            if node.migrating.get(slot) != other.id:  # otherwise the same window continues
                 self._check_opening(node, slot, other)
                 node.migrating[slot] = other.id
         elif node is other:
@@ -234,7 +234,7 @@ class Model:
         if late := self.slow & {*keys}:
             self.slow -= late
             return Rejected("IOERR error or timeout reading to target instance")
-        # What the target refuses is all that stays.
+        # Only the keys that the target rejects stay.
         busy = at_target.keys() & {*keys} if "REPLACE" not in rest else set()
         for key in [key for key in keys if key in at_source and key not in busy]:
             sent_before = (source.name, key) in self.sent

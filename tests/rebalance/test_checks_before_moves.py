@@ -1,4 +1,4 @@
-"""What is looked for before slots move: hidden keys, who may leave, who else moves slots, leftovers."""
+"""The checks before slots move: hidden keys, which nodes may leave, other runs that move slots, leftovers."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ _NODES = (
 
 
 class Node:
-    """A node with `keys` by slot, which shows those of the slots that it serves or imports."""
+    """A node with `keys` by slot. It shows only the keys in slots that it serves or imports."""
 
     def __init__(self, keys: dict[int, int], *, state: str = "", forbids: bool = False) -> None:
         self.keys, self.state, self.forbids = keys, state, forbids
@@ -120,7 +120,7 @@ def of_another_cluster(world: World) -> None:
 
 
 def reset(world: World) -> None:
-    """A killed run did it; other keys are there since."""
+    """A killed run has done the reset, and other keys have arrived since."""
     world["x"].knows, world["x"].keys = set(), 3
 
 
@@ -140,7 +140,7 @@ def reset(world: World) -> None:
 def test_a_member_with_slots_keys_or_replicas_cannot_leave(
     change: Callable[[World], None], codes: list[str]
 ) -> None:
-    """The members a, b and c stay, x with its replica y leaves."""
+    """The members a, b and c stay, while x and its replica y are retiring."""
     world = World()
     for index, (name, part) in enumerate(zip("abcx", [*split(ALL, [1.0] * 3), NONE], strict=True), 1):
         world.add(Server(name, port=7000 + index, slots=part))
@@ -213,7 +213,7 @@ def test_a_run_is_refused_while_another_tool_moves_slots(
 
 
 class Cluster(Model):
-    """`n0` serves slot 7, `n1` has keys of it, and was a replica of the primary `replid` until offset 499."""
+    """`n0` serves slot 7. `n1` has keys in it, and replicated the primary `replid` until offset 499."""
 
     def __init__(self, owners: dict[str, str], left: dict[str, str], *, replid: str, written: int) -> None:
         super().__init__([7], [8])
@@ -241,7 +241,7 @@ class Cluster(Model):
         return super()._answer(name, command)
 
     def drop(self, *, full: bool = False, joins: bool = False) -> list[str]:
-        """Delete what is left over at `n1`, which may join now; returns the keys that the file has."""
+        """Delete the leftovers on `n1`, which may be joining. Returns the keys in the file."""
         views = self.views()
         marks = tuple(self.nodes["n1"].importing.items())
         own_line = tuple(peer._replace(importing=marks * peer.myself) for peer in views["n1"].peers)
@@ -291,9 +291,9 @@ def test_leftover_values_that_may_be_the_newest_or_only_copy_are_saved(
 
 
 def test_keys_that_only_a_joining_node_has_are_served_afterwards() -> None:
-    """Of a member it may have been deleted where clients saw it."""
+    """On a member, the key may have been deleted where clients saw it."""
     served_too, only_saved = ({"a": "1", "c": "3"}, ["a"]), ({"a": "1"}, ["a", "c"])
-    # Who has no epoch joined in a run that was killed.
+    # A node without an epoch joined in a run that was killed.
     for joins, epoch, (served, kept) in (
         (True, 2, served_too),
         (False, 0, served_too),
@@ -307,7 +307,7 @@ def test_keys_that_only_a_joining_node_has_are_served_afterwards() -> None:
 
 
 def test_keys_are_not_restored_if_the_node_refuses_their_database() -> None:
-    """The node has them in database 0 then: nobody may delete them elsewhere."""
+    """In that case the node has them in database 0, so they must not be deleted elsewhere."""
 
     class Owner:
         async def ask(self, name: str, *commands: Command, **options: object) -> list[Reply]:

@@ -1,4 +1,4 @@
-"""Two copies of a key are compared while clients, and the clock, may remove it."""
+"""Two copies of a key are compared while clients may delete it or it may expire."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LIST = {"TYPE": "list", "LLEN": 0, "LRANGE": []}
 
 
 class Expiring:
-    """Two nodes on which a key expires after the question for its type."""
+    """Two nodes on which a key expires after its type is queried."""
 
     def __init__(self, replies: dict[str, Any]) -> None:
         self.replies = replies

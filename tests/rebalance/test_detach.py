@@ -1,4 +1,4 @@
-"""A replica is emptied only while it is spare: states that real servers are in for a moment only."""
+"""A replica is emptied only while it is spare. Real servers are in these states only briefly."""
 
 from __future__ import annotations
 

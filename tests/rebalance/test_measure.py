@@ -1,4 +1,4 @@
-"""What forbids moves is named at once, and which commands both ends of an atomic move of Redis need."""
+"""Obstacles to moves are reported immediately. Also, the commands both ends of an atomic Redis move need."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ WRITE = ("restore", "hset", "xgroup|create", "newest", "flushall", "flushdb", "m
 
 
 class Nodes:
-    """Two nodes with all commands, but for what `says` has: replies by the first word, or entries by name."""
+    """Two nodes with all commands, except as set in `says`: replies by first word, or entries by name."""
 
     def __init__(self, says: Mapping[tuple[str, str], Reply]) -> None:
         self.says = says

@@ -48,7 +48,7 @@ def run(
     keep: Keep | None = None,
     on_ask: Callable[[int], object] = lambda asked: None,
 ) -> list[Event]:
-    """Move slots; cancels the move at a command of that number, and calls `on_ask` with every number."""
+    """Move slots. Cancels the move at the given command number, and calls `on_ask` with every number."""
 
     async def main() -> list[Event]:
         events: list[Event] = []
@@ -93,7 +93,7 @@ def test_several_sources_can_move_slots_to_an_empty_target(forbids_bumps: bool) 
 
 
 def test_all_keys_move_with_their_slots() -> None:
-    """Those that are made while a slot is open, more than are listed at once, and copies on the target."""
+    """This covers keys created in an open slot, more keys than fit one listing, and the target's copies."""
     model, keys = filled(range(10), ())
     source, target = model.nodes.values()
     source.late = {5: {"late": "yes"}}
@@ -106,7 +106,7 @@ def test_all_keys_move_with_their_slots() -> None:
 
 
 def test_progress_counts_the_keys_of_a_slot_that_is_still_moving(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A run without a deadline would end in the middle of a slot with many keys."""
+    """Otherwise a run without a deadline would stop in the middle of a slot with many keys."""
     monkeypatch.setattr(module, "_TELL_SECONDS", 0)
     model, _ = filled([3], (), keys_per_slot=2000)
     moved = [event for event in run(model, ("n0", "n1", [3])) if isinstance(event, Moved)]
@@ -186,7 +186,7 @@ def test_the_copy_of_a_key_that_is_too_big_is_deleted_only_if_the_source_has_the
     model.silent = {"5:0"}
 
     async def measure_key(fleet: object, name: str, database: int, key: str) -> Weight:
-        if replaced:  # clients delete it, and make it anew where the source sends them
+        if replaced:  # clients delete it, and recreate it where the source redirects them
             del source.keys[5][key]
             target.keys[5][key] = "newer"
         return Weight(key, 10**12)
@@ -219,7 +219,7 @@ def test_a_warning_names_keys_that_clients_deleted_after_a_migrate_without_an_an
     def delete(name: str, command: tuple[Any, ...]) -> Any:
         reply = answer(name, command)
         if str(reply).startswith("IOERR"):
-            del model.nodes["n0"].keys[6]["6:0"]  # a client does
+            del model.nodes["n0"].keys[6]["6:0"]  # a client deletes it
         return reply
 
     monkeypatch.setattr(model, "_answer", delete)
@@ -244,9 +244,9 @@ def test_a_cancelled_move_finishes_its_open_window(at: int) -> None:
 def test_no_key_is_lost_if_an_end_of_a_move_fails_over(
     lost: str, at: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A target is not told that the slots are its own: taken from there again, the keys would be lost.
+    """A target that failed over is not told that it owns the slots. Taking them back would lose the keys.
 
-    Nor are slots taken from such a source: clients write to its replica since, and these keys would go.
+    Nor are slots taken from such a source. Clients now write to its replica, and those keys would be lost.
     """
     monkeypatch.setattr("clusterboot.rebalance.slot_owners._AGAIN", 0.05)
     model, keys = filled(range(60), (), ())
@@ -295,7 +295,7 @@ def test_the_death_of_a_third_primary_only_delays_a_window(
 
 
 def test_a_slot_without_an_owner_ends_the_move(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The nodes are well: waiting for them would not end."""
+    """The nodes are healthy, so waiting for them would never end."""
     model, _ = filled(range(10), ())
     answer = model._answer
 
@@ -313,7 +313,7 @@ def test_a_slot_without_an_owner_ends_the_move(monkeypatch: pytest.MonkeyPatch) 
     ("ends", "most"), [(["01", "10"], 2), (["01", "12", "20"], 2), (["02", "13", "42"], 4)]
 )
 def test_by_copy_a_node_takes_part_in_one_window_at_a_time(ends: list[str], most: int) -> None:
-    """Nodes that give each other slots would lose keys otherwise; different pairs move together."""
+    """Otherwise nodes that exchange slots would lose keys. Different pairs move at the same time."""
     model, keys = filled(*(range(100 * place, 100 * place + 50) for place in range(5)), keys_per_slot=12)
     together = set()
 
@@ -332,7 +332,7 @@ def test_by_copy_a_node_takes_part_in_one_window_at_a_time(ends: list[str], most
 
 
 class Jobs:
-    """Moves slots at once in the place of jobs; `sizes` of all, and how many were `together`, in order."""
+    """A stand-in for jobs that moves slots instantly. Logs their `sizes` and how many ran `together`."""
 
     def __init__(self, patch: pytest.MonkeyPatch, seed: random.Random, fails: float = 0.0) -> None:
         patch.setattr(JobMover, "_migrate", lambda mover, *window: self.migrate(mover.fleet, *window))
@@ -373,7 +373,7 @@ def test_no_node_sends_and_takes_slots_by_jobs_at_once(orders: list[list[int]], 
 def test_the_first_job_to_an_empty_target_is_alone_and_has_one_slot(
     pace: Callable[[View], JobPace], most: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Only then would a replica of the target be promoted if it died. A node of Redis has one at a time."""
+    """Only then would the target's replica be promoted if it died. A Redis node runs one job at a time."""
     monkeypatch.setattr(module, "pace_of", pace)
     jobs = Jobs(monkeypatch, random.Random(0))
     moves = [(f"n{place}", "n3", range(100 * place, 100 * place + 50)) for place in range(3)]
@@ -384,7 +384,7 @@ def test_the_first_job_to_an_empty_target_is_alone_and_has_one_slot(
 
 
 def test_no_job_continues_with_slots_that_a_copy_left_open(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What jobs could not move is copied; if an end dies then, the slots have to be settled first."""
+    """Slots that jobs could not move are copied. If either end dies then, they must be settled first."""
     model, _ = filled(range(10), range(10, 20))
     answer, followed = model._answer, []
 

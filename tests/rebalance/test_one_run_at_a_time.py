@@ -26,14 +26,14 @@ def views(names: str) -> Views:
 
 
 class Step(Awaitable[None]):
-    """A place where other runs can go first."""
+    """A point at which other runs can go first."""
 
     def __await__(self) -> Generator[None, None, None]:
         yield
 
 
 class Fleet:
-    """The connections of one run, to every node with the same client id."""
+    """One run's connections, with the same client ID on every node."""
 
     def __init__(self, nodes: dict[str, Names], client: int, forbidden: str = "") -> None:
         self.nodes, self.client, self.forbidden = nodes, client, forbidden
@@ -52,7 +52,7 @@ class Fleet:
         replies = []
         for command in commands:
             if self.over:
-                raise NodeFailed  # nobody looks at this world any more
+                raise NodeFailed  # this world is no longer in use
             await Step()
             if self.silent:
                 await asyncio.sleep(1e9)
@@ -71,7 +71,7 @@ class Fleet:
 
 
 class World:
-    """Some runs, and one restart of the first node, each at the step to which the `path` has brought it."""
+    """Some runs and one restart of the first node, each at the step that `path` has reached."""
 
     def __init__(self, runs: int, nodes: str, path: Sequence[int]) -> None:
         self.nodes: dict[str, Names] = {name: {} for name in nodes}
@@ -116,7 +116,7 @@ class World:
 def test_two_runs_never_hold_a_cluster_at_once(
     runs: int, nodes: str, looks: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Equal states are gone on with only once."""
+    """Identical states are explored only once."""
 
     async def pause(seconds: float) -> None:
         await Step()
@@ -129,7 +129,7 @@ def test_two_runs_never_hold_a_cluster_at_once(
                 coroutine.close()
 
     async def running(lock: Lock, node: str, rival: module.Client) -> Problem:
-        return Problem("rebalance-running", node)  # what it asks for the hint changes nothing any more
+        return Problem("rebalance-running", node)  # its queries for the hint cannot change the outcome
 
     monkeypatch.setattr(Lock, "_running", running)
     monkeypatch.setattr(module.asyncio, "sleep", pause)
@@ -139,7 +139,7 @@ def test_two_runs_never_hold_a_cluster_at_once(
     while todo:
         path: tuple[int, ...] = todo.pop()
         world = World(runs, nodes, path)
-        # A run's place between two replies counts too, so the length of each part of the path.
+        # A run's position between two replies also counts, so include the length of each part of the path.
         places = [path.count(number) for number in range(runs + 1)]
         state = repr((world.nodes, [fleet.heard for fleet in world.fleets], places))
         if state not in seen:
@@ -152,7 +152,7 @@ def test_two_runs_never_hold_a_cluster_at_once(
 
 
 def test_a_delayed_run_notices_that_another_run_has_taken_its_place() -> None:
-    """The first run loses its name at one node after the other, as when it restarts them."""
+    """The first run loses its name on one node after another, as it does when it restarts them."""
     nodes: dict[str, Names] = {"a": {}, "b": {}}
     first, second = (Lock(Fleet(nodes, number), views("ab"), lambda problems: None) for number in (1, 2))
 
@@ -212,7 +212,7 @@ def test_a_run_keeps_its_name_at_three_nodes_until_another_run_has_taken_it() ->
 
 
 def test_a_run_that_knows_only_the_staying_members_is_refused_too() -> None:
-    """The three with the lowest ids leave, and are forgotten before the run has ended."""
+    """The three nodes with the lowest IDs leave, and are forgotten before the run finishes."""
     nodes: dict[str, Names] = {name: {} for name in "abcde"}
     before = views("abcde")
 

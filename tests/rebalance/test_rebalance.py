@@ -1,4 +1,4 @@
-"""The stages on nodes of a script: a cluster with nothing to do, and runs that end in a stage."""
+"""The stages on scripted nodes: a cluster with nothing to do, and runs that stop during a stage."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def rebalance(fleet: Fleet, weight: float = 3, **options: Any) -> Run:
 
 @pytest.fixture
 def do(monkeypatch: pytest.MonkeyPatch) -> Do:
-    """Takes what a stage does; what looks at clients and keys is left out: the script has none."""
+    """Accepts a stand-in for a stage's work. Client and key checks are skipped, as the script has neither."""
 
     async def nothing(*args: object) -> bool:
         return False
@@ -130,7 +130,7 @@ def test_a_stage_that_fails_again_and_again_ends_the_run(
 
 
 def test_a_refused_run_does_not_restore_settings_that_another_run_may_hold() -> None:
-    """A killed run has left them. The other one begins after our first look, and may hold settings by now."""
+    """A killed run left them. The other run starts after our first look, and may be holding settings."""
     fleet, names = serving(), list[Command]()
 
     def instead(name: str, command: Command) -> Reply:
@@ -148,7 +148,7 @@ def test_a_refused_run_does_not_restore_settings_that_another_run_may_hold() -> 
 
 
 def test_repeated_meets_are_not_progress(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each is sent again after the lifetime of a handshake, and none is progress."""
+    """Each MEET is resent after the lifetime of a handshake, and none counts as progress."""
     monkeypatch.setattr(Fleet, "_join", lambda *nodes: None)
     fleet = Fleet("ab")
     run = rebalance(fleet, timeout=5, rebalance=False)

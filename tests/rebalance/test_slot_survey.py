@@ -1,4 +1,4 @@
-"""What slots contain, as nodes tell it: some keys stand for all, and what those do not explain is read."""
+"""What slots contain, as nodes report it. A sample stands for all keys, and any unexplained rest is read."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _LINE = f"{1:040x} 192.0.2.1:6379@16379 myself,master - 0 0 1 connected 0-9"
 
 
 class Nodes:
-    """Nodes with keys by name, each with its size; `used` is what all of them take by INFO."""
+    """Nodes with keys by name, each with its size. `used` is their total size according to INFO."""
 
     def __init__(
         self, keys: Mapping[int, Mapping[str, int]], used: int = 0, exact: Mapping[int, int] | None = None
@@ -95,14 +95,14 @@ def test_a_big_key_outside_the_sample_is_found_by_the_memory_of_the_node() -> No
 
 def test_the_overhead_of_keys_is_spread_evenly_and_limited() -> None:
     assert read(Nodes({1: small(100), 2: small(300)}, used=60_000)) == {1: 15_000, 2: 45_000}
-    # Where INFO is refused nothing says that anything is missing.
+    # If INFO is refused, nothing indicates that anything is missing.
     nodes = Nodes({1: small(1000)})
     assert read(nodes) == {1: 100_000}
     assert ("SCAN",) not in {command[:1] for command in nodes.sent}
 
 
 def read_all(**nodes: Nodes) -> Mapping[int, int]:
-    """What several nodes have together."""
+    """The combined contents of several nodes."""
 
     class All:
         async def ask(self, name: str, *commands: Command, **options: object) -> list[Reply]:
@@ -118,7 +118,7 @@ def test_memory_that_a_node_has_not_freed_yet_does_not_count() -> None:
 
 
 def test_a_big_key_is_found_among_very_many_small_ones() -> None:
-    """For each of them it is less than small keys may take beside, but those of the others take less."""
+    """Spread over them, it is within the overhead allowed for small keys, but other nodes' keys use less."""
     usual = Nodes({1: small(10_000)}, used=1_200_000)
     loaded = Nodes({2: {**small(9_999), "big": 800_000}}, used=1_999_900)
     assert read_all(a=usual, b=loaded) == {1: 1_200_000, 2: 1_999_900}
@@ -152,7 +152,7 @@ def test_the_memory_that_servers_count_for_each_slot_is_used() -> None:
             "its hottest key is 'hot'",
         ),
         ("load", [None], True, "one of its keys is '{1}big'"),
-        # A user has looked for hot keys, and has not read what was found.
+        # A user has searched for hot keys and has not read the result.
         ("load", [[["x", 1]]], False, "one of its keys is '{1}big'"),
     ],
 )
@@ -170,7 +170,7 @@ def test_the_most_telling_key_of_a_slot_is_named(
 
 @pytest.mark.parametrize("fails", [False, True])
 def test_load_is_counted_again_if_a_node_restarts(monkeypatch: pytest.MonkeyPatch, fails: bool) -> None:
-    """It has counted only a part, and would get the slots of others."""
+    """It has counted only part of its load, and would receive other nodes' slots."""
     view = Nodes({1: small(1)}).view()
     looks = [replace(view, info={**view.info, "run_id": run_id}) for run_id in "abbb"]
     goals = [SimpleNamespace(views=SimpleNamespace(primaries=[owner])) for owner in looks]

@@ -1,4 +1,4 @@
-"""Whether a target has room for the keys that it would get, by what its sources use."""
+"""Whether a target has room for the keys that it would get, based on its sources' memory use."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from clusterboot.results import Transfer
 from clusterboot.slots import ALL, Slots
 from tests.harness.world import Server, World
 
-# 100 MB in all, of which 60 MB are keys with their tables, and 20 MB the dataset as the server names it.
+# 100 MB in total, of which 60 MB are keys with their tables, and 20 MB what the server calls the dataset.
 USED = {
     "used_memory": "100000000",
     "used_memory_dataset": "20000000",
@@ -31,7 +31,7 @@ USED = {
         ("0-8191", 500, 34_100_000, True),  # half of it, and a tenth more
         ("0-8191", 500, 33_900_000, False),
         ("0-99", 500, 33_900_000, False),  # half of the keys, in few slots
-        ("0-8191", 5, 33_900_000, False),  # half of the slots, with large keys perhaps
+        ("0-8191", 5, 33_900_000, False),  # half of the slots, possibly with large keys
         ("0-16383", 1000, 67_100_000, True),
         ("0-16383", 1000, 0, True),
     ],

@@ -15,7 +15,7 @@ LOST = "cb0d4aa4" * 5
 
 
 def leaving(*names: str) -> tuple[Retire, ...]:
-    """Entries of `retire`: addresses, or ids where there is no port."""
+    """Entries of `retire`: addresses, or IDs if there is no port."""
     return tuple(
         Retire(name, node=Node(name, *name.rsplit(":", 1)[:1], int(name.rsplit(":", 1)[1])), line=9)
         if ":" in name
@@ -30,13 +30,13 @@ def grown(count: int = 8) -> Topology:
 
 
 def with_leavers(topology: Topology) -> Topology:
-    """As a run has it: the members that are to leave and answer are among the nodes."""
+    """The topology as a run sees it, with the retiring members that answer included among the nodes."""
     alive = [entry.node for entry in topology.retire if entry.node is not None]
     return topology._replace(nodes=(*topology.nodes, *alive), leaving=frozenset(node.name for node in alive))
 
 
 def present(topology: Topology) -> Placement:
-    """How they stand: the first half are primaries, and one that leaves, with a replica each."""
+    """The current placement. The first half and one retiring node are primaries, each with a replica."""
     names = [node.name for node in topology.nodes if node.name not in (D, E)]
     half = len(names) // 2
     primaries, replicas = [*names[:half], D], [*names[half:], E]
@@ -51,7 +51,7 @@ def present(topology: Topology) -> Placement:
 
 
 def transfers(topology: Topology) -> tuple[results.Transfer, ...]:
-    """The slots of the primary that leaves go to all others."""
+    """The retiring primary's slots go to all other primaries."""
     spots = present(topology).spots
     (left,) = spots[D].slots.ranges
     others = [name for name, spot in spots.items() if spot.role == "primary" and name != D]
@@ -97,7 +97,7 @@ def dry(count: int = 8) -> results.UpResult:
 
 
 def balanced() -> results.UpResult:
-    """Memory is shared out: a fourth of the slots of the fullest primary have most of it."""
+    """Balancing by memory, where a quarter of the fullest primary's slots hold most of its data."""
     topology = local(6, replicas=1)
     [a, b, c, *_] = [node.name for node in topology.nodes]
     moves = [MoveSlots(a, b, Slots(((0, 699),))), MoveSlots(a, c, Slots(((900, 1499),)))]
@@ -126,7 +126,7 @@ def rebalanced(count: int = 8) -> results.UpResult:
 
 
 def moving(seconds: int = 4, *, keys: int = 50_000) -> list[tuple[float, events.Event]]:
-    """Seconds after the one before, and the event: 4,096 slots move at an even pace, then two nodes leave."""
+    """Events with the seconds since the previous one. 4,096 slots move steadily, then two nodes leave."""
     result = valid(local(8, replicas=1))
     told: list[tuple[float, events.Event]] = [
         (0.0, events.Phase("look", "8 nodes")),

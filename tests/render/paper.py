@@ -1,4 +1,4 @@
-"""What the tests of render share: consoles of a fixed size, sample results, a clock, and a small terminal."""
+"""Shared helpers for the render tests: fixed-size consoles, sample results, a clock, and a small terminal."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ GOLDEN = Path(__file__).parent / "golden"
 
 
 def golden(name: str, text: str) -> None:
-    """Compare with a golden file; CLUSTERBOOT_GOLDEN=write writes it anew: review the diff."""
+    """Compare with a golden file. CLUSTERBOOT_GOLDEN=write rewrites the file, so review the diff."""
     path = GOLDEN / f"{name}.txt"
     if os.environ.get("CLUSTERBOOT_GOLDEN") == "write":
         path.write_text(text, encoding="utf-8")
@@ -32,7 +32,7 @@ def golden(name: str, text: str) -> None:
 
 
 class Stream(io.StringIO):
-    """A text stream that says what a test wants it to say about itself."""
+    """A text stream that reports whatever properties a test gives it."""
 
     def __init__(self, *, terminal: bool, encoding: str) -> None:
         super().__init__()
@@ -47,7 +47,7 @@ class Stream(io.StringIO):
         return self._encoding
 
     def write(self, text: str) -> int:
-        # As a real stream does it: what the encoding does not have is an error.
+        # As in a real stream, a character outside the encoding is an error.
         text.encode(self._encoding)
         return super().write(text)
 
@@ -87,7 +87,7 @@ def written(of: Console) -> str:
 
 
 class Clock:
-    """A clock that stands still until it is told to go on."""
+    """A clock that stands still until it is advanced."""
 
     def __init__(self) -> None:
         self.now = 100.0
@@ -102,7 +102,7 @@ def local(count: int, **options: object) -> Topology:
 
 
 def named() -> Topology:
-    """Three named nodes in zones: a host name, a bus port, an announced address, IPv6."""
+    """Three named nodes in zones: a hostname, a bus port, an announced address, IPv6."""
     return Topology(
         (
             Node("a", "redis-0.redis.svc", 6379, None, "eu-1a"),
@@ -119,7 +119,7 @@ def valid(topology: Topology) -> Validated:
 
 
 def node_rows(topology: Topology, missing: dict[str, Sequence[str]] | None = None) -> tuple[NodeRow, ...]:
-    """Rows as planned; `missing` are the nodes that a node does not see; one that misses itself is away."""
+    """Rows as planned. `missing` lists the nodes that a node does not see. One that misses itself is down."""
     missing = missing or {}
     spots = place(topology).spots
     rows = []
@@ -209,7 +209,7 @@ def formed(topology: Topology | None = None) -> UpResult:
 
 
 class Terminal:
-    """Knows what rich's Live writes: carriage return, line feed, cursor up, erase line, show and hide."""
+    """Understands what rich's Live writes: carriage return, line feed, cursor up, erase line, show, hide."""
 
     def __init__(self, width: int, height: int) -> None:
         self.width, self.height = width, height

@@ -1,4 +1,4 @@
-"""A screen that opens a moment later shows what was told before, at its own time."""
+"""A screen that opens a moment late shows the earlier events with their original times."""
 
 import asyncio
 import sys
@@ -13,7 +13,7 @@ from clusterboot.render.reporter import Clock, RunReporter
 
 
 class Screen(RunReporter):
-    """Notes what it is told, with the time of its clock, and how it is left."""
+    """Records the events that it receives, with the time on its clock, and how it is exited."""
 
     def __init__(self, clock: Clock) -> None:
         super().__init__(clock)

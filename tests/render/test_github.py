@@ -1,4 +1,4 @@
-"""What GitHub Actions gets: escaped commands, text that is none, a log that folds, a summary."""
+"""Output for GitHub Actions: escaped commands, text that is not a command, a folding log, and a summary."""
 
 from __future__ import annotations
 
@@ -100,7 +100,7 @@ SUMMARIES: dict[str, tuple[UpResult, list[Problem]]] = {
 
 @pytest.mark.parametrize("name", SUMMARIES)
 def test_the_summary_has_a_table_and_pictures(name: str) -> None:
-    """A run that failed before its MEETs has no picture of them: what is planned has not happened."""
+    """A run that failed before its MEETs has no picture of them, because the plan was not carried out."""
     paper.golden(f"summary-{name}", github.summary(*SUMMARIES[name]))
 
 
@@ -125,7 +125,7 @@ def test_a_summary_is_never_larger_than_github_takes(nodes: int, name: str) -> N
         if listed < nodes:
             assert f"\n… and {nodes - listed} more node" in text
         assert ("```mermaid" in text) != ("The diagrams are left out" in text)
-        if listed < min(nodes, github.MAX_ROWS):  # rows only go when there are no pictures left
+        if listed < min(nodes, github.MAX_ROWS):  # rows are dropped only when no pictures are left
             assert "```mermaid" not in text
         assert len(text) <= len(everything)
     assert github.summary(result, errors, 10) == ""
@@ -144,7 +144,7 @@ def test_the_commands_of_a_step_share_the_room_for_its_summary(actions: Path) ->
 def test_a_plan_too_large_for_mermaid_comes_with_the_limits_to_raise(
     nodes: int, needs: int | None, tmp_path: Path
 ) -> None:
-    """Half of the nodes are replicas: one arrow less than nodes for the MEETs, and one for each replica."""
+    """Half of the nodes are replicas. With n nodes, the MEETs need n - 1 arrows, and each replica one."""
     (tmp_path / "t.yaml").write_text(f"version: 1\nnodes: [127.0.0.1:7001-{7000 + nodes}]\nreplicas: 1\n")
     outcome = clusterboot("plan", tmp_path / "t.yaml", "--format", "mermaid")
     assert (outcome.exit, outcome.out.count("->")) == (0, needs or 500)

@@ -64,7 +64,7 @@ def examples() -> dict[str, Any]:
     documents: dict[str, Any] = {}
     for section in re.split(r"^## ", (ROOT / "docs/json.md").read_text(), flags=re.MULTILINE)[1:]:
         heading = section.partition("\n")[0]
-        if heading == "Steps":  # test_steps has its own look at them
+        if heading == "Steps":  # test_steps checks these separately
             continue
         for text in re.findall(r"```json\n(.*?)```", section, re.DOTALL):
             flags = ("", " --dry-run", " --rebalance --dry-run")
@@ -74,7 +74,7 @@ def examples() -> dict[str, Any]:
 
 
 def keys_at(value: Any, path: str = "") -> dict[str, set[tuple[str, ...]]]:
-    """The keys of every object in a document, by where it is; a step also by its kind."""
+    """The keys of every object in a document, by path. Steps are also grouped by kind."""
     places: dict[str, set[tuple[str, ...]]] = {}
     if isinstance(value, list):
         inner = [keys_at(member, f"{path}[]") for member in value]
@@ -101,7 +101,7 @@ def test_the_example_has_the_keys_of_the_document(heading: str) -> None:
     example, document = examples()[heading], standard.loads(json.dumps(DOCUMENTS[heading]))
     assert list(example) == list(document)
     shown, made = keys_at(example), keys_at(document)
-    # A dry run late in a run has no step of some kinds, and an example no warning: what both have must agree.
+    # A late dry run lacks some kinds of step, and an example lacks warnings. The shared parts must agree.
     both = shown.keys() & made.keys()
     assert {where: shown[where] for where in both} == {where: made[where] for where in both}
     assert {where for where in shown if "<" not in where} >= {"", *(key for key in made if key == "nodes[]")}

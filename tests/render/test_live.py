@@ -1,4 +1,4 @@
-"""A run on a terminal draws a small screen and leaves one line; elsewhere it is a few plain lines."""
+"""On a terminal, a run draws a small screen and leaves one line. Elsewhere it prints a few plain lines."""
 
 from __future__ import annotations
 
@@ -51,14 +51,14 @@ def partly(topology: Topology, seen: int) -> Verdict:
 
 
 def story(topology: Topology = SIX) -> list[tuple[float, Event]]:
-    """Seconds after the one before, and the event: a run with a repair, a note and two warnings."""
+    """Events with the seconds since the previous one, for a run with a repair, a note and two warnings."""
     result = valid(topology)
     steps = result.plan.steps
     return [
         (0.0, Phase("look", f"{len(topology.nodes)} nodes")),
         (0.1, Planned(result.placement, result.plan)),
         (0.0, Warned(WARNING)),
-        (0.0, Warned(WARNING._replace(code="failed-over"))),  # asks for nothing: not shown
+        (0.0, Warned(WARNING._replace(code="failed-over"))),  # needs no action, so it is not shown
         (0.0, Phase("meet", "5 MEETs, star around 127.0.0.1:7001")),
         *((0.0, Done(step)) for step in steps if step.kind != "replicate"),
         (0.2, Phase("mesh")),
@@ -160,7 +160,7 @@ FRAMES = {
 
 @pytest.mark.parametrize("name", FRAMES)
 def test_the_screen_in_the_middle_of_a_run_is_the_golden_one(name: str) -> None:
-    """The first character of the phase turns."""
+    """The first character of the phase is a spinner."""
     width, events, options = FRAMES[name]
     shown = "\n".join(frame(width, events, **options))
     golden(f"screen-{name}", re.sub(r"^\S( wait| rebalance)", r"*\1", shown, flags=re.MULTILINE) + "\n")
@@ -230,7 +230,7 @@ def test_the_clock_goes_on_while_no_event_comes() -> None:
 
 
 def test_a_narrower_window_erases_the_rows_that_it_wrapped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(live, "FRAMES", 0.001)  # the thread of rich draws no frame in between
+    monkeypatch.setattr(live, "FRAMES", 0.001)  # so that rich's thread draws no frame in between
     to = console(80)
     clock = Clock()
     with live.Screen(to, clock) as reporter:
@@ -352,7 +352,7 @@ def test_watch_shows_that_the_first_look_takes_its_time() -> None:
 
 
 def test_watch_prints_the_verdict_first_where_it_cannot_redraw(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also on a terminal that is too low for all of it: the time of the look is above."""
+    """This includes a terminal that is too short for all of it. The time of the look is shown above."""
     monkeypatch.setattr(live, "drawable", lambda _: False)
     to = console(80, height=4)
     with live.watch(to, 1.0, time_of_day=lambda: "14:02:31") as show:

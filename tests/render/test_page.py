@@ -1,4 +1,4 @@
-"""The layout in which nothing active gets past, the state of a node in a word, and a form for each step."""
+"""The layout, which lets no active content through, a node's state in one word, and each step's format."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_nothing_active_gets_past_even_when_a_caller_forgot_to_clean_it() -> Non
 @settings(max_examples=150, derandomize=True, deadline=None)
 def test_every_width_and_text_makes_a_table(width: int, rows: list[tuple[str, str, str, str]]) -> None:
     shown = table(width, rows)
-    # A table of empty cells is no table.
+    # A table with only empty cells is not shown.
     assert len(shown) == (len(rows) + 1 if any(any(row) for row in rows) else 0)
 
 

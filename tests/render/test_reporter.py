@@ -1,4 +1,4 @@
-"""What a run has come to in words, how fast slots move, the lines of --verbose, and real consoles."""
+"""A run's progress in words, how fast slots move, the --verbose lines, and real consoles."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def speed(told: Sequence[Moved]) -> Speed:
 
 
 def test_the_rate_is_that_of_the_last_half_minute() -> None:
-    """A move that was fast at first tells how fast it is now."""
+    """A move that was fast at first reports its current rate."""
     fast = [Moved(100 * second, 10_000, 1000 * second, 100_000, float(second)) for second in range(1, 41)]
     slow = [
         Moved(4000 + second, 10_000, 40_000 + 10 * second, 100_000, 40.0 + second) for second in range(1, 61)
@@ -134,7 +134,7 @@ def on_terminal(env: Mapping[str, str]) -> str:
         while data := os.read(leader, 65536):
             output += data
     except OSError:
-        pass  # Linux ends a pseudo-terminal with an error.
+        pass  # Linux reports the end of a pseudo-terminal as an error.
     os.close(leader)
     assert process.wait(30) == 0
     return output.decode().replace("\r\n", "\n")

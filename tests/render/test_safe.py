@@ -1,4 +1,4 @@
-"""Text from files and from the network never reaches a terminal as it is."""
+"""Text from files and from the network never reaches a terminal unfiltered."""
 
 from __future__ import annotations
 
@@ -113,13 +113,13 @@ def assert_harmless(shown: str) -> None:
     for char in shown:
         stacked = stacked + 1 if unicodedata.combining(char) else 0
         assert stacked <= 2
-    # Nothing from outside begins a line, where it could pass for a message of clusterboot.
+    # Outside text never starts a line, where it could pass for a clusterboot message.
     assert not any(line.startswith("error: forged") for line in shown.splitlines())
 
 
 @pytest.mark.parametrize("evil", HOSTILE, ids=range(len(HOSTILE)))
 def test_hostile_text_is_harmless_on_every_screen(evil: str) -> None:
-    # A dumb terminal, so that nothing moves the cursor and every character can be looked at.
+    # A dumb terminal, so that nothing moves the cursor and every character can be checked.
     for show in hostile_screens(evil).values():
         for to in (console(terminal=False), console(40, term="dumb"), console(term="dumb", encoding="ascii")):
             draw(show, to)

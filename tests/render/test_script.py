@@ -1,4 +1,4 @@
-"""The shell script of `plan --format commands` does on real servers what it says."""
+"""The shell script from `plan --format commands` does what it says on real servers."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ FRESH = "cluster_slots_assigned:0 cluster_known_nodes:1 "
     ],
 )
 def test_gives_up_and_says_why(info: str, other: str, why: str, tmp_path: Path) -> None:
-    """A stand-in for redis-cli has one answer to CLUSTER INFO and one to all else; no answer is a failure."""
+    """A fake redis-cli has one reply for CLUSTER INFO and one for everything else. No reply is a failure."""
     client = tmp_path / "client"
     client.write_text(
         f'#!/bin/sh\ncase "$*" in *INFO*) answer="{info}" ;; *) answer="{other}" ;; esac\n'
@@ -158,7 +158,7 @@ def test_nothing_from_the_topology_becomes_code(tmp_path: Path) -> None:
     syntax(text)
     assert "\x1b" not in "\n".join(line for line in text.splitlines() if line.startswith("#"))
     run(text, env={"REDIS_CLI": "true", "REDISCLI_AUTH": "x", evil: "x"})
-    # Once more with all that stops it early out of the way.
+    # Once more, without anything that stops it early.
     fewer = Topology(tuple(node._replace(auth=None) for node in topology.nodes))
     outcome = run(script(fewer, plan(fewer, place(fewer)), evil), env={"REDIS_CLI": "true"})
     assert "\x1b" not in outcome.stderr

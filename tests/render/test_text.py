@@ -1,4 +1,4 @@
-"""Every screen as a whole on 80 columns; other widths, ASCII, colour and pipes by what holds for all screens.
+"""Every screen in full at 80 columns. Other widths, ASCII, color and pipes are checked by general rules.
 
 The expected screens are in tests/render/golden.
 """
@@ -145,7 +145,7 @@ SLOW_LOGS = CallResult((Answer(("a",), SLOW_LOG), Answer(("b", "c"), []), Answer
 KEPT = Problem("failed-over", "a is a replica of b now: a failover is kept.", hint="swap the roles back")
 ALIKE = [Problem("unreachable", f"n{index} cannot be reached.", hint="start it") for index in range(500)]
 ROWS = node_rows(local(2))
-# Slots in thousands of ranges, and a primary that is only known by its id.
+# Slots in thousands of ranges, and a primary that is known only by its ID.
 ODD_ROWS = (
     ROWS[0]._replace(slots=Slots.of((number, number + 1) for number in range(1000, 16000, 3))),
     ROWS[1]._replace(role="replica", primary="cb0d4aa4" * 5),
@@ -292,13 +292,13 @@ def shown(name: str, to: Console) -> str:
 
 @pytest.fixture(autouse=True)
 def no_file(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Hints name the file of the last command in this process."""
+    """Reset the file name, because hints name the file of the last command in this process."""
     monkeypatch.setattr(words, "_called_with", {"file": "TOPOLOGY"})
 
 
 @pytest.mark.parametrize("name", SCREENS)
 def test_each_screen_is_the_golden_one(name: str) -> None:
-    """It is the golden one; colour adds only escapes, ASCII takes the same lines, a pipe gets whole lines."""
+    """Color adds only escapes, ASCII uses the same lines, and a pipe gets whole lines."""
     screen = shown(name, console(80))
     golden(name, screen)
     assert re.sub(r"\x1b\[[\d;]*m", "", shown(name, console(80, color=True))) == screen
@@ -309,7 +309,7 @@ def test_each_screen_is_the_golden_one(name: str) -> None:
     assert shown(name, console(40, terminal=False)) == shown(name, console(1000, height=1000))
     for width in (160, 60, 40):
         for line in shown(name, console(width)).splitlines():
-            # A name that is longer than the terminal is not cut, nor is a command to paste.
+            # A name that is wider than the terminal is not cut, nor is a command to paste.
             assert cell_len(line) <= width or re.search(r"svc\.cluster\.local|redis-cli -h|/log$", line), line
 
 
@@ -410,7 +410,7 @@ def lines_of(show: Callable[[Page], None], height: int, *, terminal: bool = True
 
 
 def test_the_verdict_stands_below_what_would_scroll_it_away() -> None:
-    """With the prompt below it, a page of n lines needs n + 1; the verdict has 3 lines, the table 7."""
+    """With the prompt below it, a page of n lines needs n + 1. The verdict has 3 lines, and the table 7."""
     result = broken()._replace(verdict=verdict(broken().topology, NOT_SEEN, REASONS[1:]))
 
     def show(to: Page) -> None:

@@ -1,4 +1,4 @@
-"""Which members the entries under `retire` mean, however the others list them."""
+"""Which members the entries under `retire` refer to, however the other nodes list them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def running() -> World:
 
 
 def gone(**keys: object) -> World:
-    """The members a, b and c, which list x alike; x does not answer."""
+    """The members a, b and c, which all list x the same way. Node x does not answer."""
     world = running()
     line = world.peer("x", "a")._replace(**{"flags": frozenset({"master", "fail"}), **keys})
     for name in "abc":
@@ -100,7 +100,7 @@ def test_a_node_that_stays_cannot_be_retired(entry: str) -> None:
     leaving = leaving_of(world, retired, "b")
     assert (codes(leaving), leaving.leavers) == (["retire-listed"], ())
     if entry != "address":
-        # Also where the address of the entry does not answer.
+        # This also holds if the entry's address does not answer.
         assert codes(leaving_of(world, retired)) == ["retire-listed"]
 
 
@@ -112,7 +112,7 @@ def test_a_dead_member_is_found_by_its_address_or_host_name(host: str, addresses
 
 
 def test_a_member_that_may_be_alive_is_not_forgotten() -> None:
-    """One that all others have lost may be: a minority never calls it failed."""
+    """A member that all other nodes have lost may be forgotten, because a minority never marks it failed."""
     world = gone(slots=NONE, flags=frozenset({"master", "fail?"}))
     assert codes(leaving_of(world, at())) == []
     world["b"].lines = (world["a"].lines[0]._replace(flags=frozenset({"master"})),)
@@ -120,7 +120,7 @@ def test_a_member_that_may_be_alive_is_not_forgotten() -> None:
 
 
 def test_a_member_that_a_person_has_given_up_is_refused_only_while_it_comes_back() -> None:
-    """Where a single primary is left, it never finds another node failing."""
+    """If a single primary is left, it never marks another node as failed."""
     world = gone(slots=NONE, flags=frozenset({"master"}))
     top = topology("a", "b", "c", retire=(at(),))
     loading = node_problem("loading", "old is loading its data.", "old")
@@ -131,7 +131,7 @@ def test_a_member_that_a_person_has_given_up_is_refused_only_while_it_comes_back
 
 
 def test_slots_of_a_dead_member_whose_replica_has_keys_are_not_given_up() -> None:
-    """Without keys it may be as empty as it has come back, and a disk has the last copy."""
+    """A replica without keys may have come back empty, in which case a disk has the last copy."""
     world = gone(flags=frozenset({"master", "fail?"}))
     world["c"].slots, world["c"].primary = NONE, "x"
     (lost,) = leaving_of(world, at()).refusals
@@ -153,7 +153,7 @@ def test_slots_of_a_dead_member_are_named_as_lost() -> None:
 
 
 def test_a_node_with_keys_of_lost_slots_may_not_have_all_of_them() -> None:
-    """A half moved slot looks like a backup."""
+    """An open slot looks like a backup."""
     world = gone(slots=Slots.parse("16000-16099"))
     views = world.views("abc")
     me = views["a"].me._replace(importing=((16000, world["x"].id),))
@@ -191,7 +191,7 @@ def test_a_member_without_slots_that_some_have_forgotten_is_only_forgotten() -> 
     world["a"].knows.discard("x")
     (leaver,) = leaving_of(world, at(), "x").leavers
     assert not leaver.alive
-    # A newcomer that knows nobody yet has forgotten nobody.
+    # A newcomer that does not know any node yet has not forgotten one.
     world["a"].knows = set()
     (leaver,) = leaving_of(world, at(), "x").leavers
     assert leaver.alive
@@ -202,7 +202,7 @@ def test_another_node_at_the_address_of_a_lost_member_does_not_leave() -> None:
     world.add(Server("y", port=7004))
     leaving = leaving_of(world, at(), "y")
     assert leaving == Leaving((Leaver("old", world["x"].id, None, alive=False),), ())
-    # The id says which node is meant.
+    # The ID identifies the node.
     leaving = leaving_of(world, at(node_id=world["x"].id), "y")
     assert [leaver.id for leaver in leaving.leavers] == [world["x"].id]
 
@@ -234,5 +234,5 @@ def test_an_entry_that_serves_in_another_cluster_stays_there_with_a_warning(keys
     assert leaving.leavers == ()
     (unknown,) = leaving.warnings
     assert unknown.code == "retire-unknown"
-    # Only nodes without keys are to be reset.
+    # Only nodes without keys should be reset.
     assert ("--reset" in str(unknown.hint)) == (not keys)

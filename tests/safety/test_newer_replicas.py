@@ -1,4 +1,4 @@
-"""The newest data decides: hold the copy, then let it begin, promote the replica, or merge both."""
+"""The newest data decides: hold the full sync, then release it, promote the replica, or merge both."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from clusterboot.safety.newer_replicas import replicas_in_danger
 from tests.safety.test_rescue import HOLD, held, living, on, shards
 
 PROMOTE, RELEASE = (on("A", "CLUSTER FAILOVER TAKEOVER"),), "CONFIG SET repl-diskless-sync-delay 5"
-# What a primary says that has restarted with an RDB file, which ends at offset 60.
+# What a primary reports after restarting from an RDB file that ends at offset 60.
 RESTARTED = {
     "master_replid": "new",
     "master_repl_offset": "60",
@@ -33,7 +33,7 @@ WRITTEN = {"rdb_changes_since_last_save": "1"}
 
 
 def waiting(difference, primary=(), replica=()):
-    """The views while A, at offset 70, waits for a copy of a."""
+    """The views while A, at offset 70, waits for a full sync from a."""
     world = shards(emptied="a")
     world["a"].keys = 9
     world["a"].info |= RESTARTED | dict(primary)
@@ -134,6 +134,6 @@ def test_keys_of_slots_that_were_given_away_are_merged() -> None:
 
 
 def test_a_restart_with_an_rdb_file_is_not_a_promotion() -> None:
-    """Its old values would count as those of a slot that was half moved to it."""
+    """Its old values would be mistaken for those of an unfinished move to it."""
     assert not was_promoted(waiting(None)["a"])
     assert was_promoted(waiting(None, {"total_net_repl_input_bytes": "70"})["a"])

@@ -1,4 +1,4 @@
-"""Which id a node that does not answer has, by what the others list, and what to do if it is gone."""
+"""Finding the ID of a node that does not answer from the other nodes' lists, and what to do if it is gone."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _AWAY = Problem("name-not-resolved", "d cannot be reached.", node="d", hint="sta
 
 
 def _world() -> World:
-    """The others list c and d where these were before."""
+    """The other nodes list c and d at their previous addresses."""
     world = fresh(FOUR)
     world.join(*"abcd")
     for name in "cd":

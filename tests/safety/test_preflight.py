@@ -1,4 +1,4 @@
-"""What forbids a run, and what it warns of: facts in, exact problems out (cases/preflight.txt)."""
+"""What forbids a run, and its warnings: facts in, exact problems out (tests/harness/cases/preflight.txt)."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def tell(world: World, names: str, **line: Any) -> None:
 
 FAILED, NO_ADDRESS = {"flags": ("master", "fail")}, {"flags": ("master", "noaddr"), "ip": ""}
 SAME_PLACE = {"ip": "10.0.0.1", "port": 7003}  # as c
-# By what it shows: the topology, which nodes list which others, and which nodes of ours know each other.
+# By case name: the topology, which nodes list which others, and which of our nodes know each other.
 LISTED: dict[str, tuple[Topology, list[tuple[str, dict[str, Any]]], str]] = {
     "fresh nodes": (THREE, [], ""),
     "a handshake is no stranger": (THREE, [("ab", {"flags": ("handshake",)})], ""),
@@ -220,9 +220,9 @@ def test_versions_that_cannot_replicate(name: str, top: Topology, old: str) -> N
     ("link", "since", "may_stay"), [("up", "", True), ("down", "7", True), ("down", "-1", False)]
 )
 def test_an_older_replica_that_was_in_sync_may_stay(link: str, since: str, *, may_stay: bool) -> None:
-    """With partial syncs it may go on for ever; only one that never was in sync surely cannot be.
+    """With partial syncs it may work indefinitely. Only a replica that was never in sync is sure to fail.
 
-    Nobody is told to let it take over again.
+    No hint suggests letting it take over again.
     """
     top = topology(*"abcd", replicas=1)
     world = build(top, "a:0-8191 b:8192-16383 c>a d>b", "abcd")
@@ -321,7 +321,7 @@ def test_replicas_whose_keys_could_not_be_compared_are_a_warning() -> None:
 
 
 def test_slots_on_the_move_are_a_warning() -> None:
-    """By the marks of primaries: replicas of Valkey repeat them."""
+    """Only the primaries' marks count, because Valkey replicas repeat them."""
     world = build(THREE, "c>a", "abc")
     views = world.views()
     marks = {"migrating": ((1, world["b"].id), (2, world["b"].id)), "importing": ((7, "x"),)}
@@ -362,7 +362,7 @@ def test_a_ghost_has_the_address_of_its_best_line_and_its_successor_announces_it
 
 
 def test_of_two_nodes_with_one_id_the_newly_started_node_is_the_copy() -> None:
-    """The others list the id at the address of the copy, which has pinged them last."""
+    """The other nodes list the ID at the address of the copy, which pinged them last."""
     world = fresh(THREE)
     world["c"].id = world["a"].id
     world["b"].knows = {"c"}
@@ -397,7 +397,7 @@ def test_after_a_failover_one_primary_cannot_replicate() -> None:
 
 
 def test_no_replica_lacks_a_database_in_which_there_are_keys() -> None:
-    """Valkey 9 writes them into another one there. Here b is a primary, c a replica, d and e are free."""
+    """Valkey 9 would write them to another database. Here b is a primary, c a replica, d and e are free."""
     world = World(
         Server("a", slots=slots("0-99")),
         Server("b", slots=slots("100-16383")),

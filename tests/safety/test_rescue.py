@@ -1,4 +1,4 @@
-"""What is told first in a cluster's worst hour, and that none of it gives up a key that somebody has."""
+"""The first advice in a cluster's worst hour, none of which gives up a key that any node still has."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from clusterboot.topology.model import Auth, Secret
 from tests.harness.world import Server, World
 
 HOLD = "CONFIG SET repl-diskless-sync yes repl-diskless-sync-delay 3600 repl-diskless-sync-max-replicas 0"
-# Redis 6.2 takes one setting in a command.
+# Redis 6.2 accepts only one setting per command.
 HOLD_62 = ("CONFIG SET repl-diskless-sync yes", "CONFIG SET repl-diskless-sync-delay 3600")
 
 
@@ -46,7 +46,7 @@ def living(world: World) -> Views:
 
 
 def held(views: Views) -> Views:
-    """The same views, with all copies held."""
+    """The same views, with all full syncs on hold."""
     hold = {"repl-diskless-sync": "yes", "repl-diskless-sync-delay": "3600"}
     return Views({name: replace(view, config={**view.config, **hold}) for name, view in views.items()})
 
@@ -67,11 +67,11 @@ def on(names: str, command: str) -> str:
         ("a", "", "failover-pending", ()),
         ("ab", "", "no-election", (f"{REBALANCE} --take-over a --take-over b",)),
         ("aA", "", None, ()),
-        # The disks of b and B are the only copies of their shard, so b is to start.
+        # The disks of b and B are the only copies of their shard, so b must be started.
         ("abB", "", "no-election", (on("AcC", HOLD),)),
         (
             *("", "ab", "primary-emptied"),
-            # The copies stay held: another replica may still wait for one.
+            # The syncs stay on hold, because another replica may still be waiting for one.
             (on("aAbB", HOLD), on("A", "CLUSTER FAILOVER TAKEOVER"), on("B", "CLUSTER FAILOVER TAKEOVER")),
         ),
     ],
@@ -85,7 +85,7 @@ def test_a_takeover_for_dead_primaries_is_advised_first(
     for problem in problems:
         assert problem.commands == commands
         assert problem.passes == (code == "failover-pending")
-        # Only a person knows whether a node that does not answer is dead.
+        # Only the operator knows whether a node that does not answer is dead.
         assert ("make sure that a and b are off" in str(problem.unless)) == (dead == "ab")
 
 
@@ -94,7 +94,7 @@ def test_keys_that_are_lost_in_seconds_come_before_dead_primaries() -> None:
 
 
 def test_no_takeover_is_advised_before_the_others_have_missed_all_stopped_primaries() -> None:
-    """It would not name c, and be refused because of that."""
+    """The command would not name c, and would be refused for that reason."""
     world = shards("ab")
     away = dict.fromkeys("abc", Problem("connection-refused", "it does not run."))
     assert urgent_problems(living(world).only("ABC"), ids(world, "abc"), away) == ()
@@ -126,7 +126,7 @@ def test_a_primary_that_one_node_does_not_miss_is_not_replaced() -> None:
     ],
 )
 def test_hints_that_hold_copies_have_the_old_settings(own: Mapping[str, str], settings: str) -> None:
-    """Where CONFIG is refused they are unknown. A value that already holds copies is not an old setting."""
+    """They are unknown if CONFIG is refused. A value that already holds syncs is not an old setting."""
     views = held(living(shards(emptied="a")))
     views["a"] = replace(views["a"], config=own)
     [problem] = urgent_problems(views, {})

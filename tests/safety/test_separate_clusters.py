@@ -1,4 +1,4 @@
-"""Nodes that lost nodes.conf: each claims the slots of its keys, replicas too, and no key is given up."""
+"""Nodes that lost nodes.conf: every node, even a replica, claims its keys' slots, and no key is given up."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_a_copy_gives_up_its_slots_before_it_meets_the_original_and_keeps_its_ke
     assert adopted.refusals == ()
     steps = plan(FOUR, adopted.target, freed).steps
     assert {type(step) for step in steps} >= {Meet}
-    # As a replica it would begin empty: what only it has is brought to the owner first.
+    # As a replica it would start empty, so the keys that only it has are moved to the owner first.
     assert {name for name, spot in adopted.target.spots.items() if spot.role == "primary"} == set("abcd")
     world.do(*drops, *steps)
     assert (world["a"].slots | world["d"].slots, world["b"].slots | world["c"].slots) == (ALL, NONE)

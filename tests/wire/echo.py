@@ -35,7 +35,7 @@ def use(
     tap: Any = None,
     **keys: Any,
 ) -> Any:
-    """Return what `work` does with a fleet of these nodes; `logins` are by name, `keys` for the topology."""
+    """Return the result of `work` on a fleet of these nodes. `logins` are by name, `keys` topology keys."""
 
     async def run() -> Any:
         fleet = Fleet(
@@ -50,6 +50,6 @@ def use(
 
 
 def ask(port: int, *commands: Command, timeout: float = 5.0, **how: Any) -> list[Reply]:
-    """Ask the only node, on this port; `how` as for `use`."""
+    """Query the only node, on this port. `how` is as for `use`."""
     replies: list[Reply] = use(lambda fleet: fleet.ask("a", *commands, timeout=timeout), at(port), **how)
     return replies

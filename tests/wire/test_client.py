@@ -1,4 +1,4 @@
-"""Asking nodes: what is sent and returned, and every failure as a problem of its node."""
+"""Querying nodes: what is sent and returned, and how every failure becomes a problem of its node."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_every_error_of_redis_py_and_of_the_network_is_a_problem_of_the_node(kin
             ConnectionRefusedError(111, "refused"),
             "connection-refused",
         ),
-        # asyncio has it in the context of what comes when it waits for the rest of a handshake.
+        # asyncio puts it in the context of an error raised while it waits for the rest of a handshake.
         (ConnectionResetError(104, "reset"), ssl.SSLWantReadError(2, "not complete"), "connection-lost"),
     ],
 )
@@ -131,7 +131,7 @@ def test_a_node_that_closes_idle_connections_is_asked_on_a_new_one(monkeypatch: 
     async def work(fleet: Fleet) -> list[Reply]:
         first = await fleet.ask("a", PING)
         connection = fleet._links["a"].connection
-        await connection._reader.read()  # until its end
+        await connection._reader.read()  # until EOF
         return first + await fleet.ask("a", PING)
 
     with Fake({PING: serve}) as fake:
@@ -175,7 +175,7 @@ def test_members_that_leave_have_connections_too() -> None:
     ("error", "expected"), [(None, ["PONG"] * 10), (4, ["PONG"] * 3 + ["ERR no", "PONG"])], ids=str
 )
 def test_commands_sent_some_at_a_time_leave_room_for_others(error: int | None, expected: list[str]) -> None:
-    """At most two packets are under way, even when an error ends the sending."""
+    """At most two packets are in flight, even when an error stops the sending."""
     waiting: list[int] = [0]
 
     class Scripted:
@@ -268,7 +268,7 @@ def test_the_hint_for_a_variable_as_a_password_is_password_env() -> None:
     [
         ((None, None), "ERR MIGRATE host KEYS secret-a"),
         (("user", None), "ERR MIGRATE host KEYS secret-a"),
-        ((None, "abc"), "ERR MIGRATE host AUTH abc KEYS secret-a"),  # hidden where it is longer
+        ((None, "abc"), "ERR MIGRATE host AUTH abc KEYS secret-a"),  # hidden only if it is longer
         (("user", "long password"), "ERR MIGRATE host AUTH2 user ***** KEYS secret-a"),
     ],
 )
@@ -276,7 +276,7 @@ def test_a_login_is_the_one_of_the_node_that_it_names(credential: Credential, se
     async def work(fleet: Fleet) -> None:
         command = ("MIGRATE", "host", Login("b"), "KEYS", "secret-a")
         assert await fleet.ask("a", command, ("PING", "b")) == [sent, "ERR PING b"]
-        # The password of the node itself is hidden too.
+        # The node's own password is also hidden.
         assert await fleet.ask("b", ("PING", credential[1] or "")) == [f"ERR PING {hidden}"]
 
     password = credential[1] or ""

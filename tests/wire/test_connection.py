@@ -1,6 +1,6 @@
-"""One connection: its use of redis-py, and reading any bytes of a node as replies or errors.
+"""One connection: its use of redis-py, and parsing any bytes from a node as replies or errors.
 
-Another version of redis-py that differs in what is used of it fails here first.
+If another redis-py version changes anything that clusterboot uses, these tests fail first.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def test_redis_py_has_the_version_that_is_tested() -> None:
 
 
 def test_redis_py_has_the_private_names_that_connection_overrides() -> None:
-    """No other private names are used. If this fails, read again what redis-py uses them for."""
+    """No other private names are used. If this fails, check again what redis-py uses them for."""
     for name in ("_connect", "_host_error", "repr_pieces"):
         assert getattr(vars(AbstractConnection)[name], "__isabstractmethod__", False), name
     assert {"_reader", "_writer"} <= set(AbstractConnection.__slots__)
@@ -108,7 +108,7 @@ def test_a_failed_auth_is_raised_unchanged_without_retry_and_without_waiting(
 
 @pytest.fixture(scope="module")
 def read() -> Iterator[Callable[..., Any]]:
-    """Read so many replies from pieces of a stream; one event loop for all: making one takes longer."""
+    """Read a number of replies from pieces of a stream. Reuses one event loop, as creating one is slower."""
 
     class Stream:
         def __init__(self, pieces: tuple[bytes, ...]) -> None:
@@ -241,7 +241,7 @@ def test_only_the_wanted_lines_of_a_long_list_are_kept(
         assert tracemalloc.get_traced_memory()[1] < MIB
     finally:
         tracemalloc.stop()
-    for size in range(1, 30):  # each line is cut at each place
+    for size in range(1, 30):  # each line is cut at every position
         monkeypatch.setattr("clusterboot.wire.connection._CHUNK", size)
         assert read(bulk(few), wanted=" name=me:") == ["\n".join([*own, ""])]
 

@@ -1,4 +1,4 @@
-"""Nodes that send false, slow or endless replies, hang up, or send escape sequences: a clear end, in time."""
+"""A run stops clearly and in time when nodes send false, slow or endless replies or escapes, or hang up."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ LIES: dict[str, dict[tuple[str, ...], Answer]] = {
 }
 
 
-# What a terminal must not obey. `up` alone reads and sends what stands in the second table.
+# Text that a terminal must not obey. Only `up` reads and sends the contents of the second table.
 EVIL_ANSWERS: dict[str, dict[tuple[str, ...], Answer]] = {
     "INFO": {INFO: info(redis_version=EVIL, run_id=EVIL, role=EVIL)},
     "flags": {NODES: nodes_text(flags=f"myself,master,{EVIL}".replace("\r", ""))},

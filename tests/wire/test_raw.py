@@ -16,7 +16,7 @@ MARK = b"0123456789" * 4
 
 
 def received(data, size, read):
-    """Return what `read` makes of a connection on which `data` arrives in pieces of `size` bytes."""
+    """Return the result of `read` on a connection where `data` arrives in pieces of `size` bytes."""
 
     async def explain(error):
         return node_problem(type(error).__name__, str(error))

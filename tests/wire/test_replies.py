@@ -1,4 +1,4 @@
-"""What error replies mean: each kind in the words of real servers, and caused on real servers."""
+"""What error replies mean. Each kind is tested with real servers' wording, and triggered on real servers."""
 
 from __future__ import annotations
 
@@ -135,7 +135,7 @@ def test_a_busy_node_is_freed_by_the_command_that_it_names(only: str, hint: str)
 
 
 def test_secrets_in_error_replies_are_hidden() -> None:
-    """A secret may contain a shorter one. Very short ones stay: they would be found within other words."""
+    """A secret may contain a shorter one. Very short secrets stay, as they would match inside other words."""
     secrets = ("abc", "word", "password")
     assert hide(secrets, "ERR abc: word, password") == "ERR abc: *****, *****"
     assert hide((), "ERR password") == "ERR password"
@@ -231,7 +231,7 @@ def test_the_command_and_the_probe_of_every_step(version: dict[str, str], adding
 
 
 def test_real_servers_refuse_in_known_words(server_kind: str, servers: Callable[..., Servers]) -> None:
-    """A fresh node, one without CLUSTER, and one that is no cluster node."""
+    """A fresh node, a node without the CLUSTER command, and a server that is not a cluster node."""
     extra = ([], ["--rename-command", "CLUSTER", ""], ["--cluster-enabled", "no"])
     nodes = servers(server_kind, 3, extra=lambda index: extra[index])
 
@@ -249,7 +249,7 @@ def test_real_servers_refuse_in_known_words(server_kind: str, servers: Callable[
     assert code(*INFO, at=1) == "command-unavailable"
     assert code(*INFO, at=2) == "cluster-disabled"
 
-    # A probe of a permission is refused, and changes nothing.
+    # A permission probe is rejected and changes nothing.
     nodes.call(0, "SLOWLOG", "RESET")  # Redis 6.2 logs the unknown one
     before = nodes.call(0, "CLUSTER", "NODES")
     world = fresh(topology("a", "b"))

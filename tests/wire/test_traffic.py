@@ -123,7 +123,7 @@ def test_commands_without_a_reply_are_shown_with_the_reason() -> None:
 
 
 def test_a_slow_reader_of_replies_does_not_blame_the_node() -> None:
-    """As `--log` does with thousands of commands on a busy machine."""
+    """`--log` is such a reader, with thousands of commands on a busy machine."""
     with Fake({("DUMP",): b"$65536\r\n%s\r\n" % bytes(65536)}) as fake:
         replies = ask(fake.port, *[("DUMP", "k")] * 25, timeout=0.5, tap=lambda _: time.sleep(0.03))
     assert len(replies) == 25
@@ -133,6 +133,6 @@ def test_every_cluster_command_that_is_sent_has_a_row_in_the_table() -> None:
     """Without a row only its size would be shown."""
     modules = "\n".join(path.read_text() for path in ROOT.rglob("*.py"))
     names = {f"CLUSTER {name}" for name in re.findall(r'\("CLUSTER", "([A-Z-]+)"', modules)}
-    # CLUSTER CONFIG is not a command, and SYNCSLOTS is only probed for the right to run it.
+    # CLUSTER CONFIG is not a command, and SYNCSLOTS is only probed for permission to run it.
     told = {name for name in names if shown_command((*name.split(), "5")) == f"{name} 5"}
     assert names - told == {"CLUSTER CONFIG", "CLUSTER SYNCSLOTS"}
