@@ -18,7 +18,7 @@ from clusterboot.topology import Topology
 
 
 class Adopted(NamedTuple):
-    """The target, built around what already exists, and the refusals (empty if it is safe to proceed).
+    """The target layout, built around what already exists, and the refusals (empty if it is safe to proceed).
 
     `stages` are the steps that `--rebalance` takes once the target is reached, stage by stage. Refusals that
     are `doubtful` count only if a second look confirms them.

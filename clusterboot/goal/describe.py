@@ -1,7 +1,7 @@
 """Describes a running cluster as a topology, with its members as the nodes. Pure.
 
-That topology changes nothing: `status` reports Ready, `up` has nothing to do, and `--rebalance` moves no
-slots.
+The result matches the cluster exactly: with it, `status` reports Ready, `up` has nothing to do, and
+`--rebalance` moves no slots.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ def describe(answers: Answers) -> Topology:
     """Return the topology of a cluster, with warnings about members that do not answer.
 
     Primaries are ordered by their slots, each followed by its replicas. A member that does not answer is
-    still included, as other nodes list it. An ID goes under `retire` only if it has no address, or if its
-    address now belongs to another node.
+    still included, based on what other nodes report about it. An ID goes under `retire` only if it has no
+    address, or if its address now belongs to another node.
     """
     members, gone = _members(answers)
     nodes = {id_: _node(peer, answers.get(id_)) for id_, peer in members.items()}
@@ -135,7 +135,7 @@ def _replicas(nodes: Collection[Node]) -> int:
 
 def _shares(owned: Mapping[str, Slots]) -> Mapping[str, Slots | None]:
     """Return the slots to write for each primary, or None if an even distribution gives the same result."""
-    if not any(owned.values()):  # a mesh without slots, which the topology states once for all nodes
+    if not any(owned.values()):  # a cluster without slots, for which the topology says `slots: none` once
         return dict.fromkeys(owned)
     even = {id_: None if slots else NONE for id_, slots in owned.items()}
     wants = {id_: 1.0 if slots else NONE for id_, slots in owned.items()}
@@ -144,7 +144,7 @@ def _shares(owned: Mapping[str, Slots]) -> Mapping[str, Slots | None]:
 
 
 def _without_gaps(owned: Mapping[str, Slots]) -> Mapping[str, Slots]:
-    """Return the slots with each gap given to the preceding primary, and a leading gap to the first one."""
+    """Give each unassigned range to the owner of the slot before it, or after it if it starts at slot 0."""
     starts = sorted((first, id_) for id_, slots in owned.items() for first, _ in slots.ranges)
     bounds = pairwise((0, *(first for first, _ in starts[1:]), COUNT))
     ranges = grouped((id_, (low, high - 1)) for (low, high), (_, id_) in zip(bounds, starts, strict=True))

@@ -1,4 +1,4 @@
-"""Rules that warn about differences between a running cluster and its topology that a run keeps. Pure.
+"""Warnings about differences between a running cluster and its topology that a run leaves in place. Pure.
 
 Each warning that mentions --rebalance has a matching step in `stages`.
 """
@@ -33,7 +33,7 @@ def differences(situation: Situation) -> Iterator[Problem]:
 
 
 def _weak_placement(situation: Situation) -> Iterator[Problem]:
-    """Yield the warnings about weak placement, except for primaries that are about to receive slots."""
+    """Yield the placement's warnings, except "no slots" for primaries that are about to receive slots."""
     coming = {step.peer for stage in situation.stages for step in stage if isinstance(step, MoveSlots)}
     if situation.rebalance and not situation.measured:
         coming = {*situation.target.spots}  # the best guess until the slots are measured
@@ -44,7 +44,7 @@ def _weak_placement(situation: Situation) -> Iterator[Problem]:
 
 def _other_roles(situation: Situation) -> Iterator[Problem]:
     topology, formats = situation.topology.staying, situation.formats
-    # A cluster formed before its versions were mixed got its roles from the topology alone.
+    # With mixed versions, also try the layout that ignores versions: the cluster may predate the mix.
     starts = (situation.from_file, place(topology)) if formats else (situation.from_file,)
     yield from min(([*roles_differ(topology, start, situation.kept, formats)] for start in starts), key=len)
 
@@ -56,7 +56,7 @@ def _other_number_of_primaries(situation: Situation) -> Iterator[Problem]:
     free = len(fresh.spots) - len(pins)
     if topology.primaries:
         serving = sum(situation.end.spots[node.name].role == "primary" for node in topology.nodes)
-    # Free nodes can still become the missing primaries.
+    # Nodes that have no place yet can still become the missing primaries.
     elif serving < wanted and free:
         return
     if situation.fails_over or not pins or serving == wanted:
@@ -227,7 +227,10 @@ def fewer_replicas(topology: Topology, fresh: Placement, target: Placement, pins
 
 
 def _wanted(topology: Topology, fresh: Placement) -> dict[str, int]:
-    """Return the replicas wanted in each node's shard: the common number, or more if the topology says so."""
+    """Return how many replicas each node's shard should have.
+
+    That is the number that every shard gets, or more if the topology names more replicas for the shard.
+    """
     counts = Counter(fresh.primary_of.values())
     # If the topology has too few nodes for its `replicas`, no replica counts as missing.
     primaries = [name for name, spot in fresh.spots.items() if spot.role == "primary"]
@@ -240,9 +243,9 @@ def _wanted(topology: Topology, fresh: Placement) -> dict[str, int]:
 
 
 def slots_differ(owned: Mapping[str, Slots], wants: Wanted) -> Iterator[Problem]:
-    """Yield a warning if slots would have to move, which requires --rebalance. Arguments as for `moves`.
+    """Yield a warning if slots would have to move, which requires --rebalance.
 
-    Retiring members are not named, because they have their own warning.
+    The arguments are those of `moves`. Retiring members are not named, because they have their own warning.
     """
     steps, goal = moves(owned, wants), shares(wants)
     concerned = {name for step in steps for name in (step.node, step.peer)}

@@ -30,11 +30,14 @@ _NOBODY = Leaving()
 
 
 class Goal(NamedTuple):
-    """The `target` built around the `views`, the `plan` to get there, and the `judge` of later looks.
+    """Everything that follows from one look at the nodes.
 
-    `stages` are the steps that `--rebalance` takes afterward, stage by stage. It is safe to proceed if there
-    are no `refusals`; those in `doubtful` count only if a second look confirms them. `clones` has the
-    problems of nodes that share their ID with another server, if a search for such servers has run.
+    `target` is the layout to reach next, and `plan` has the steps to get there. `judge` decides whether later
+    looks show a Ready cluster. `stages` has the steps that `--rebalance` takes afterward, stage by stage.
+
+    It is safe to proceed if there are no `refusals`. The refusals in `doubtful` count only if a second look
+    confirms them. `clones` has the problems of nodes that share their ID with another server, if a search for
+    such servers has run.
     """
 
     views: Views
@@ -65,11 +68,11 @@ def examine(
     mesh_only: bool = False,
     before: Collection[Problem] = (),
 ) -> Goal:
-    """Return what `views` show about the nodes of `topology`, which includes the members that are `leaving`.
+    """Return the goal that follows from `views`. `topology` must include the retiring members in `leaving`.
 
-    `away` has the IDs of nodes without a view, by name. If there are any, some roles are unknown, so only the
-    mesh is judged. `before` has the doubtful refusals from the previous look. `contents` describes what all
-    slots contain, if known.
+    `away` has the IDs of nodes that did not answer, by name. If there are any, some roles are unknown, so the
+    goal only checks that the nodes see each other (the mesh). `before` has the doubtful refusals from the
+    previous look. `contents` describes what all slots contain, if known.
     """
     mesh_only = mesh_only or topology.slots == "none"
     views, drops = without_copies(views) if rebalance else (views, ())
@@ -117,9 +120,11 @@ def during_run(
 ) -> tuple[Problem, ...]:
     """Return the problems that forbid continuing in the middle of a run.
 
-    `ids` has the nodes' initial IDs. A node with a different ID is a new, empty node, and the other nodes
-    still list the old ID. `problems` come from the current look. Once the run has changed something
-    (`acted`), they all count as node failures, because a refusal's exit status means that nothing changed.
+    `ids` has the nodes' IDs at the start of the run. A node whose ID has changed is a new, empty node, and
+    the other nodes still list the old ID. `problems` come from the current look.
+
+    `acted` means that the run has already changed something. All problems then count as node failures,
+    because a refusal's exit status promises that nothing was changed.
     """
     replaced = {name: view for name, view in views.items() if ids.get(name, view.id) != view.id}
     problems = in_order((*(_replaced(view, ids[name], views) for name, view in replaced.items()), *problems))

@@ -1,7 +1,8 @@
 """Chooses the nodes to promote or demote to reach the topology's number of primaries. Pure.
 
-Only the `primaries` key changes the number of primaries with slots. The number implied by `replicas` does
-not, because it drops when a dead node is removed from the topology, which must not drain a healthy primary.
+Only the `primaries` key changes the number of primaries with slots. `replicas` also implies a number of
+primaries, but that number is not enforced. It drops when a dead node is removed from the topology, so
+enforcing it would drain a healthy primary.
 
 After an interrupted run, the next run chooses the same nodes.
 """
@@ -18,9 +19,10 @@ from clusterboot.topology import Node, Topology
 
 
 def additional_primaries(topology: Topology, pins: Pins, shards: int) -> list[str]:
-    """Return the replicas that the topology lists as primaries, as many as fit beyond the current `shards`.
+    """Return the replicas that the topology lists as primaries and that can each start a new shard.
 
-    They need no failover, unless the topology gives them most of their primary's slots.
+    `shards` is the current number of shards, which limits how many can be added. A replica is left out if the
+    topology gives it most of its primary's slots, because it should take over by failover instead.
     """
     called = called_primaries(topology) if topology.primaries else set()
     room = primary_count(topology) - shards - len(called - pins.keys())
@@ -37,8 +39,8 @@ def surplus_primaries(
 ) -> list[str]:
     """Return the primaries that have to become replicas because there are too many.
 
-    `successors` maps each primary whose shard is not being dissolved anyway to the node that will lead it.
-    `planned` has the primaries in the fresh layout.
+    `successors` maps each current primary to the node that will lead its shard, which may be itself. It omits
+    shards that are being dissolved anyway. `planned` has the primaries in the layout for fresh nodes.
     """
     called = called_primaries(topology)
     too_many = len(successors) + len(_named_replicas(topology, pins, successors)) - primary_count(topology)
@@ -50,7 +52,7 @@ def surplus_primaries(
     if not topology.primaries or too_many <= len(empty):
         return empty
     serving = [head for head in unnamed if head not in empty]
-    # Primaries that have already given up most of their slots go first.
+    # Primaries that have already given up most of their slots are the first to be demoted.
     few = COUNT // len(successors) // 2
     nodes = {node.name: node for node in topology.nodes}
     serving.sort(key=lambda head: (len(pins[head].slots) < few, _rank(nodes[successors[head]], planned)))
@@ -81,7 +83,10 @@ def spare_replicas(
 
 
 def primaries_key(topology: Topology, spots: Pins) -> str:
-    """Return "'primaries: 3' in the topology" for the primaries in `spots`, or the nearest valid value."""
+    """Return text such as "'primaries: 3' in the topology", for the number of primaries in `spots`.
+
+    If that number is not valid for this topology, the nearest valid value is used.
+    """
     primaries = sum(spot.role == "primary" for spot in spots.values())
     return f"'primaries: {with_slots(topology, primaries)}' in the topology"
 
@@ -117,14 +122,17 @@ def _named_replicas(topology: Topology, pins: Pins, successors: Mapping[str, str
 def _spread(
     spare: list[Node], taken: Sequence[Node], count: int, pins: Pins, replicas: Counter[str | None]
 ) -> Iterator[str]:
-    """Yield `count` of `spare`, preferring the zone and host with the fewest primaries, then large shards."""
+    """Yield the names of `count` replicas from `spare` to promote.
+
+    Prefer the zone and host with the fewest primaries, then the shard with the most replicas.
+    """
     zones = Counter(node.zone for node in taken)
     hosts = Counter((node.zone, node.host) for node in taken)
     for _ in range(min(count, len(spare))):
         ranks = [(zones[n.zone], hosts[n.zone, n.host], -replicas[pins[n.name].primary]) for n in spare]
         lowest = min(ranks)
         best = [node for node, rank in zip(spare, ranks, strict=True) if rank == lowest]
-        # The host with the fewest candidates goes first: later, its shards may have no replica to spare.
+        # Pick from the host with the fewest candidates first, because later picks may leave it with none.
         choices = Counter((node.zone, node.host) for node in best)
         node = min(best, key=lambda node: choices[node.zone, node.host])
         spare.remove(node)

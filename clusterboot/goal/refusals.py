@@ -1,7 +1,8 @@
 """Rules that explain why a cluster cannot be changed to match its topology. Pure.
 
 Refusals that follow from the nodes alone, whatever the topology says, are in `safety/preflight`. The rules
-here do not apply to fresh nodes, or while a node is away. With `slots: none`, only the MEET rules apply.
+here do not apply to fresh nodes, or while a node does not answer. With `slots: none`, only the rules in
+`_FOR_A_MEET` apply.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from clusterboot.wording import agree, count, join_words, shortened
 def topology_refusals(situation: Situation) -> tuple[tuple[Problem, ...], frozenset[Problem]]:
     """Return all refusals, and the subset that a second look has to confirm.
 
-    A failover can briefly trigger those, because nodes are not read at the same moment and may stall.
+    A failover can briefly trigger that subset, because nodes are not read at the same moment and may stall.
     """
     rules = _FOR_A_MEET if situation.topology.slots == "none" else _RULES
     problems = {rule: tuple(rule(situation)) for rule in rules}
@@ -57,7 +58,7 @@ def _orphaned_replicas(situation: Situation) -> Iterator[Problem]:
 
 
 def _importing_replicas(situation: Situation) -> Iterator[Problem]:
-    """Refuse to attach nodes importing their first slots: they are becoming primaries and may have keys."""
+    """Refuse to make a replica of a node that is importing its first slots, because it may have keys."""
     for name, view in situation.views.items():
         spot = situation.target.spots[name]
         if view.me.moving and not view.me.replica and spot.role == "replica":
@@ -72,9 +73,9 @@ def _importing_replicas(situation: Situation) -> Iterator[Problem]:
 def _slots_held(situation: Situation) -> Iterator[Problem]:
     """Refuse to assign slots to a node that still lists a former owner for them.
 
-    Nodes announce only the slots that they own. So other nodes never learn of a DELSLOTS on the owner, and
-    reject ADDSLOTS (`Slot N is already busy`) until they also get a DELSLOTS. With --rebalance, the slots go
-    to the node that has their keys.
+    Nodes announce only the slots that they own. So if the owner runs DELSLOTS, other nodes never learn of it.
+    They reject ADDSLOTS (`Slot N is already busy`) until they also get a DELSLOTS. This rule does not apply
+    to --rebalance, which assigns the slots to the node that has their keys.
     """
     if situation.rebalance:
         return
@@ -91,7 +92,8 @@ def _slots_held(situation: Situation) -> Iterator[Problem]:
             if held:
                 believers = [other for other, line in views.lines_about(peer.id).items() if line.slots & held]
                 clear = f"clear them with CLUSTER DELSLOTS on {join_words(believers)}, then retry"
-                # The former owner also rejects them as busy if it lists them under another node.
+                # Suggest the former owner only if it does not list the slots under another node. If it does,
+                # it also rejects them as busy.
                 if not any(line.slots & held for line in views[owner].peers):
                     clear = f"assign them to {owner} again with CLUSTER ADDSLOTS, or {clear}"
                 message = (

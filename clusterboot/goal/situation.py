@@ -21,11 +21,12 @@ from clusterboot.topology import Topology
 
 
 class Situation:
-    """The current places of all nodes (`pins`), and their planned places.
+    """The current and planned places of all nodes. A place is a node's role, primary and slots.
 
-    `from_file` is the layout for fresh nodes, `future` the final layout, and `target` the next one.
-    `stages` are the steps that `--rebalance` takes after that, stage by stage. `orphans` maps each replica
-    whose chain leads to no primary to the node that it replicates.
+    `pins` has the current places. `from_file` is the layout that fresh nodes would get, `target` the layout
+    to reach next, and `future` the final layout. `stages` has the steps that `--rebalance` takes from
+    `target` to `future`, stage by stage. `orphans` has the replicas whose replication chain leads to no
+    primary, each with the node that it replicates.
     """
 
     def __init__(
@@ -68,23 +69,24 @@ class Situation:
 
     @property
     def fails_over(self) -> bool:
-        """Whether two nodes own the same slot, because a former primary has yet to learn of its successor."""
+        """Whether two nodes own the same slot, because a former primary does not yet know it was replaced."""
         owned = [pin.slots for pin in self.pins.values()]
         return sum(map(len, owned)) > len(union(owned))
 
 
 def _with_loaded_primaries(target: Placement, views: Views) -> Placement:
-    """Return the target with nodes that have keys but no slots as primaries, since a replica starts empty."""
+    """Return the target, changed so that nodes with keys but no slots stay primaries and keep their keys."""
     loaded = [view.name for view in views.primaries if view.keys and not view.me.slots]
     primaries = {name: Spot("primary") for name in loaded if target.spots[name].primary}
     return target._replace(spots={**target.spots, **primaries})
 
 
 def _pins(topology: Topology, views: Views) -> tuple[dict[str, Spot], dict[str, str | None]]:
-    """Pin primaries that own slots, replicas of the topology's nodes, and the primaries of those replicas.
+    """Return the current places ("pins") of the nodes that already have a role, and the orphaned replicas.
 
-    Also return the replicas whose chain leads to no primary, because clusterboot never promotes such a
-    replica. `preflight` refuses replicas of nodes outside the topology.
+    Pinned nodes are primaries that own slots, replicas of the topology's nodes, and those replicas'
+    primaries. An orphan is a replica whose replication chain leads to no primary. It gets no pin, because
+    clusterboot never promotes such a replica. `preflight` refuses replicas of nodes outside the topology.
     """
     primary_of = {
         name: views.names.get(view.me.primary or "") for name, view in views.items() if view.me.replica
@@ -102,13 +104,13 @@ def _pins(topology: Topology, views: Views) -> tuple[dict[str, Spot], dict[str, 
         head = last_above(name, primary_of)
         if head not in primary_of:
             if name in topology.leaving and not views[head].me.slots and head not in topology.leaving:
-                continue  # its primary is free to take another place before this replica leaves
+                continue  # this replica is retiring, so its empty primary is free to take another place
             pins[name] = Spot("replica", head)
             pins.setdefault(head, Spot("primary"))
         elif (gone := views[head].knows(views[head].me.primary or "")) and (
             unserved := gone.slots - views.served
         ):
-            # Its primary is gone, so it should take over: it may have the last copy of the keys.
+            # The primary is gone, so a replica should take over. It may have the last copy of the keys.
             heir = heir_of(gone.id, views) or views[head]
             pins[name] = Spot("primary", None, unserved) if heir.name == name else Spot("replica", heir.name)
         elif primary_of[head] is not None or views[name].knows(views[name].me.primary or "") is None:

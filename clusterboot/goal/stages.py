@@ -1,11 +1,12 @@
 """Plans the stages that `--rebalance` goes through to make a cluster match its topology. Pure.
 
-    failovers → spare replicas become primaries → replicas of other primaries → slots
-    → drained primaries and their replicas follow other primaries → members leave
+    failovers → spare replicas become primaries → replicas change primaries → slots move
+    → drained primaries and their replicas follow other primaries → retiring members are removed
 
 Each stage is planned from a new look, once all nodes agree on the previous stage, so no state has to be kept.
-The final target has the topology's roles and members. In the next target, live nodes stay as they are, and
-new nodes go straight to their final places.
+
+There are two target layouts. The final target has the topology's roles and members. The next target comes
+before the stages: live nodes stay as they are, and new nodes go straight to their final places.
 """
 
 from __future__ import annotations
@@ -54,8 +55,9 @@ def final_target(topology: Topology, pins: Pins, formats: Formats, *, rebalance:
     """Return the final places of the nodes that stay, given `pins` (the current places of all nodes).
 
     A replica replaces its primary if the primary is retiring and there would otherwise be too few primaries.
-    With `rebalance`, it also does so if the topology swaps their roles, even between shards, and the number
-    of primaries changes to match the topology. Without `rebalance`, all other roles are kept.
+    Without `rebalance`, all other roles are kept. With `rebalance`, a replica also replaces a primary if the
+    topology swaps their roles, even between shards, and the number of primaries changes to match the
+    topology.
     """
     staying = topology.staying
     replicas = {node.name for node in staying.nodes if spelled_role(node) == "replica"}
@@ -85,7 +87,7 @@ def final_target(topology: Topology, pins: Pins, formats: Formats, *, rebalance:
     placed = place(staying, spots, formats, elsewhere)
     if rebalance:
         placed = _spread(staying, placed, formats)
-    # The replicas of a dissolved shard were free to take any place.
+    # The replicas of a dissolved shard had no fixed place, so `place` may have made some of them primaries.
     former_replicas = (name for name in placed.spots if pins.get(name, NEW).primary and name not in succeeds)
     promoted = (name for name in former_replicas if placed.spots[name].role == "primary")
     return Future(placed, heirs, frozenset(emptied), tuple(dict.fromkeys((*spares, *promoted))))
@@ -110,10 +112,13 @@ def _heirs(
 ) -> dict[str, str]:
     """Return the replicas that replace primaries, keyed by the primary's name.
 
-    A replica that the topology lists as a primary replaces a primary that is not listed as one, in another
-    shard if necessary: a returning primary follows the owner of its last slot (clusterUpdateSlotsConfigWith).
-    It prefers the primary that owns the slots assigned to it, then a primary listed as its replica.
-    Other replicas replace only `ending` primaries, and only if there would otherwise be too few primaries.
+    A replica that the topology lists as a primary replaces a primary that is not listed as one. It prefers
+    the primary that owns the slots assigned to it, then a primary listed as its replica. That primary may be
+    in another shard, because a former primary that comes back replicates the owner of its last slot
+    (clusterUpdateSlotsConfigWith), and so may have changed shards.
+
+    Other replicas replace only primaries that are retiring or being demoted (`ending`), and only if there
+    would otherwise be too few primaries.
     """
     nodes = {node.name: node for node in topology.nodes}
     staying, leaving = topology.staying, topology.leaving
@@ -131,7 +136,7 @@ def _heirs(
     new = sum(node.name not in pins and spelled_role(node) == "primary" for node in staying.nodes)
     missing = primary_count(staying) - new - len(additional) - (len(heads) - len(ending))
     by_need = sorted(ending, key=lambda head: (head in leaving, head not in able.values()))
-    # The slots of these can go to the other primaries.
+    # These primaries need no replacement, because their slots can go to the other primaries.
     spare = set(by_need[max(0, missing) :])
     open_heads = [head for head in heads if head not in called] if rebalance else ending
     ranks: dict[tuple[str, str], tuple[int, ...]] = {}
@@ -201,7 +206,7 @@ def next_target(topology: Topology, pins: Pins, to_be: Future) -> Placement:
         name = node.name
         spot = pins.get(name) or (NEW if name in topology.leaving else final[name])
         if name not in pins and spot.primary is not None:
-            # A new replica attaches to the current primary that its final primary will replace.
+            # If a new replica's final primary has yet to take over, attach it to the shard's current primary.
             head = head_now.get(spot.primary, spot.primary)
             spot = Spot("replica", pins.get(head, NEW).primary or head)
         if spot.role == "primary":
@@ -220,7 +225,7 @@ def stages(
 ) -> tuple[tuple[Step, ...], ...]:
     """Return the steps that lead to `to_be`, stage by stage, omitting empty stages.
 
-    If slots are balanced by their `contents` and those are not yet known, the plan stops after the replicas.
+    If slots are balanced by their `contents` and those are not yet known, the plan ends before slots move.
     """
     ready = {head: heir for head, heir in to_be.heirs.items() if pins[heir].primary == head}
     failovers = tuple((Failover(heir, head),) for head, heir in ready.items() if pins[head].slots)
@@ -228,8 +233,8 @@ def stages(
     if coming:
         # Nothing else can be planned until these replicas have synced from the primaries that they replace.
         return (*failovers, coming)
-    # Servers hold no election for a primary without slots. TAKEOVER is not safe either: by then the replica
-    # may follow another shard, and would take that shard's slots without the keys.
+    # Servers hold no election for a primary without slots, so its replica is detached instead. TAKEOVER is
+    # not safe: by then the replica may follow another shard, and would take its slots without the keys.
     promoted = (*(heir for head, heir in ready.items() if not pins[head].slots), *to_be.promoted)
     detaches = tuple(detaching(name, pins[name].primary or "", views) for name in promoted)
     first, later = _attaches(pins, to_be)
@@ -280,10 +285,11 @@ def _demotions(pins: Pins, to_be: Future) -> list[Replicate]:
 
 
 def _attaches(pins: Pins, to_be: Future) -> tuple[list[Replicate], list[Replicate]]:
-    """Return the replicas that change primary: those that move first, and those that wait for a drain.
+    """Return the steps for replicas that change primary, as two lists: before and after slots move.
 
-    Replicas from the shard with the most replicas go first, so that no shard is short for longer than needed.
-    Among those, the one that joins the smallest shard goes first, or an interrupted run might gain nothing.
+    A replica waits for the second list if its current primary is being drained. The first list starts with
+    the shard that has the most replicas, so that no shard lacks a replica for longer than necessary. On a
+    tie, the replica that joins the smallest shard goes first, so that even an interrupted run makes progress.
     """
     counts = Counter(pin.primary for pin in pins.values())
     first: list[Replicate] = []
@@ -298,8 +304,8 @@ def _attaches(pins: Pins, to_be: Future) -> tuple[list[Replicate], list[Replicat
 def owned_and_wanted(topology: Topology, pins: Pins, to_be: Future) -> tuple[dict[str, Slots], Wanted]:
     """Return the slots that each primary owns and wants; both are empty if that cannot be known.
 
-    In the middle of a failover, two nodes own the same slot. Also, the primary that would take the slots that
-    the topology leaves unassigned may be missing.
+    That happens in the middle of a failover, when two nodes own the same slot. It also happens if the
+    topology leaves some slots unassigned and no primary is there to take them.
     """
     spots = to_be.placement.spots
     stay = [node for node in topology.staying.nodes if spots[node.name].role == "primary"]
@@ -318,7 +324,7 @@ def owned_and_wanted(topology: Topology, pins: Pins, to_be: Future) -> tuple[dic
 
 
 def _leave(topology: Topology, leavers: Sequence[Leaver], views: Views) -> tuple[Step, ...]:
-    """Return the steps that FORGET leavers everywhere and then immediately RESET them, replicas first."""
+    """Return steps that FORGET retiring members everywhere, then immediately RESET them, replicas first."""
     staying = [views[node.name] for node in topology.staying.nodes]
     forgets = [
         Forget(view.name, leaver.name, leaver.id)

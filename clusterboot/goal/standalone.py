@@ -23,7 +23,7 @@ from clusterboot.topology import Node, Topology
 from clusterboot.wording import count, join_words, shortened
 
 _CALLS = re.compile(r"^cmdstat_([^:\n]+):calls=(\d+)", re.MULTILINE)
-# Commands that a cluster node rejects because they involve databases, and commands that cover only one node.
+# A cluster node rejects the commands in _DATABASES. Those in _ONE_NODE cover only the node that runs them.
 _DATABASES = ("select", "swapdb", "move")
 _ONE_NODE = ("keys", "scan", "dbsize", "randomkey", "flushall", "flushdb")
 
@@ -125,10 +125,12 @@ def _obstacles(node: Node, view: View) -> Iterator[Problem]:
             f"{client} {number} --scan | sed 's/.*/MOVE \"&\" 0/' | {client} {number} | sort | uniq -c"
             for number in databases
         )
-        hint = "first delete them, or move them to database 0 (reply 1 means moved, 0 means name in use):"
+        hint = (
+            "first delete them, or move them to database 0 (1 means moved, 0 means that the name is taken):"
+        )
         message = (
-            f"{view.name} would not start as a cluster node, because it has keys outside database 0 "
-            f"({others:,})."
+            f"{view.name} would not start as a cluster node, because it has {others:,} "
+            f"{'key' if others == 1 else 'keys'} outside database 0."
         )
         yield node_problem("other-databases", message, view.name, hint=hint, extra_lines=tuple(moves))
 
@@ -175,7 +177,12 @@ def _commands(view: View, server: Standalone) -> Iterator[Problem]:
     ):
         limited = sorted((word for word in calls if word in commands), key=lambda word: -calls[word])
         if limited:
-            listed = shortened([f"{word.upper()} ({calls[word]:,})" for word in limited])
+            listed = shortened(
+                [
+                    f"{word.upper()} ({calls[word]:,} call{'' if calls[word] == 1 else 's'})"
+                    for word in limited
+                ]
+            )
             message = f"clients use {listed}. In a cluster, {what}."
             yield warning("commands-limited", message, view.name, hint=hint)
 

@@ -34,9 +34,13 @@ def meeting_point(node: Node, view: View | None) -> tuple[str, int, int | None]:
     """Return the host, port and bus port (None for the default) at which other nodes should meet `node`.
 
     The topology's `announce` takes precedence, then the topology's other values, then what the node reports.
-    A node reached at a loopback address is met at the address in its own line, unless that is also loopback:
-    after a restart at another loopback address, its own line still has the old one. If the node or the
-    topology announces a hostname, the host is that name until `resolve_announced` has resolved it.
+
+    If clusterboot reaches a node at a loopback address, the address in the node's own CLUSTER NODES line is
+    used instead. But a loopback address in that line is ignored, because the line keeps the old address when
+    a node restarts at another loopback address.
+
+    If the node or the topology announces a hostname, the host is that name until `resolve_announced` has
+    resolved it.
     """
     host, port, bus_port = node.host, node.port, node.bus_port
     if view is not None:
@@ -100,8 +104,8 @@ def _other_announcement(node: Node, announce: Announce, view: View) -> Iterator[
 def announcement(view: View) -> dict[str, str | None]:
     """Return what a node announces, by setting: "" for nothing, None if unknown.
 
-    Its own line shows the announced ports, or else the real ones. The address in that line may come from
-    other nodes, so only CONFIG is reliable.
+    The node's own CLUSTER NODES line shows the announced ports, or else the real ones. The IP address in that
+    line may have been learned from other nodes, so only CONFIG shows whether an address is announced.
     """
     values = {IP: view.config.get(IP)}
     for setting, actual in ((PORT, view.me.port), (BUS_PORT, view.me.bus_port)):
@@ -140,10 +144,11 @@ def _other_bus_port(node: Node, wanted: int, view: View) -> Problem:
 
 
 class _Place(NamedTuple):
-    """An address at which others look for a node, and the setting that can make that address unique.
+    """An address at which a node is expected, and the setting that can make that address unique.
 
-    If no address is announced, `hosts` are the one that clusterboot reached and the one in the node's own
-    line. Behind NAT, nodes may share the first; after a change of address, the second is outdated.
+    If the node announces no address, `hosts` has two candidates: the host that clusterboot reached, and the
+    host in the node's own line. Neither is enough alone. Behind NAT, nodes may share the first, and after a
+    change of address, the second is outdated.
     """
 
     setting: str
@@ -184,7 +189,7 @@ def _places(node: Node, view: View) -> Iterator[_Place]:
     host = announced[IP]
     port, bus_port = number(announced[PORT] or ""), number(announced[BUS_PORT] or "")
     if not host and node.announce is not None:
-        # `contradictions` reports a node that does not announce this.
+        # Assume the topology's address. If the node does not announce it, `contradictions` reports that.
         host, port = node.announce.host, node.announce.port or port
         bus_port = node.announce.bus_port or bus_port
     for_clients = view.shows_client_address(view.ip)
@@ -225,7 +230,7 @@ def _shared_places(nodes: Iterable[Node], views: Views) -> Iterator[Problem]:
 
 
 def _remedy(nodes: Sequence[Node], settings: Sequence[str], views: Views) -> dict[str, Any]:
-    """Return how to give each of `nodes` its own address, as fields of a problem."""
+    """Return the problem fields (hint, commands) that give each of `nodes` its own address."""
     view = views[nodes[-1].name]
     ips = {node.name: {IP: views[node.name].ip} for node in nodes}
     if settings[0] == _HOSTNAME:
@@ -239,7 +244,7 @@ def _remedy(nodes: Sequence[Node], settings: Sequence[str], views: Views) -> dic
     if any(announced.values()):
         return {"hint": _ANNOUNCE_OWN, "commands": configure(announced)}
     if not is_loopback_address(view.ip):
-        # Published ports, such as a container's.
+        # The nodes are reached through published ports, as with containers.
         commands = configure({node.name: {**ips[node.name], **_ports(node)} for node in nodes})
         return {"hint": _ANNOUNCE_OWN, "commands": commands, "unless": PUBLISH}
     hint = f"set {IP} on each node to an address that other nodes and clients can reach (with "
@@ -247,7 +252,7 @@ def _remedy(nodes: Sequence[Node], settings: Sequence[str], views: Views) -> dic
 
 
 def _announced(node: Node, settings: Sequence[str], views: Views) -> dict[str, int]:
-    """Return the correct values for those `settings` that a node announces."""
+    """Return the correct values for the port `settings`, but only for those that the node has set."""
     view = views[node.name]
     ports = {_name_at(setting, view): port for setting, port in _ports(node).items() if setting in settings}
     return {name: port for name, port in ports.items() if view.config.get(name, "0") != "0"}

@@ -1,23 +1,26 @@
-"""Settings that a run lowers or holds on nodes, and the mark that stores a node's original values. Pure.
+"""Settings that a run temporarily changes ("borrows") on nodes, and how their originals are saved. Pure.
 
-While a cluster forms, the boost lowers timers. Gossip depends on cluster-node-timeout. A first sync waits for
-the primary's repl-diskless-sync-delay. On Valkey 9 it also waits for the replica's once-a-second cron, unless
-the replica loads from the socket (repl-diskless-load). Elections are off while timeouts are low, because a
-node that stalls briefly would count as failed.
+A node's original values are packed into one number, the "mark", which is stored in the node's
+cluster-migration-barrier. So any later run, on any machine, can restore them. A mark is a very large number,
+and its only effect as a barrier is to prevent replica migration. In the code, `own` means original values.
 
-In a live cluster, only a new primary has low timers, and only while it joins (`loop/new_primaries`). Four
-more settings are held:
+While a cluster forms, clusterboot speeds it up by lowering timers. This is called the "boost", and such nodes
+are "lowered". The speed of gossip depends on cluster-node-timeout. A first sync waits for the primary's
+repl-diskless-sync-delay. On Valkey 9 it also waits for the replica's once-a-second cron, unless the replica
+loads from the socket (repl-diskless-load). Elections are off while timeouts are low, because a node that
+stalls briefly would count as failed.
+
+In a live cluster, only a new primary has low timers, and only while it joins (`loop/new_primaries`). But four
+other settings may be overridden for a while. The code calls this "holding" them, which is unrelated to
+putting full syncs on hold:
     elections off    on a replica that moves to another shard, until its sync is done, because until then it
                      has the old shard's data (cluster-replica-no-failover, since Redis 5.0)
     migration off    on a primary that loses its last slot, and on its replicas: otherwise each would start a
                      full sync from that slot's target (cluster-allow-replica-migration, since Redis 6.2)
-    load counted     on all primaries with slots, for a minute (cluster-slot-stats-enabled, since Redis 8.2
-                     and Valkey 8.0)
+    CPU statistics   on all primaries with slots, for a minute, to measure each slot's load
+                     (cluster-slot-stats-enabled, since Redis 8.2 and Valkey 8.0)
     short job log    on the source of a large atomic move on Valkey 9, which walks its list of finished jobs
                      for every key that it deletes (cluster-slot-migration-log-max-len)
-
-A node's original values are packed into one number, the mark, which is set as its cluster-migration-barrier.
-So any later run, on any machine, can restore them. Such a high barrier only prevents replica migration.
 """
 
 from __future__ import annotations
@@ -45,24 +48,28 @@ SETTINGS = (BARRIER, JOB_LOG, COUNTING, MIGRATION, NO_FAILOVER, DELAY, LOAD, TIM
 # The server defaults, in the order in which a user should set them.
 DEFAULTS = {TIMEOUT: "15000", DELAY: "5", LOAD: "disabled", NO_FAILOVER: "no"}
 
-# With this timeout (ms), a new primary serves clients 0.5 s after it learns another primary's slots, which is
-# the minimum. The second value is how many seconds pass before it gets that timeout; it checks every 100 ms.
+# REJOIN is the timeout (ms) at which a new primary starts to serve clients soonest: 0.5 s after it learns
+# another primary's slots. REJOIN_SECONDS is how long a run waits, from that moment, before it sets this
+# timeout. The server checks its cluster state every 100 ms.
 REJOIN, REJOIN_SECONDS = 400 + ENDING, 0.45
 
 Settings = Mapping[str, str]
 
-# The values that a run sets, in the order of `SETTINGS`. For the other settings, they depend on the node.
+# The values that a run sets, in the order of `SETTINGS`. The remaining settings' values depend on the node.
 _LOW = {NO_FAILOVER: "yes", DELAY: "0", LOAD: "on-empty-db"}
 _BORROWED = {JOB_LOG: "10", MIGRATION: "no", **_LOW}
 
-# Maps the slot statistics that a server may collect without load to the value that adds load, both as the
-# server spells them. Memory can only be counted from startup: once turned off, it stays off.
+# Maps each value of cluster-slot-stats-enabled that lacks CPU statistics to the value that adds them, in the
+# server's spelling. Memory statistics must be kept, because they cannot be turned on again without a restart.
 _COUNTED = {"no": "", "net": "cpu net", "mem": "cpu mem", "net mem": "yes"}
 
-# The mark has one field per setting, listing every original value that it can store. `_LOWERED_MARK` is for
-# nodes with lowered timers, `_HELD_MARK` for live nodes. None means that the run did not change the setting.
-# The positions of the original values in their fields form the mark, as digits form a number, with the first
-# field the most significant. A lowered node with the server defaults has
+# Each kind of mark has one field per setting, which lists every original value that the mark can store. None
+# means that the run did not change the setting. `_LOWERED_MARK` is for nodes with lowered timers, and
+# `_HELD_MARK` is for live nodes.
+#
+# A mark is a mixed-radix number, added to the lowest mark of its kind. Each digit is the index of the
+# original value in its field, and the first field is the most significant. For example, a lowered node with
+# the server defaults has
 #     1_100_000_000 + (((15_000 * 32 + 5) * 8 + 1) * 2 + 1) * 2 + 1 = 1_115_360_167
 #
 # Earlier versions may have left marks on nodes, so a new setting needs a new kind of mark in its own range,
@@ -98,7 +105,7 @@ def _position(value: str | None, values: _Values) -> int | None:
 def encode_mark(own: Settings) -> str | None:
     """Pack the original values `own` into a mark; return None if a value is missing or does not fit."""
     lowest, fields = _MARKS[0 if TIMEOUT in own else 2 if JOB_LOG in own else 1]
-    own = {DELAY: "0", **own}  # a node that does not report its delay keeps it
+    own = {DELAY: "0", **own}  # a placeholder: a run never changes a delay that the node does not report
     packed = 0
     for setting, values in fields.items():
         position = _position(own.get(setting), values)
@@ -130,10 +137,12 @@ def too_large(own: Settings) -> str | None:
 def decode_mark(config: Settings) -> dict[str, str] | None:
     """Return the original values stored in a node's mark, or None if nothing is lowered or held.
 
-    Besides the mark, one setting must have the value that a run sets, since a user may have set either alone.
+    A barrier that looks like a mark could be the user's own value, and so could any other single setting. So
+    the mark counts only if at least one other setting also has the value that a run sets.
     """
     own = _unpack(config.get(BARRIER, ""))
-    # On a lowered node, elections stay off as long as the mark is there, even if the user turned them off.
+    # A lowered node always has elections off, whether the run or the user turned them off. So that setting is
+    # a sign even if the mark does not store it.
     signs = {TIMEOUT, NO_FAILOVER} if TIMEOUT in own else own.keys() - {BARRIER}
     return own if any(_is_borrowed(setting, config) for setting in signs) else None
 
@@ -153,8 +162,9 @@ def _is_borrowed(setting: str, config: Settings) -> bool:
 def lowered(count: int) -> dict[str, str]:
     """Return the settings to lower on `count` nodes, without the mark.
 
-    A node pings every other node once per half timeout, which determines how fast roles spread. That would
-    overload large clusters, so they get a high timeout (`timeouts`) and are nudged later (`loop/nudges`).
+    A node pings every other node once per half timeout, so a low timeout spreads role changes faster. But the
+    pings would overload a large cluster. It gets a high timeout instead (`timeouts`), which is lowered only
+    briefly to trigger a round of pings (`loop/nudges`).
     """
     timeout = high_timeout(count) or (300 if count <= 16 else 900) + ENDING
     return {**_LOW, TIMEOUT: str(timeout)}
@@ -177,8 +187,9 @@ def handshake_seconds(node_timeout: float) -> float:
 def own_values(view: View, config: Settings) -> dict[str, str]:
     """Return a node's original values for the settings to lower, from its `config`.
 
-    On a lowered node, these are the values to restore. Elections that the user has turned off are omitted, as
-    is a non-default `repl-diskless-load`. Changing that setting helps only on Valkey.
+    On a node that is already lowered, these are the values to restore. `cluster-replica-no-failover` and
+    `repl-diskless-load` are omitted if the user has changed them from the default. `repl-diskless-load` is
+    also omitted on Redis, because changing it helps only on Valkey.
     """
     marked = decode_mark(config) or {}
     config = {**config, **values_to_restore(config)}
@@ -190,10 +201,10 @@ def own_values(view: View, config: Settings) -> dict[str, str]:
 def own_to_hold(
     config: Settings, *, elections: bool, migration: bool, counting: bool, job_log: bool = False
 ) -> dict[str, str]:
-    """Return a node's original values for the barrier and the settings to hold; empty if there are none.
+    """Return a node's original values for the barrier and the settings to override; empty if there are none.
 
-    Settings that another run holds stay held, and this run restores them. Settings that the user has turned
-    off or changed, or that the server does not have, are omitted.
+    Settings that another run has overridden are included, so that this run restores them. Settings that the
+    user has turned off or changed, or that the server does not have, are omitted.
     """
     original = {**config, **values_to_restore(config)}
     held = decode_mark(config) or {}
@@ -204,11 +215,12 @@ def own_to_hold(
 
 
 def to_lower(own: Settings, timeout: float, high: int = 0) -> dict[str, str] | None:
-    """Return the settings for a timeout of at most `timeout` ms, or None if `own` does not fit into a mark.
+    """Return the settings that lower a node to `timeout` ms, or None if `own` does not fit into a mark.
 
-    All settings are always included. Even if another run is restoring them at the same moment, the node never
-    has a low timeout without its mark or with elections on. The timeout exceeds the node's original value
-    only up to `high`.
+    The timeout is capped at the node's original value, or at `high` if that is higher.
+
+    The result includes settings that the node already has, because another run may be restoring them at the
+    same moment. That way, the node never has a low timeout without its mark or with elections on.
     """
     mark = encode_mark(own)
     if mark is None or TIMEOUT not in own:
@@ -224,14 +236,17 @@ def counts_load(config: Settings) -> bool:
 
 
 def with_load(counted: str, word: str) -> str:
-    """Return the value that adds load to what a node already has `counted`; `word` means load only."""
+    """Return the cluster-slot-stats-enabled value that adds CPU statistics to the current value, `counted`.
+
+    `word` is this server's value for CPU statistics alone.
+    """
     return _COUNTED.get(counted) or word
 
 
 def to_hold(own: Settings, config: Settings, counting: str) -> dict[str, str] | None:
-    """Return everything to set on a node to hold `own`, or None if a mark cannot store its barrier.
+    """Return the values that override the settings in `own`, or None if the original barrier is too large.
 
-    `counting` is the value that makes this server count load, "yes" or "cpu".
+    `counting` is the value that turns on CPU statistics on this server, "yes" or "cpu".
 
     Timers that another run left lowered are restored in the same step, because the new mark omits them.
     """
@@ -246,7 +261,7 @@ def to_hold(own: Settings, config: Settings, counting: str) -> dict[str, str] | 
 
 
 def what_is_borrowed(own: Settings) -> str:
-    """Describe, for a message, the most important change that replaces a node's original values `own`."""
+    """Return a phrase for the most important change that a run has made; `own` has the original values."""
     if TIMEOUT in own:
         return "lowered settings, with elections off"
     if own.keys() & {NO_FAILOVER, MIGRATION}:
@@ -282,11 +297,11 @@ def values_to_restore(config: Settings) -> dict[str, str]:
 
 
 def renewed_mark(own: Settings, config: Settings) -> dict[str, str]:
-    """Return what to set on a node that this run has lowered or is holding, but that has lost its mark.
+    """Return what to set on a node that this run has changed, but that no longer has a valid mark.
 
-    A user has changed the barrier or another setting. If elections, migration or the timeout still have the
-    run's values, the result is a new mark with the current barrier. Otherwise it is the original values of
-    the settings that are still lowered.
+    This happens when a user changes the barrier or another setting during the run. If elections, migration or
+    the timeout still have the run's values, the result is a new mark that stores the current barrier.
+    Otherwise the result has the original values of the settings that are still lowered.
     """
     if decode_mark(config) is not None:
         return {}
@@ -302,7 +317,7 @@ def why_no_boost(topology: Topology, views: Views, *, wanted: bool, replicas: bo
     """Return why a boost is not allowed, or None if it is.
 
     There is never a boost near live nodes: with low timers, a joining node can fail over a primary that is
-    merely slow. If there will be `replicas`, elections must be turned off, which requires Redis 5.0.
+    merely slow. If the cluster will have replicas, elections must be turned off, which requires Redis 5.0.
     """
     if not wanted or not topology.boost:
         return "turned off"
@@ -323,9 +338,11 @@ def why_no_boost(topology: Topology, views: Views, *, wanted: bool, replicas: bo
 def mark_from_record(view: View, record: Settings) -> dict[str, str] | None:
     """Return what to set on a node that an earlier version of clusterboot left lowered, or None if unknown.
 
-    The result is a mark, or the original values if they do not fit into one. That version saved them in a
-    `record`, with the server's `run_id`. It restored elections last. If the server has restarted since then
-    and elections are off, that comes from its config file.
+    Earlier versions saved the original values in a `record`, together with the server's `run_id`. The result
+    is the equivalent mark, or the original values themselves if they do not fit into a mark.
+
+    Earlier versions restored elections last. If a server has restarted since the record was saved and has
+    elections off, its own config file turned them off.
     """
     if BARRIER not in view.config:
         return None
@@ -337,7 +354,7 @@ def mark_from_record(view: View, record: Settings) -> dict[str, str] | None:
 
 
 def with_marks(views: Views, recorded: Mapping[str, Settings]) -> Views:
-    """Return the views with matching marks added to the nodes that a record lists as lowered."""
+    """Return a copy of `views`, adding the equivalent mark to each node that `recorded` lists as lowered."""
     marked = {}
     for name in recorded.keys() & views.keys():
         change = mark_from_record(views[name], recorded[name]) or {}
@@ -347,7 +364,7 @@ def with_marks(views: Views, recorded: Mapping[str, Settings]) -> Views:
 
 
 def waits_for_sync(config: Settings) -> bool:
-    """Whether a node's elections are held, as they should be until it has its shard's data."""
+    """Whether a run has turned off this node's elections until it has synced its new shard's data."""
     own = decode_mark(config) or {}
     return NO_FAILOVER in own and TIMEOUT not in own
 
@@ -364,5 +381,5 @@ def is_restored(own: Settings, config: Settings) -> bool:
 
 def is_mark(barrier: str) -> bool:
     """Whether this barrier is a value that a run sets."""
-    # A held node's mark always stores another setting besides the barrier.
+    # A live node's mark always stores another setting besides the barrier.
     return number(barrier) >= _LOWEST or len(_unpack(barrier)) > 1

@@ -25,7 +25,7 @@ _UNITS = (("day", 86_400), ("hour", 3_600), ("minute", 60), ("second", 1))
 
 
 def lasting_links(links: Iterable[object], server: Mapping[str, str]) -> frozenset[str] | None:
-    """Return the IDs to which a node has a stable link, or None if the node hides its clock.
+    """Return the IDs to which a node has a stable link, or None if INFO does not show the node's clock.
 
     `links` is its reply to CLUSTER LINKS. `server` has the fields of INFO server, including its clock.
     """
@@ -54,7 +54,8 @@ def same_id(
     servers = [_facts(node.name, node), *(_facts(str(at), view) for at, view in clones.items())]
     servers += [f"{at} (does not answer clusterboot)" for at in silent]
     copies = [str(at) for at in (*clones, *silent)]
-    # On a tie in keys, keep the server in the topology: after a restart, the original has the lower uptime.
+    # If both have as many keys, keep the server that is in the topology. Uptime cannot decide, because an
+    # original that has restarted has a lower uptime than its copy.
     other = next((at for at, view in clones.items() if view.keys <= node.keys), next(iter(silent), None))
     stop, where = call([node.name], "SHUTDOWN SAVE"), f"List {copies[0]} in its place. "
     if other is not None:

@@ -1,4 +1,4 @@
-"""Finds slots whose owner some nodes never accept, because its epoch is below the former owner's. Pure.
+"""Finds slots whose new owner some nodes never accept, because the former owner has a higher epoch. Pure.
 
 This happens if SETSLOT NODE reached only the source and target of a move, and the target was not importing
 the slot. Since Redis 7.0.13, nodes accept any owner for a slot that the former owner has stopped claiming.
@@ -15,7 +15,7 @@ _CORRECTED_SINCE = (7, 0, 13)
 
 
 class Dispute(NamedTuple):
-    """`owner` and `former` agree that `owner` owns `slots`, but the `dissenters` still list `former`."""
+    """Slots that moved from the node `former` to `owner`. Both agree, but the `dissenters` list `former`."""
 
     owner: str
     former: str

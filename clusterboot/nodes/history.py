@@ -25,7 +25,8 @@ def created_aof(view: View) -> bool:
     """Whether a member restarted with `appendonly yes` and found no AOF to load.
 
     Since Redis 7.0, aof_base_size is 0 only for an AOF created at startup. A member that has neither sent nor
-    received a MEET knows its peers from nodes.conf. `loop/survey` sets "stats_reset" if counters were reset.
+    received a MEET must know its peers from nodes.conf, so it has restarted. That reasoning fails if the MEET
+    counters were reset, which `loop/survey` records as "stats_reset".
     """
     if view.info.get("aof_base_size") != "0" or view.version.major < 7 or "stats_reset" in view.info:
         return False
@@ -53,6 +54,6 @@ def bytes_ahead(replica: View, primary: View) -> float:
 
 
 def bytes_ahead_of_replica(replica: View, other: View) -> float:
-    """Return the same as `bytes_ahead` for two replicas."""
+    """Return how many replicated bytes `replica` has that the replica `other` lacks; inf if unknown."""
     common = replica.info.get("master_replid") == other.info.get("master_replid")
     return replica.received - other.received if common else inf

@@ -1,4 +1,4 @@
-"""Warnings about borrowed settings that another run or a user has left on nodes. Pure."""
+"""Warnings about temporary settings (see `borrowed`) that another run or a user has left on nodes. Pure."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def lowered_by_other_runs(views: Views) -> Iterator[Problem]:
 
 
 def changed_by_users(views: Views) -> Iterator[Problem]:
-    """Yield warnings about nodes that are not lowered but have elections off, or only a mark."""
+    """Yield warnings about nodes without a valid mark that have elections off, or a mark-like barrier."""
     others = {name: view for name, view in views.items() if decode_mark(view.config) is None}
     if names := [name for name, view in others.items() if lowered_without_mark(view.config)]:
         config = views[names[0]].config

@@ -1,8 +1,9 @@
 """Finds lost primaries whose slots no other node serves, and the replicas that have their keys. Pure.
 
-A replica needs the votes of a majority of the primaries with slots. It must also have heard from its own
-primary recently, and since it started (cluster_legacy.c, clusterHandleSlaveFailover). If it is not elected,
-the operator must decide that the primary is dead, because a network partition looks the same from here.
+To be elected, a replica needs the votes of a majority of the primaries with slots. It must also have heard
+from its own primary recently, and at least once since the replica started (cluster_legacy.c,
+clusterHandleSlaveFailover). If no replica is elected, the operator must decide whether the primary is dead,
+because clusterboot cannot tell a dead primary from a network partition.
 """
 
 from __future__ import annotations
@@ -13,21 +14,23 @@ from typing import NamedTuple
 from clusterboot.nodes.views import Peer, View, Views, number
 from clusterboot.slots import Slots, union
 
-# Servers add this to the age at which a replica is too stale for an election. It is the default of
-# repl-ping-replica-period.
+# The default of repl-ping-replica-period. Servers add it to the maximum data age that still lets a replica be
+# elected.
 _PING_SECONDS = 10
-# The flags for a node that others have lost contact with; a minority never reaches 'fail'.
+# The flags for a node that others have lost contact with. Without a majority, 'fail?' never becomes
+# 'fail'.
 LOST = frozenset({"fail", "fail?", "noaddr"})
 
 
 def all_lost(lines: Collection[Peer]) -> bool:
-    """Whether every node that lists a node has noticed that it does not answer."""
+    """Whether all of the `lines` about a node flag it as lost; False if there are no lines."""
     return bool(lines) and all(line.flags & LOST for line in lines)
 
 
 class LostPrimary(NamedTuple):
-    """A primary that has no view and that no node sees, with its best `line` and its unserved `slots`.
+    """A primary that neither clusterboot nor any node can reach.
 
+    `line` is the most informative CLUSTER NODES line about it, and `slots` are its slots that no node serves.
     `heir` is the view of the replica that should take over, or None if no surviving node has its keys.
     """
 
@@ -51,12 +54,16 @@ def find_lost_primaries(views: Views) -> Iterator[LostPrimary]:
 
 
 def heir_of(node_id: str, views: Views) -> View | None:
-    """Return the replica that has received the most from a lost primary, or None.
+    """Return the replica that has received the most data from a lost primary, or None.
 
     Only replicas with keys in the primary's slots count. A replica that came back empty, or from another
-    shard, would overwrite the other replicas. If no replica has such keys, an empty one will do if it has
-    followed the primary since it started, unless it now follows another server at that address. Offsets are
-    comparable only within one history, so use the history of the replica that last heard from the primary.
+    shard, would overwrite the other replicas if it were promoted.
+
+    If no replica has such keys, an empty replica counts if it has received data from the primary since it
+    started. It does not count if it is now in sync with another server at the primary's address.
+
+    Offsets are comparable only under the same replication ID. So the candidates are the replicas that have
+    the same replication ID as the replica that heard from the primary last.
     """
     replicas = [view for view in views.values() if view.me.primary == node_id]
     heirs = [view for view in replicas if view.shard_keys]
@@ -86,13 +93,13 @@ def electable(view: View, views: Views) -> bool:
         return False
     factor = number(view.config.get("cluster-replica-validity-factor", "10"))
     seconds = silent_seconds(view)
-    # Servers subtract one timeout from its age, since other nodes need that long to detect the failure.
+    # Servers subtract one timeout from the replica's data age, since detecting the failure takes that long.
     oldest = (factor + 1) * view.node_timeout + _PING_SECONDS
     return not factor or (seconds is not None and seconds <= oldest)
 
 
 def majority(views: Views, gone: int) -> bool:
-    """Return whether the primaries that serve slots are a majority when `gone` others are lost."""
+    """Return whether the primaries that serve slots are a majority; `gone` is the number of lost ones."""
     return len(_serving(views)) > gone
 
 
@@ -103,10 +110,11 @@ def _serving(views: Views) -> set[str]:
 
 
 def takeovers(views: Views, dead: Collection[str]) -> Iterator[tuple[LostPrimary, bool]]:
-    """Yield, in order, the `dead` primaries (IDs) that have an heir, and whether the heir can be elected.
+    """Yield the lost primaries in takeover order, each with whether its replica (`heir`) can be elected.
 
-    Primaries can vote once they have a majority. Until then, an heir takes over without a vote. Primaries at
-    whose address another server may answer come first, because their replicas would sync from that server.
+    Only primaries that have an heir and whose ID is in `dead` are included. An election needs a majority of
+    the primaries, so heirs take over without a vote until there is one. A primary comes first if another
+    server may be answering at its address, because its replicas would sync from that server.
     """
     lost = sorted(
         find_lost_primaries(views), key=lambda gone: ("noaddr" not in gone.line.flags, gone.slots.ranges)

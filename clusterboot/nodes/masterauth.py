@@ -13,8 +13,9 @@ from clusterboot.nodes.views import Views, grouped
 from clusterboot.topology import Auth, Node
 from clusterboot.wording import agree, clause, shortened
 
-# For a password that the topology does not take from a variable or file: it was typed, is in the topology
-# itself, or belongs to another user. Not PASSWORD, which the topology may use for clusterboot's own login.
+# Hints use this variable if the topology names no variable or file for the password. In that case the
+# password was typed, is in the topology itself, or belongs to another user. The name is not PASSWORD, because
+# the topology may use that for clusterboot's own login.
 _VARIABLE = "MASTERAUTH"
 _UNNAMED = f'"${{{_VARIABLE}:?set it to the password}}"'
 
@@ -31,7 +32,7 @@ def _locked_out(name: str, primary: str, views: Views) -> bool:
 
 
 def _partners(pairs: Mapping[str, str], views: Views) -> dict[str, str]:
-    """Return whose password each node needs: its primary's, failing that a replica's, or else its own."""
+    """Return, for each node, the node whose password it needs: its primary, a replica, or else itself."""
     pairs = primary_of(views) | {**pairs}
     partners = {primary: name for name, primary in pairs.items()} | pairs
     return {name: partners.get(name, name) for name in views}
@@ -45,7 +46,7 @@ def _remedy(pairs: Mapping[str, str], views: Views, nodes: Iterable[Node]) -> di
 
 
 def give_masterauth(views: Views, nodes: Iterable[Node]) -> dict[str, Any]:
-    """Return how to give all nodes their primary's password, as fields of a problem."""
+    """Return the problem fields (hint, commands) that give all nodes their primary's password."""
     return _give(_partners({}, views), views, nodes, None)
 
 
@@ -57,7 +58,7 @@ def _give(
     logins = {name: auths.get(partner, Auth()) for name, partner in partners.items()}
     passwords = {name: _password(auth, user or "default") for name, auth in logins.items()}
     unnamed = {logins[name] for name, password in passwords.items() if password is None}
-    if len({auth.password for auth in unnamed}) > 1:  # one variable cannot hold them
+    if len({auth.password for auth in unnamed}) > 1:  # one variable cannot hold several passwords
         return {"hint": "set masterauth on each node to the password of the other nodes in its shard"}
     whose = f" of the user {user or 'default'}" if user or any(auth.username for auth in unnamed) else ""
     first = f"set the environment variable {_VARIABLE} to the password{whose}, " if unnamed else ""

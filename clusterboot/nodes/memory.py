@@ -11,10 +11,11 @@ from clusterboot.errors import Problem, warning
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.topology import Topology
 
-# Percent of maxmemory. At 90 there is still time to move slots, which itself needs some memory, before a
-# server rejects writes or evicts keys. An even 80 leaves room to grow; above that, only more memory helps.
+# Both are percentages of maxmemory. At NEARLY_FULL, there is still time to move slots, which itself needs
+# some memory, before a server rejects writes or evicts keys. Balancing is suggested only if it would leave
+# every primary at or below ROOM, with room to grow. Above that, only more memory helps.
 NEARLY_FULL, ROOM = 90, 80
-# The bytes that a client's buffers and its write may use, capped at this fraction of a small maxmemory.
+# A client's buffers and one write may use _ONE_WRITE bytes, but at most the fraction _SHARE of maxmemory.
 _ONE_WRITE, _SHARE = 1_000_000, 0.02
 # Memory that a server uses besides its keys and their tables. `used_memory_dataset` also omits the tables.
 _NOT_KEYS = (
@@ -24,9 +25,10 @@ _NOT_KEYS = (
 
 
 def memory(view: View) -> tuple[int | None, int | None]:
-    """Return the bytes that a node compares with its maxmemory, as in getMaxmemoryState, and its maxmemory.
+    """Return a node's used memory and its maxmemory, in bytes.
 
-    Both are None if INFO is hidden. The second is also None if there is no limit.
+    Used memory is the figure that the server compares with maxmemory (getMaxmemoryState). Both values are
+    None if the node rejects INFO. The second is also None if there is no limit.
     """
     names = ("used_memory", "mem_not_counted_for_evict", "maxmemory")
     used, apart, limit = (number(view.info.get(name, "")) for name in names)
@@ -42,7 +44,7 @@ def free_memory(view: View) -> float:
 def is_full(view: View) -> bool:
     """Return whether a primary rejects writes (OOM) because it is over maxmemory and has nothing to evict.
 
-    This mirrors performEvictions in evict.c. Replicas ignore their maxmemory. False if INFO is hidden.
+    This mirrors performEvictions in evict.c. Replicas ignore their maxmemory. False if the node rejects INFO.
     """
     used, limit = memory(view)
     # Once a rejected client disconnects and its buffers are freed, the node is just below its limit.
@@ -103,7 +105,7 @@ def uneven_memory(topology: Topology, views: Views) -> Iterator[Problem]:
     share = sum(used for used, _ in limited.values()) / sum(weights.values())
     evenly = max(percent(share * weight, limited[name][1]) for name, weight in weights.items())
     *_, second, first = sorted(full, key=full.__getitem__)
-    # If it already rejects writes, that is a reason why the cluster is not Ready, with the same hint.
+    # A primary that already rejects writes is reported as not Ready instead, with the same hint.
     if full[first] < NEARLY_FULL or evenly > ROOM or is_full(views[first]):
         return
     hint = f"run '{REBALANCE}' to balance memory use"

@@ -94,7 +94,7 @@ def own_links(links: Iterable[object]) -> Iterator[dict[str, str]]:
 
 
 def mark_silent(peers: tuple[Peer, ...], nodes: str, cluster: Mapping[str, str]) -> tuple[Peer, ...]:
-    """Return `peers`, marked as disconnected if they do not answer: the best guess without CLUSTER LINKS.
+    """Return `peers`, marked as disconnected if they do not answer. This is a guess, without CLUSTER LINKS.
 
     `nodes` is the CLUSTER NODES reply that `peers` came from, and `cluster` has the CLUSTER INFO fields. It
     takes a few seconds to detect a node that was dialed but never answered.
@@ -114,9 +114,9 @@ def silent_ids(nodes: str) -> set[str]:
 
 
 def last_heard(nodes: str, view: View) -> dict[str, float]:
-    """Return, for each peer that a node has lost, the node's uptime in seconds when it last heard from it.
+    """Return when a node last heard from each peer that it has lost, in seconds after the node started.
 
-    `nodes` is its CLUSTER NODES reply. A server initializes every last-pong time to its own start time.
+    `nodes` is the node's CLUSTER NODES reply. A server initializes every last-pong time to its start time.
     """
     lost = {peer.id for peer in view.peers if not peer.seen}
     clock = number(view.info.get("server_time_usec", "")) / 10**6

@@ -17,8 +17,8 @@ from clusterboot.topology import Auth
 def port(node: View, *, tls: bool) -> int:
     """Return the port at which other nodes reach `node` with or without TLS.
 
-    `me.port`, from CLUSTER NODES, is the port for clients such as clusterboot: the TLS port if they use TLS,
-    and cluster-announce-client-port on Valkey 9.1. It is the fallback if CONFIG is refused.
+    If CONFIG is refused, the fallback is `me.port` from CLUSTER NODES. That is the port for clients such as
+    clusterboot: the TLS port if they use TLS, and cluster-announce-client-port on Valkey 9.1.
     """
     announced = node.config.get("cluster-announce-tls-port" if tls else "cluster-announce-port", "")
     own = node.config.get("tls-port", "") if tls else node.info.get("tcp_port", "")
@@ -79,7 +79,7 @@ def dials(replica: View, node: View) -> bool:
 def may_dial(replica: View, line: Peer) -> bool:
     """Whether a replica may be looking for its primary at the address in `line`, where nothing answers now.
 
-    The port in a line may be for clients only. In that case, a matching host is enough.
+    If clients use a different port than replicas, `line` shows the clients' port, so only hosts are compared.
     """
     host, dialled = replica.source
     listed = replica.me.port == port_for(replica, replica, "replication")
@@ -87,10 +87,11 @@ def may_dial(replica: View, line: Peer) -> bool:
 
 
 def dials_old_address(replica: View, primary: View) -> bool:
-    """Whether a replica of `primary` looks for it at a different address from the one that it lists.
+    """Whether a replica is still dialing an old address of `primary`, although it lists the new one.
 
-    If it first learns the new address from a third node, Redis keeps replicating from the old one until the
-    next CLUSTER REPLICATE. Valkey 8 does not (valkey-io/valkey#965), and may list a client address instead.
+    If a Redis replica first learns the new address from a third node, it keeps dialing the old one until the
+    next CLUSTER REPLICATE. Valkey 8 has fixed this (valkey-io/valkey#965) and is skipped, because it may
+    list a client address, which would look like a mismatch.
     """
     host, dialled = replica.source
     if replica.kind == "valkey" and replica.version.major >= 8:

@@ -1,4 +1,4 @@
-"""The high cluster-node-timeout that many or busy nodes get while they form a cluster. Pure.
+"""Picks the high cluster-node-timeout that large or busy clusters get while they form. Pure.
 
 A new cluster opens all its links within seconds, and two cores manage about 6,000 links per second. A node
 drops and reopens any link that has no pong after half its timeout. If the timeout is too low for the number
@@ -8,11 +8,11 @@ is lower. All timeouts are in milliseconds.
 
 from __future__ import annotations
 
-# The last digits of every timeout that a run sets, to distinguish it from one that a user has set since. They
-# prove nothing on their own, because a user's timeout may end in the same digits.
+# Every timeout that a run sets ends in these digits, to distinguish it from one that a user has set since.
+# The digits alone prove nothing, because a user's timeout may end in them too.
 ENDING = 37
-# The timeout that makes a node ping all others, and for how many seconds it replaces the high timeout. A node
-# decides every 100 ms which nodes to ping (clusterCron).
+# Setting the timeout to NUDGE for NUDGE_SECONDS makes a node ping all other nodes. A node decides every
+# 100 ms which nodes to ping (clusterCron).
 NUDGE, NUDGE_SECONDS = 1000 + ENDING, 0.15
 
 # Up to this many nodes open their links fast enough for a low timeout, unless they are busy.

@@ -74,7 +74,7 @@ def format_of(view: View) -> Format:
 
 
 def reads(sent: Format, reader: Format) -> bool:
-    """Return whether a server that writes the format `reader` can read `sent`; True if either is unknown."""
+    """Return whether a server whose own format is `reader` can read the format `sent`; True if unknown."""
     if sent is None or reader is None:
         return True
     foreign = sent > _COMMON and (sent in _VALKEY_ONLY) != (reader in _VALKEY_ONLY)
@@ -117,7 +117,7 @@ def misreads(reader: View, sender: View) -> str:
 def cannot_meet(views: Views, *, members: bool = False) -> Iterator[Problem]:
     """Yield a problem if two of the versions cannot share a cluster, whatever their roles.
 
-    It is a refusal if two such nodes are about to meet. With `members`, it is a warning if they have met.
+    Yields a refusal if two such nodes are about to meet. With `members`, yields a warning if they have met.
     """
     servers = {view.id: view for view in views.values()}  # a server may be listed twice
     by_version = grouped((_version(view), view) for view in servers.values())
@@ -162,7 +162,8 @@ def cannot_follow(primary_of: Mapping[str, str], views: Views) -> Iterator[Probl
             what, details = f"{name} cannot replicate {primary}", ""
             if len(group) > 1:
                 what = f"{len(group)} nodes cannot replicate their primaries"
-                details = f" ({shortened([f'{replica} of {source}' for replica, source in group])})"
+                pairings = [f"{replica} with primary {source}" for replica, source in group]
+                details = f" ({shortened(pairings)})"
             message = f"{what}: {_incompatibility(views[primary], views[name])}{details}."
             hint = advice.format(join_words([replica for replica, _ in group]))
             yield refusal("versions-cannot-replicate", message, name, primary, hint, kind=Kind.CANNOT_ATTACH)
@@ -214,10 +215,11 @@ def version_problem(replica: View, primary: View | None) -> Problem | None:
 
 
 def missing_modules(view: View | None, others: Iterable[View]) -> str:
-    """Return the modules that `others` have and a node lacks or has in an older version, as in "module ft".
+    """Return a phrase such as "module ft" for the modules that a node is missing, or "" if there are none.
 
-    Without a view of the node, all modules are returned. The text is empty if none is missing. A server exits
-    when it loads data for a module that it lacks, or data that its module cannot read (rdbLoadObject).
+    A module is missing if one of the `others` has it, and the node lacks it or has an older version. If
+    `view` is None, all modules count as missing. A server exits when it loads data for a module that it
+    lacks, or data that its module cannot read (rdbLoadObject).
     """
     own = view.modules if view else {}
     lacks = {

@@ -28,9 +28,11 @@ class Peer(NamedTuple):
     """One line of CLUSTER NODES: how a node (the lister) describes another node or itself.
 
     `ip` is empty and `port` is 0 if the lister does not know them; `bus_port` is 0 before Redis 4. `primary`
-    is the ID of a replica's primary. `connected` is the state of the lister's link to it (True for its own
-    line). `migrating` and `importing` are its open slots with the other node's ID. They appear only in its
-    own line, though Valkey replicas repeat their primary's. `hostname` is its announced hostname, or empty.
+    is the ID of a replica's primary. `connected` is the state of the lister's link to the node, and is True
+    in the lister's own line. `hostname` is the node's announced hostname, or empty.
+
+    `migrating` and `importing` have the open slots, each with the ID of the other node in the move. They
+    appear only in a node's own line, though Valkey replicas repeat their primary's.
     """
 
     id: str
@@ -99,22 +101,16 @@ class Version(NamedTuple):
 
 
 class Difference(NamedTuple):
-    """How a waiting replica's keys differ from those of the server that it will sync from.
+    """How an out-of-sync replica's keys differ from those of its source, the server it will sync from."""
 
-    Of the keys `compared`, that server lacks the `missing` and has different values for the `changed`. It
-    also has `others`, a count that is known once the comparison is `complete`. `refused` is why a node cut
-    the comparison short, and `down` means that the only reason was that the cluster is down. `in_newest`
-    means that the shard's newest waiting replica has everything that this one has.
-    """
-
-    compared: int = 0
-    missing: int = 0
-    changed: int = 0
-    others: int = 0
+    compared: int = 0  # the number of the replica's keys that have been compared
+    missing: int = 0  # how many of those the source lacks
+    changed: int = 0  # how many of those have a different value on the source
+    others: int = 0  # how many keys only the source has; known once the comparison is complete
     complete: bool = False
-    refused: str = ""
-    down: bool = False
-    in_newest: bool = True
+    refused: str = ""  # the error with which a node cut the comparison short
+    down: bool = False  # whether that error was only that the cluster is down
+    in_newest: bool = True  # whether the shard's newest out-of-sync replica has everything that this one has
 
     @property
     def harmless(self) -> bool:
@@ -126,32 +122,30 @@ class Difference(NamedTuple):
 class View:
     """What one node reported at one point in time.
 
-    `name` is its name in the topology, and `ip` the numeric address that answered. `peers` includes its own
-    line. `info`, `cluster` and `config` are the fields of INFO, CLUSTER INFO and CONFIG GET as text;
-    `config` is empty if the node rejects CONFIG. `databases` has the number of keys per database.
-    For a replica, `shard_keys` counts the shard's keys that its primary lacks, because the primary is gone or
-    came back without them. `given_away` is the same count for a primary that has other keys, and got these
-    slots without their keys. `unchecked` is why the two nodes' keys could not be compared. A command's first
-    look also finds their `difference`, key by key. For `last_heard`, see `parsing.last_heard`.
-    `copy_of` is set for a lone node that has all or most of another node's keys, and names that node.
-    `misconf` is the error that a node that cannot save returns for every client write and for PING. If PING
+    `info`, `cluster` and `config` have the fields of INFO, CLUSTER INFO and CONFIG GET as text.
+
+    `shard_keys` is set for a replica whose primary is gone or came back without some keys. It counts the
+    replica's keys in the shard's slots that the primary lacks. `given_away` has that count instead if the
+    primary has other keys, which means that it was given these slots without their keys.
+
+    `misconf` is the error that a node returns for every client write and for PING if it cannot save. If PING
     is not permitted, it is the permission error. It is empty if writes work.
     """
 
-    name: str
-    ip: str
-    peers: tuple[Peer, ...]
+    name: str  # its name in the topology
+    ip: str  # the numeric address that answered
+    peers: tuple[Peer, ...]  # its CLUSTER NODES lines, including its own
     info: Mapping[str, str] = field(default_factory=dict)
     cluster: Mapping[str, str] = field(default_factory=dict)
-    config: Mapping[str, str] = field(default_factory=dict)
-    databases: Mapping[int, int] = field(default_factory=dict)
+    config: Mapping[str, str] = field(default_factory=dict)  # empty if the node rejects CONFIG
+    databases: Mapping[int, int] = field(default_factory=dict)  # the number of keys per database
     shard_keys: int = 0
     given_away: int = 0
-    unchecked: str = ""
-    copy_of: str = ""
+    unchecked: str = ""  # why a replica's keys could not be compared with its primary's
+    copy_of: str = ""  # for a lone node that has all or most of another node's keys, that node's name
     misconf: str = ""
-    difference: Difference | None = None
-    last_heard: Mapping[str, float] = field(default_factory=dict)
+    difference: Difference | None = None  # a key-by-key comparison, made only on a command's first look
+    last_heard: Mapping[str, float] = field(default_factory=dict)  # see `parsing.last_heard`
 
     @property
     def keys(self) -> int:
@@ -190,9 +184,10 @@ class View:
 
     @property
     def writable(self) -> bool:
-        """False if it is known to reject writes as a slot owner, or to exit on a write as a replica.
+        """False if it is known to be unable to save, and is a slot owner or a replica.
 
-        Replicas exit in this case since Redis 7.0 (processCommand); older ones answer PING.
+        Such a slot owner rejects writes. Such a replica exits on the next write since Redis 7.0
+        (processCommand). Older replicas still answer PING, so they count as writable.
         """
         return not (self.misconf.startswith("MISCONF") if self.me.replica else self.misconf and self.me.slots)
 
@@ -200,7 +195,7 @@ class View:
     def good_replicas(self) -> tuple[int, int]:
         """How many replicas are keeping up with it, and how many a write requires (min-replicas-to-write).
 
-        INFO has the first number only if replicas are required, so assume one if CONFIG is refused.
+        INFO has the first number only if writes require replicas. If CONFIG is refused, assume they need one.
         """
         good = self.info.get("min_slaves_good_slaves")
         if good is None or not self.me.slots:
@@ -263,12 +258,12 @@ class View:
 
     @property
     def accessible(self) -> Slots:
-        """The slots whose keys it counts and lists in every version: those that it owns or is importing."""
+        """The slots that it owns or is importing. Every server version counts and lists the keys in these."""
         return self.me.slots | Slots.from_numbers(slot for slot, _ in self.me.importing)
 
     @property
     def hides_keys(self) -> bool:
-        """Whether it may report all other slots as empty (clusterCanAccessKeysInSlot, since Redis 8.4)."""
+        """Whether it may hide keys outside `accessible` (clusterCanAccessKeysInSlot, since Redis 8.4)."""
         return self.hides_info or (self.kind == "redis" and self.version[:2] >= _HIDES_KEYS_SINCE)
 
     @property
@@ -283,8 +278,8 @@ class View:
     def moves(self) -> bool | None:
         """Whether an atomic move is under way; None for servers without atomic moves.
 
-        Valkey shows a move only on the source, through the memory that it uses from the snapshot onward. On
-        Redis, a failed move counts only on its target, which retries it.
+        On Valkey, only the source shows a move, by the memory that the move uses from its snapshot onward. On
+        Redis, a failed move still counts on its target, which retries it, but not on its source.
         """
         exported = self.info.get("mem_cluster_slot_export")
         tasks = self.cluster.get("cluster_slot_migration_active_tasks", exported)
@@ -306,7 +301,7 @@ class View:
         return -1 if uptime is None else number(uptime)
 
     def shows_client_address(self, ip: str) -> bool:
-        """Whether CLUSTER NODES shows a client address in place of its own, to a client that uses `ip`.
+        """Whether its own CLUSTER NODES line shows its address for clients when it is queried at `ip`.
 
         Only Valkey 8.0 and later has such addresses, one for each family (clusterNodeIp).
         """

@@ -18,7 +18,7 @@ LONG_DELAY = 600
 
 
 def delays_copies(view: View) -> bool:
-    """Whether a node has the long delay of a hold, even if another setting defeats it."""
+    """Whether a node has the long sync delay of a hold, even if another setting makes it ineffective."""
     return number(view.config.get(DELAY, "")) > LONG_DELAY
 
 
@@ -53,7 +53,10 @@ def ran_on(primary: View, replica: View) -> bool:
 
 
 def _unwritten(view: View) -> bool:
-    """Whether a server has only the data from its RDB file; it counts writes only until its next save."""
+    """Whether a server has had no writes since it loaded its RDB file.
+
+    A save resets the server's count of writes, so this is False once it has saved.
+    """
     started = number(view.info.get("server_time_usec", "")) // 10**6 - view.uptime
     unsaved = number(view.info.get("rdb_last_save_time", "")) <= started + 2
     return unsaved and view.info.get("rdb_changes_since_last_save") == "0" and not was_promoted(view)
@@ -62,7 +65,7 @@ def _unwritten(view: View) -> bool:
 def contained(replica: View, source: View) -> bool:
     """Whether the replication IDs and offsets prove that `source` has all of a replica's writes.
 
-    A primary that restarted from an RDB file has that file's history under its second ID.
+    A primary that restarted from an RDB file keeps that file's replication ID as its second ID.
     """
     own, other = (number(view.info.get("second_repl_offset", "")) for view in (replica, source))
     same_origin = replica.info.get("master_replid2") == source.info.get("master_replid2")
@@ -73,7 +76,8 @@ def contained(replica: View, source: View) -> bool:
 def may_be_newer(replica: View, source: View) -> bool:
     """Whether a replica may have writes that its source lacks, so that their keys have to be compared.
 
-    Without a hold, a restart from an AOF or of the replica alone is routine, and `shard_keys` covers both.
+    Unless full syncs are on hold, two cases are routine: the source restarted from an AOF, or only the
+    replica restarted. In those cases, the key count in `shard_keys` is enough to detect a loss.
     """
     if contained(replica, source):
         return False
@@ -84,9 +88,9 @@ def may_be_newer(replica: View, source: View) -> bool:
 
 
 def outlived(replica: View, primary: View) -> bool:
-    """Whether a replica is newer than its primary, which has nothing but the file that it loaded."""
+    """Whether a replica is newer than its primary, which has had no writes since it loaded its RDB file."""
     ahead, away = bytes_ahead(replica, primary), silent_seconds(replica)
-    # Without a common history: the replica was connected until the primary stopped, and is not stale.
+    # Without a common history, the replica is newer if it stayed connected until the primary stopped.
     connected = ahead == inf and away is not None and away >= primary.uptime - 1
     return _unwritten(primary) and (0 < ahead < inf or (connected and primary.info.get("aof_enabled") == "0"))
 

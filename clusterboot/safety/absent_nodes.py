@@ -1,8 +1,11 @@
 """Advice on bringing back nodes that do not answer, without losing a key. Pure.
 
-There is no way to tell whether a stopped server's disk has older or newer data than the running nodes. So a
-server is started only while all full syncs are on hold, unless it is a replica whose primary has been running
-ever since. A former primary starts last, and without nodes.conf, which would make it sync from its successor.
+There is no way to tell whether a stopped server's disk has older or newer data than the running nodes. So the
+advice starts a server only while all full syncs are on hold (see `held_copies`). The exception is a replica
+whose primary has kept running since the replica stopped.
+
+A former primary starts last, and without its nodes.conf. With that file, it would sync from the node that
+replaced it, and lose any writes that it had not replicated.
 """
 
 from __future__ import annotations
@@ -28,15 +31,15 @@ from clusterboot.safety.held_copies import (
     start_held,
     stop_with_data,
 )
-from clusterboot.wording import agree, duration, join_words
+from clusterboot.wording import agree, clause, duration, join_words
 
-# Valkey's log also suggests --fix for a file written by a newer version, and --fix would truncate that file.
+# After a downgrade, Valkey's log also suggests --fix for the newer version's AOF. That would truncate it.
 READ_LOG = (
-    "if a server exits right after it starts, check its log for the cause: a downgraded server, a missing "
-    "module, a 'corrupted cluster config file' (delete nodes.conf and nothing else), or a damaged AOF (never "
-    "repair it after a downgrade; otherwise copy the data directory, then run redis-check-aof or "
-    "valkey-check-aof with --fix on the .aof file named in the log). Fix the cause, then start the server "
-    "again with its data and the same options"
+    "if a server exits right after it starts, check its log. The server may have been downgraded, or may "
+    "lack a module. For a 'corrupted cluster config file', delete nodes.conf and nothing else. Never repair "
+    "the AOF after a downgrade. For any other damaged AOF, copy the data directory, then run redis-check-aof "
+    "or valkey-check-aof with --fix on the .aof file named in the log. Once the cause is fixed, start the "
+    "server again with its data and the same options"
 )
 STOP_IF_STARTED = f"if any of these servers is now running, stop here and {LOOK_AGAIN}"
 HOLD_BEFORE_START = (
@@ -44,7 +47,7 @@ HOLD_BEFORE_START = (
     "exited right after it started, check its log. If the cause is a corrupted nodes.conf, delete that file "
     "when a later step tells you to start the server. First, put all full syncs on hold"
 )
-# A replica has requested and received its sync within this many seconds after its primary's sync delay.
+# Once its primary's sync delay has passed, a replica needs at most this many seconds to get its sync.
 _SYNCED_SECONDS = 5
 
 
@@ -78,7 +81,7 @@ class _Away(NamedTuple):
         return all_lost(self.lines) and not owns and bool(views.served)
 
     def followers(self, views: Views) -> list[View]:
-        """Return the replicas that have keys and would sync from any server at this node's address."""
+        """Return the replicas with keys that would sync from any server started at this node's address."""
         return [
             view
             for view in views.values()
@@ -87,16 +90,17 @@ class _Away(NamedTuple):
         ]
 
     def stranded(self, views: Views) -> list[str]:
-        """Return its replicas that have keys but do not list its slots, and so would get none if promoted.
+        """Return this node's replicas that have keys, but would get no slots if they were promoted.
 
-        This happens to a partitioned primary that learns of its successor only after the successor has died.
+        They list no slots under this node. Such a replica is a former primary. It was cut off
+        from the cluster, and learned that this node had replaced it only after this node had died.
         """
         owns = any(line.slots - views.served for line in self.lines) and all_lost(self.lines)
         lines = ((view.name, view.knows(self.id)) for view in self.followers(views))
         return [name for name, line in lines if owns and line and not line.slots]
 
     def outdated(self, views: Views) -> bool:
-        """Whether it is a replica that was in sync with a primary that has been running ever since."""
+        """Whether it is a replica that was in sync when it stopped, and its primary has kept running."""
         primaries = {views.names.get(line.primary or "") for line in self.lines}
         if len(primaries) != 1 or (name := primaries.pop()) is None or not views[name].me.slots:
             return False
@@ -105,7 +109,7 @@ class _Away(NamedTuple):
 
 
 def with_way_out(away: Mapping[str, Problem], ids: Mapping[str, str], views: Views) -> dict[str, Problem]:
-    """Return the problems in `away`, with next steps for servers that may be stopped; those come first."""
+    """Return the problems in `away`. Servers that may be stopped come first, with advice on starting them."""
     nodes = [_Away(name, why, ids[name], views.lines_about(ids[name]).values()) for name, why in away.items()]
     stopped = [node for node in nodes if node.stopped or node.standalone]
     if not stopped:
@@ -125,8 +129,8 @@ def with_way_out(away: Mapping[str, Problem], ids: Mapping[str, str], views: Vie
 def look_before_start(problem: Problem, views: Views, *, writes_keys: bool = False) -> Problem:
     """Return the problem of a member that stopped during a run, without the usual advice to start it.
 
-    `views` predate the stop, so only a new look can show how to bring the node back without losing a key.
-    If the run `writes_keys`, replicas that were empty in `views` may have keys by now.
+    `views` were taken before the member stopped, so only a new look can show how to start it safely.
+    `writes_keys` means that the run writes keys, so replicas that were empty in `views` may have some by now.
     """
     stopped = problem.cause in Cause.NOT_LISTENING | Cause.HUNG_UP and problem.node in views
     advised = problem.unless or problem.urgency is Urgency.SERVER_STEP
@@ -147,15 +151,16 @@ def _advised(node: _Away, remedy: Remedy, views: Views) -> Problem:
 
 
 def _maybe_new(nodes: Sequence[_Away], views: Views) -> dict[str, Problem]:
-    """Return the problems for when no node knows of any slots: the cluster is new, or has lost power."""
+    """Return the problems if no node knows of any slots, which means a new cluster or a power outage."""
     names = [node.name for node in nodes]
     if len(nodes) + len(views) < 2:
         return {node.name: node.problem.as_server_step() for node in nodes}
-    has_data = f"if {'this node has' if len(names) == 1 else 'these nodes have'} data from a cluster"
-    # If one of them is a replica, it would sync from an empty server at its primary's address.
+    # If a stopped node is a replica, it would sync from an empty server at its primary's address.
     holds = "".join(f"\n  {line}" for line in hold_lines(not_held(views.values())))
+    protect = "first protect that data by putting full syncs on hold (the running nodes are empty)"
+    has_data = f"if {'this node has' if len(names) == 1 else 'these nodes have'} data from a cluster"
     unless = steps(
-        f"{has_data}, first put full syncs on hold on the empty nodes:{holds}" if holds else "",
+        f"if {clause(names, 'has')} data from a cluster, {protect}:{holds}" if holds else "",
         f"{'then' if holds else f'{has_data},'} {start_held(names, views.values())}",
         READ_LOG,
         STOP_IF_STARTED,
@@ -185,7 +190,10 @@ def _next_steps(nodes: Sequence[_Away], stopped: Sequence[_Away], views: Views) 
 
 
 def _failover_first(nodes: Sequence[_Away], views: Views) -> Remedy | None:
-    """Return advice to wait if replicas are about to be elected, because they are newer than an RDB file."""
+    """Return advice to wait if replicas are about to be elected, or None.
+
+    Their data is newer than the RDB file that their primary would load if it were started.
+    """
     lost = [primary for primary in find_lost_primaries(views) if primary.id in {node.id for node in nodes}]
     heirs = [primary.heir for primary in lost if primary.heir and electable(primary.heir, views)]
     undecided = [primary for primary in lost if not all_lost(views.outside[primary.id].values())]
@@ -212,7 +220,7 @@ def _if_running(nodes: Sequence[_Away], views: Views) -> str:
 
 
 def _start(nodes: Sequence[_Away], views: Views, *, held: bool = True) -> Remedy:
-    """Return how to start members with their nodes.conf, and how to replace those whose data is lost."""
+    """Return the steps to start members with their nodes.conf, or to replace members whose data is lost."""
     names = [node.name for node in nodes]
     start = f"start {join_words(names)} with {agree('its', names)} data"
     modules = missing_modules(None, views.values())
@@ -221,7 +229,7 @@ def _start(nodes: Sequence[_Away], views: Views, *, held: bool = True) -> Remedy
     )
     uncertain = held and not all(view.config for view in views.values())
     backup = "back up the data directories first, because some nodes reject CONFIG and cannot hold full syncs"
-    # Replicas that have keys would sync from the empty server.
+    # An empty server must not replace a node whose replicas have keys, because they would sync from it.
     replaceable = [node.name for node in nodes if not node.followers(views)]
     empty = f"only if {' or '.join(replaceable)} has lost its data, start an empty server in its place"
     unless = steps(
@@ -236,7 +244,7 @@ def _start(nodes: Sequence[_Away], views: Views, *, held: bool = True) -> Remedy
 
 
 def _start_former(nodes: Sequence[_Away], views: Views) -> Remedy:
-    """Return how to bring former primaries back as new nodes, since they may have unreplicated writes."""
+    """Return the steps to start former primaries as new nodes, so that they keep any unreplicated writes."""
     names = [node.name for node in nodes]
     if followers := [*{view.name: view for node in nodes for view in node.followers(views)}.values()]:
         if any(not line.flags & {"fail"} for node in nodes for line in node.lines):
@@ -245,13 +253,13 @@ def _start_former(nodes: Sequence[_Away], views: Views) -> Remedy:
         return detach([view.name for view in followers], views)
     unless = steps(
         _if_running(nodes, views),
-        f"{delete_nodes_conf(names)}. With that file, a former primary drops writes that its successor lacks",
+        f"{delete_nodes_conf(names)}. With that file, a former primary loses its unreplicated writes",
         f"start {join_words(names)} with {agree('its', names)} data",
         READ_LOG,
         f"only if {' or '.join(names)} has lost its data, start an empty server in its place",
     )
     if any(map(delays_copies, views.values())):
-        return {"unless": unless, "hint": LOOK_AGAIN}  # `up` would wait for a held sync
+        return {"unless": unless, "hint": LOOK_AGAIN}  # `up` would wait for a sync that is on hold
     ids = tuple(node.id for node in nodes)
     entries = '", "'.join(ids)
     old_ids = "its old ID" if len(ids) == 1 else "their old IDs"

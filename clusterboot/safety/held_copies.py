@@ -1,6 +1,7 @@
 """Advice on putting full syncs on hold while a sync could delete the last copy of a key. Pure.
 
-A hold never appears in the same advice as a step that relies on it, so that the next look can verify it.
+A "hold" is a set of settings that make a node wait an hour before it starts a full sync. Advice to set a hold
+never includes a step that relies on the hold. The operator runs `status` in between, which verifies it.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from clusterboot.nodes.waiting_replicas import (
 from clusterboot.wording import agree, clause, it_or_them, join_words, shortened
 
 # With all of these settings, a primary starts no full sync for an hour. Redis 6.2 has only the first two, and
-# accepts one per command. In this order, a sync requested between the two commands waits for the old delay.
+# needs one command for each. The order matters there: a sync that is requested between the two commands still
+# waits for the old delay.
 _HELD = {SYNC: "yes", DELAY: "3600", MAX_REPLICAS: "0"}
 
 
@@ -35,7 +37,7 @@ def hold(view: View) -> tuple[str, ...]:
 
 
 def not_held(views: Iterable[View]) -> list[View]:
-    """Return the nodes that would start a full sync, except those that reject CONFIG and cannot be held."""
+    """Return the nodes whose full syncs are not on hold, except those that reject CONFIG."""
     return [view for view in views if view.config and not is_held(view)]
 
 
@@ -51,7 +53,7 @@ def hold_first(views: Collection[View], why: str) -> Remedy:
 
 
 def old_settings(views: Iterable[View]) -> str:
-    """Return the current values of the settings that a hold overwrites, for a hint: nothing saves them."""
+    """Return a hint's note on the current values that a hold overwrites. They are not saved anywhere else."""
     names: dict[str, list[str]] = {}
     for view in views:
         config = view.config
@@ -76,7 +78,10 @@ def start_held(names: Sequence[str], views: Iterable[View], *more: str) -> str:
 
 
 def repair_network(names: Sequence[str], views: Views) -> str:
-    """Return the steps for servers that may just be unreachable, but may have restarted with less data."""
+    """Return the steps for servers that may be running but unreachable.
+
+    Their full syncs go on hold before the network is repaired, in case they have restarted with less data.
+    """
     if not names:
         return ""
     running = f"if {join_words(names)} {agree('is', names)} still running but unreachable"
@@ -102,7 +107,7 @@ def delete_nodes_conf(names: Sequence[str]) -> str:
 
 
 def detach(names: Sequence[str], views: Views) -> Remedy:
-    """Return how to detach replicas from their primary with their keys, for `up --rebalance` to merge."""
+    """Return the steps to detach replicas but keep their keys, which `up --rebalance` merges later."""
     start = start_held(names, views.values())
     unless = steps(stop_with_data(names, views.values()), delete_nodes_conf(names), start)
     return {"unless": unless, "hint": f"{LOOK_AGAIN} for the next steps, which merge the keys"}
@@ -134,7 +139,7 @@ def copies_held(views: Views) -> Iterator[Problem]:
 
 
 def release_first(views: Views) -> Iterator[Problem]:
-    """Yield the hold as the first reason if `up` would wait for a held sync that is safe to release."""
+    """Yield the advice to release a hold as an urgent problem, if that is safe and `up` would be blocked."""
     joining = any(len(view.peers) == 1 for view in views.values()) and len(views) > 1
     waited_for = any(delays_copies(views[name]) for name in waiting_replicas(views))
     for problem in copies_held(views) if joining or waited_for else ():
@@ -156,7 +161,7 @@ def _reasons_to_hold(views: Views) -> Iterator[str]:
         )
         if delays_copies(view) and number(view.info.get("connected_slaves", "")) > members:
             yield f"a server outside the topology is waiting to sync from {name} (INFO replication)"
-    # Former primaries become replicas as soon as they learn of their successors.
+    # A former primary becomes a replica as soon as it learns that another node has replaced it.
     if apart := [name for name, view in views.items() if _misses_primaries(view, views)]:
         yield f"{shortened(apart)} may still have to switch to another primary"
 

@@ -26,8 +26,8 @@ from clusterboot.wording import agree, clause
 class Leaver(NamedTuple):
     """A retiring member: its `name` for messages, its `id`, and its `node` if it can be queried.
 
-    `alive` means a full member that takes part in the cluster until it is drained. Any other member only has
-    to be forgotten, and reset if it answers.
+    `alive` means that it is still a full member, and takes part in the cluster until it is drained. If it is
+    not alive, the other nodes only have to forget it, and it is reset if it answers.
     """
 
     name: str
@@ -40,7 +40,7 @@ class Leaver(NamedTuple):
 class Leaving(NamedTuple):
     """All retiring members, plus warnings about entries that match no node.
 
-    `refusals` forbid every run; `maybe_alive` forbids only runs that remove members.
+    `refusals` block every run. The problems in `maybe_alive` block only runs that remove members.
     """
 
     leavers: tuple[Leaver, ...] = ()
@@ -80,9 +80,9 @@ def find_leaving(
 ) -> Leaving:
     """Return the members that the entries under `retire` refer to.
 
-    `views` are those of the topology's nodes, and `answers` those of the entries that answered, by entry
-    name. For the other entries, `addresses` has their numeric addresses where known, and `away` the reason
-    why they did not answer. `gone` has the IDs of nodes that the operator has declared permanently lost.
+    `views` has the views of the nodes under `nodes`. `answers` has the views of the `retire` entries that
+    answered, by entry name. For the entries that did not answer, `addresses` has the numeric address if it is
+    known, and `away` has the reason. `gone` has the IDs that the operator has declared permanently lost.
     """
     away = away or {}
     members = _members(views, answers)
@@ -103,7 +103,7 @@ def find_leaving(
             continue
         if own and own.me.slots:
             warnings.append(_elsewhere(entry, views))
-        # The member itself did not answer. A server that answers at its address may have replaced it.
+        # The member itself did not answer. If a server did answer at its address, it may be a replacement.
         known = addresses if view is None else {**addresses, entry.name: view.ip}
         by_id = _by_id(entry, members, known)
         why = away.get(entry.name)
@@ -122,8 +122,8 @@ def find_leaving(
 def _members(views: Views, answers: Views) -> Views:
     """Return the views whose CLUSTER NODES lines determine who is a member.
 
-    If no node in the topology knows a node that owns slots, all current owners are retiring. The topology's
-    nodes take their places once they have met.
+    Usually these are the nodes under `nodes`. But if none of them knows a node that owns slots, the whole
+    current cluster is retiring, and the new nodes have not met it yet. The retiring nodes' views count then.
     """
     serving = answers.only({name for name, view in answers.items() if any(peer.slots for peer in view.peers)})
     joined = any(peer.slots for peer in views.lines)
@@ -131,10 +131,11 @@ def _members(views: Views, answers: Views) -> Views:
 
 
 def _without_orphans(leavers: Sequence[Leaver], views: Views, answers: Views) -> Iterator[Leaver]:
-    """Yield the leavers, marking replicas that can never get in sync as only needing to be forgotten.
+    """Yield the leavers, with `alive` turned off for replicas that can never get in sync.
 
-    Either their primary has already left: a run was killed halfway, or members that had forgotten both nodes
-    heard of the replica again. Or a failover gave them a newer primary, whose full sync they cannot read.
+    There are two cases. The replica's primary may have left already, because a run was killed halfway or
+    because members that had forgotten both nodes heard of the replica again. Or a failover gave the replica a
+    primary with a newer version, whose full sync it cannot read.
     """
     primaries = {view.id: view for view in views.values()}
     primaries |= {leaver.id: answers[leaver.name] for leaver in leavers if leaver.alive}
@@ -148,7 +149,10 @@ def _without_orphans(leavers: Sequence[Leaver], views: Views, answers: Views) ->
 
 
 def nodes_to_ask(topology: Topology, views: Views) -> Iterator[Node]:
-    """Yield a node for every entry that can be queried, at its own address or where members list its ID."""
+    """Yield a node for every `retire` entry that can be queried.
+
+    An entry that is only an ID is queried at the address that members list for that ID.
+    """
     for entry in topology.retire:
         if entry.node is not None:
             yield entry.node._replace(name=entry.name)
@@ -220,9 +224,10 @@ def _elsewhere(entry: Retire, views: Views) -> Problem:
 def _maybe_alive(
     entry: Retire, node_id: str, lines: Mapping[str, Peer], why: Problem | None, *, given_up: bool
 ) -> Iterator[Problem]:
-    """Refuse to retire a member that does not answer (`why`) but that other nodes have not marked as lost.
+    """Refuse to retire a member that does not answer, as long as other nodes have not marked it as lost.
 
-    The operator's word (`given_up`) is enough, because a sole surviving primary never marks others as failed.
+    `why` is the reason why it does not answer. `given_up` means that the operator has declared it lost. That
+    is enough, because a sole surviving primary never marks other nodes as failed.
     """
     doubtful = [name for name, line in lines.items() if not line.flags & LOST]
     if doubtful and why is not None and why.cause not in Cause.MAYBE_DEAD:
@@ -239,7 +244,7 @@ def _maybe_alive(
 
 def _slots_lost(entry: Retire, node_id: str, lines: Mapping[str, Peer], views: Views) -> Iterator[Problem]:
     """Refuse to forget a lost node that still owns slots; `views` covers every node that answers."""
-    # A node that is importing a slot keeps its old line about the source, even after a replica takes over.
+    # A node that is importing a slot still lists the source as the owner, even after a replica takes over.
     slots = union(line.slots for line in lines.values()) - views.served
     if not slots or not all_lost(lines.values()):
         return
@@ -260,7 +265,8 @@ def _slots_lost(entry: Retire, node_id: str, lines: Mapping[str, Peer], views: V
         copies = f"{holder} has keys in these slots, but maybe not all of them"
         remedy = give_up(node_id, views, f"assign these slots to {holder}, giving up any keys that it lacks:")
     elif heir := next((name for name, view in views.items() if was_promoted(view) and view.keys), None):
-        # Its replica does not know about slots that were assigned by a SETSLOT NODE sent only to the source.
+        # If a SETSLOT NODE that gave the lost node these slots reached only their previous owner, its replica
+        # never learned of them.
         copies = f"The former replica {heir} may have their keys"
         remedy = give_up(
             node_id, views, "assign the slots to the node that has their keys, giving up any that it lacks:"

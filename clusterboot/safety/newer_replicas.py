@@ -1,8 +1,8 @@
 """Advice for replicas that would lose keys in a full sync: hold the sync, then promote them or merge. Pure.
 
-A replica is promoted only if no other node in its shard has writes that it lacks. Its own full syncs are put
-on hold as well, because clients may write to the old primary until the promotion. The next look finds those
-writes.
+A replica is promoted only if no other node in its shard has writes that it lacks. Clients may still write to
+the old primary until the promotion. So the replica's own full syncs are put on hold as well, which keeps
+those writes on the old primary until the next look finds them.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from clusterboot.safety.held_copies import detach, hold_first, hold_lines, not_h
 from clusterboot.wording import agree, clause, count, duration, it_or_them, join_words, shortened
 
 danger = partial(refusal, urgency=Urgency.KEYS_IN_DANGER, replaces=frozenset())
-# Waiting for these problems to clear loses keys.
+# With these problems, keys are lost if the operator just waits.
 costs_keys = partial(danger, lasting=Lasting.COSTS_KEYS)
 
 
 class _Shard(NamedTuple):
-    """A server, all `members` of its shard, and the replicas `at_risk` that will sync from it."""
+    """A shard whose replicas `at_risk` would lose keys by syncing from the server `source`."""
 
     source: View
     members: list[View]
@@ -95,7 +95,7 @@ def _at_risk(replica: View, source: View) -> bool:
 
 
 def _unfinished(replica: View) -> bool:
-    """Whether the time limit is the only reason why a replica has not been found safe to sync."""
+    """Whether a replica's key comparison ran out of time without finding anything that a sync would lose."""
     difference = replica.difference
     return difference is not None and not (difference.missing or difference.changed or difference.refused)
 
@@ -105,13 +105,16 @@ def _unheld(shards: Sequence[_Shard]) -> list[View]:
 
 
 def promote(names: Sequence[str], unheld: Sequence[View], what: str) -> Remedy:
-    """Return advice to put full syncs on hold on `unheld`, then promote replicas; `what` opens the hint."""
+    """Return advice to promote the replicas `names`; the hint starts with the text `what`.
+
+    The commands first put the full syncs of the nodes in `unheld` on hold.
+    """
     commands = (*hold_lines(unheld), *(call([name], TAKEOVER) for name in names))
     return {"hint": f"{what}{old_settings(unheld)}. Run this, then {LOOK_AGAIN}:", "commands": commands}
 
 
 def _when(source: View) -> str:
-    """Return when a server will start a full sync; its delay applies only to diskless syncs."""
+    """Return a phrase for when a server will start a full sync. Only diskless syncs have a delay."""
     if is_held(source):
         return "once the hold is released"
     delay = number(source.config.get(DELAY, ""))
@@ -119,7 +122,7 @@ def _when(source: View) -> str:
 
 
 def _emptied(shards: Sequence[_Shard], views: Views) -> Problem:
-    """Return the problem of servers that started empty, whether as themselves or in a primary's place."""
+    """Return the problem of primaries that restarted empty, or of empty servers at a primary's address."""
     heirs = [heir_of(shard.best.me.primary or "", views) or shard.best for shard in shards]
     heirs = [shard.best if shard.best.difference else heir for shard, heir in zip(shards, heirs, strict=True)]
     emptied, replicas = [shard.source.name for shard in shards], [heir.name for heir in heirs]
@@ -137,9 +140,10 @@ def _emptied(shards: Sequence[_Shard], views: Views) -> Problem:
 
 
 def _newer(shards: Sequence[_Shard], remedy: Remedy) -> Problem:
-    """Return the problem of replicas that have data that their sources lack.
+    """Return the problem of replicas that have data that their sync sources lack.
 
-    `redis-cli --cluster fix --cluster-fix-with-unreachable-masters` reassigns slots without their keys.
+    One cause is `redis-cli --cluster fix --cluster-fix-with-unreachable-masters`, which reassigns slots
+    without their keys (`keys-given-away`).
     """
     replicas = [replica for shard in shards for replica in shard.at_risk]
     facts = [_facts(replica, shard.source) for shard in shards for replica in shard.at_risk]

@@ -1,8 +1,8 @@
 """Checks that run before the first change and find everything that forbids changing these nodes. Pure.
 
-All checks run, so that the user sees every problem in one go. None can be overridden. IDs that nodes list but
-the topology does not are refused, because MEET would spread them. Advice for members that do not answer is in
-`absent_nodes`.
+All checks run, so that the user sees every problem in one go. None can be overridden. If a node knows an ID
+that is not in the topology, the run is refused, because MEET would spread that ID to the other nodes. Advice
+for members that do not answer is in `absent_nodes`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from clusterboot.wording import clause, join_words, shortened
 
 
 def node_refusals(topology: Topology, views: Views, away: Iterable[str] = ()) -> tuple[Problem, ...]:
-    """Return every problem with the nodes themselves; `away` has the IDs of listed nodes without a view."""
+    """Return every problem with the nodes themselves; `away` has the IDs of nodes that did not answer."""
     return (
         *_one_server_twice(views),
         *_one_id_twice(views),
@@ -48,8 +48,8 @@ def _databases(views: Views) -> dict[str, int]:
 def databases_needed(views: Iterable[View]) -> int:
     """Return the `cluster-databases` value that hints recommend: the largest among these nodes.
 
-    Clients may write to a database that is still empty, so a lower value could require another restart. If a
-    node rejects CONFIG, its keys show the minimum that is needed.
+    A lower value could require another restart, because clients may write to a database that is still empty.
+    For a node that rejects CONFIG, the highest database that has keys determines the value.
     """
     settings = (
         max(number(view.config.get("cluster-databases", "")), view.last_database + 1) for view in views
@@ -58,10 +58,11 @@ def databases_needed(views: Iterable[View]) -> int:
 
 
 def too_few_databases(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
-    """Refuse current or planned (`primary_of`) replicas that lack a database in which other nodes have keys.
+    """Refuse replicas that lack a database in which other nodes have keys.
 
     Such a replica writes those keys over keys of the same name in another database, and still reports its
-    link as up. Free nodes that lack the database are also named, because they may receive such keys later.
+    link as up. `primary_of` has the current and planned replicas. If a planned replica lacks the database,
+    all primaries without slots that lack it are named too, because they may receive such keys later.
     """
     last, holder = max(((view.last_database, name) for name, view in views.items()), default=(0, ""))
     short = [name for name, databases in _databases(views).items() if databases <= last]
@@ -86,7 +87,8 @@ def too_few_databases(primary_of: Mapping[str, str], views: Views) -> Iterator[P
 def warnings(views: Views, primary_of: Mapping[str, str], nodes: Iterable[Node] = ()) -> Iterator[Problem]:
     """Yield the warnings about nodes; none of them forbids a change.
 
-    `primary_of` maps each current or planned replica to its primary. `nodes` show where the passwords are.
+    `primary_of` maps each current or planned replica to its primary. `nodes` tell hints where to find the
+    passwords.
     """
     yield from locked_out_after_failover(primary_of, views, nodes) if _ask_for_passwords(views) else ()
     yield from () if views.fresh else copies_held(views)
@@ -162,7 +164,7 @@ def _keys_unchecked(views: Views) -> Iterator[Problem]:
 
 
 def _not_saved(views: Views) -> Iterator[Problem]:
-    # If the node rejects writes as a result, that is a reason (`diagnosis.reasons`) rather than a warning.
+    # A node that also rejects writes makes the cluster not Ready, so `diagnosis.reasons` reports it instead.
     if names := [name for name, view in views.items() if view.cannot_save and view.writable]:
         message = (
             f"the last save failed on {shortened(names)} (INFO persistence), so the newest data may exist "
@@ -184,7 +186,7 @@ def _slots_open(views: Views) -> Iterator[Problem]:
 
 
 def _open_slots(views: Views) -> list[str]:
-    """Return the open slots as "12-14 from a to b", based on the state of both source and target."""
+    """Return the open slots as "slots 12-14 from a to b", based on the state of both source and target."""
     moves: dict[tuple[str, str], set[int]] = defaultdict(set)
     for view in views.primaries:
         for slot, other in view.me.migrating:
@@ -192,7 +194,7 @@ def _open_slots(views: Views) -> list[str]:
         for slot, other in view.me.importing:
             moves[views.names.get(other, other), view.name].add(slot)
     return [
-        f"{Slots.from_numbers(slots).short} from {source} to {target}"
+        f"{Slots.from_numbers(slots).named} from {source} to {target}"
         for (source, target), slots in moves.items()
     ]
 
@@ -209,7 +211,7 @@ def stale_marks_left(marks: Mapping[str, Slots]) -> Iterator[Problem]:
         yield warning("slots-open", message, next(iter(marks)), hint=hint, kind=Kind.FOR_REBALANCE)
 
 
-# Whatever other nodes report about a node that is listed twice is only a consequence of that.
+# A node that is listed twice also makes the cluster look not Ready. Only the cause is reported.
 _listed_twice = partial(refusal, urgency=Urgency.CLONE, replaces=frozenset({Exit.NOT_READY}))
 
 
@@ -229,8 +231,8 @@ def _one_id_twice(views: Views) -> Iterator[Problem]:
         # Keep one name per process, if its run_id is known: `same-server` covers a process listed twice.
         processes = list({views[name].run_id or name: name for name in reversed(names)}.values())[::-1]
         if len(processes) > 1:
-            # The original has been running longer, or has more keys. Its address proves nothing, because
-            # other nodes use the latest address that they saw for an ID.
+            # The original is the server that has been running longer, or has more keys. The address that
+            # other nodes list proves nothing, because they use the latest address that they saw for an ID.
             original = max(processes, key=lambda name: (views[name].uptime, views[name].keys))
             copies = [name for name in processes if name != original]
             loaded = any(views[name].keys for name in copies)
@@ -271,7 +273,7 @@ def _ask_for_passwords(views: Views) -> bool:
 
 
 def met_at_loopback(topology: Topology, meets: Iterable[Meet], views: Views) -> tuple[Problem, ...]:
-    """Return a problem for every node that would be met at a loopback address while others have real ones.
+    """Return a problem for each node that would be met at a loopback address in a multi-host cluster.
 
     A node that learns of 127.0.0.1 through gossip assumes that this means its own host.
     """
@@ -299,8 +301,8 @@ def ids_of_away(
 ) -> dict[str, str]:
     """Return the IDs of the nodes in `away`, found by their addresses in the other nodes' lists.
 
-    `ip` returns a node's address, if its name resolves. If exactly one unmatched, disconnected ID and exactly
-    one node without an ID remain, they belong together: other nodes may still list it at a former address.
+    `ip` returns a node's address, if its name resolves. Other nodes may still list a node at a former
+    address. So if exactly one node and exactly one disconnected ID remain unmatched, they are paired up.
     """
     lines = _outsiders(views)
     id_at = {(peer.ip, peer.port): peer.id for peer in lines if peer.ip}

@@ -1,7 +1,8 @@
 """What to do first when keys are in danger, or when no replica takes over from a lost primary. Pure.
 
 No command here deletes the last copy of a key, in whatever order and however slowly the commands are run. If
-a server may still have newer data on disk, `unless` deals with that first.
+a server may still have newer data on disk, the steps in the remedy's `unless` field, which are shown first,
+recover that data.
 """
 
 from __future__ import annotations
@@ -41,7 +42,8 @@ from clusterboot.safety.newer_replicas import costs_keys, danger, replicas_in_da
 from clusterboot.topology import Auth
 from clusterboot.wording import agree, clause, count, duration, it_or_them, join_words
 
-# A replica migrates only if its primary keeps this many other replicas. A mark cannot store a higher value.
+# The cluster-migration-barrier that keeps replicas in their shards: a replica migrates only if its primary
+# keeps this many other replicas. A run cannot save and restore a higher barrier (see `nodes/borrowed`).
 _NO_MIGRATION = 7
 
 
@@ -57,7 +59,8 @@ def urgent_problems(
         replicas_in_danger(views),
         _rdb_ignored(views),
         _half_promoted(views),
-        # Until the other nodes notice that a primary has just stopped, a takeover would leave it out.
+        # Suggest no --take-over until the other nodes have noticed every stopped primary. Before that, the
+        # suggested command would omit a primary that has just stopped.
         () if any(_unnoticed(node_id, views) for node_id in stopped) else _no_election(views, names, alive),
     )
     return next(filter(None, map(tuple, kinds)), ())
@@ -72,13 +75,16 @@ def merged_clusters(
     auth: Auth | None = None,
     homes: Mapping[str, str] | None = None,
 ) -> Iterator[Problem]:
-    """Yield a problem if nodes are `losing` their keys because a CLUSTER MEET joined two clusters.
+    """Yield a problem if the nodes in `losing` will lose their keys because a MEET joined two clusters.
 
-    When two primaries own the same slots, one becomes a replica of the other and syncs from it. Our `away`
-    nodes (IDs by name) must also lose their nodes.conf, or they would merge the clusters again.
+    When two primaries own the same slots, one becomes a replica of the other and syncs from it.
 
-    `homes` has the primaries that the other cluster's nodes must return to first, because Valkey 9.1 deletes
-    the keys of other shards when it is promoted.
+    `away` has the IDs of our nodes that do not answer, by name. Their nodes.conf must also be deleted, or
+    they would merge the clusters again.
+
+    `homes` maps replicas in the other cluster that have changed shards to their original primaries. They must
+    replicate those primaries again first, because a Valkey 9.1 node deletes its keys if it is promoted in a
+    different shard.
     """
     if not losing:
         return
@@ -102,8 +108,8 @@ def merged_clusters(
         off = f"make sure that {join_words([*away])} {agree('is', away)} stopped as well" if away else ""
         # Until they are promoted, the other cluster's nodes would sync from any server at our addresses.
         hint = (
-            "leave those nodes stopped, and make the other cluster's nodes take over and forget them (ignore "
-            f"errors about replicas). Run this, then {LOOK_AGAIN}:"
+            "leave those nodes stopped. The commands below promote the other cluster's nodes and make them "
+            f"forget the stopped nodes (ignore errors about replicas). Run them, then {LOOK_AGAIN}:"
         )
         remedy = {
             "unless": steps(stop_with_data([*ours], ours.values()), off, delete_nodes_conf([*ours, *away])),
@@ -121,7 +127,7 @@ def merged_clusters(
 def _may_migrate(others: Views) -> list[View]:
     """Return the nodes that may migrate to a primary without replicas before the operator promotes them.
 
-    Valkey would then delete their keys, because they belong to another shard.
+    A Valkey node that is promoted in its new shard deletes its keys, because they belong to the old shard.
     """
     barriers = ((view, view.config.get(BARRIER)) for view in others.values() if view.kind == "valkey")
     return [view for view, barrier in barriers if view.keys and barrier and number(barrier) < _NO_MIGRATION]
@@ -143,11 +149,11 @@ def _separate(
 
 
 def merge_unchecked(why: Problem) -> Problem:
-    """Return the problem for when it cannot be checked whether nodes replicate those of another cluster."""
+    """Return the problem to report if the check for merged clusters failed; `why` is the failure."""
     return danger(
         "merge-unchecked",
-        "members that are not in the topology may belong to another cluster, and nodes may lose their keys "
-        f"to them. This could not be checked: {why.message}",
+        "some members are not in the topology and may belong to another cluster. Nodes that sync from those "
+        f"members may lose their keys. This could not be checked: {why.message}",
         why.node,
         **why.remedy,
     )
@@ -172,7 +178,7 @@ def _rdb_ignored(views: Views) -> Iterator[Problem]:
         )
         yield danger("rdb-ignored", message, names[0], **remedy)
         return
-    nodes, data = join_words(names), it_or_them(names)
+    nodes = join_words(names)
     unless = steps(
         f"if {nodes} {agree('has', names)} no dump.rdb, skip to the last step",
         f"kill {nodes} with 'kill -9'. Do not use SHUTDOWN or 'systemctl stop', which overwrite dump.rdb",
@@ -180,16 +186,17 @@ def _rdb_ignored(views: Views) -> Iterator[Problem]:
         start_held(names, views.values(), "--appendonly no"),
         f"turn the AOF back on, and stop here:\n  {call(names, 'CONFIG SET appendonly yes')}",
     )
-    hint = f"only if there is no dump.rdb, keep {data} running without the old keys:"
+    hint = "only if there is no dump.rdb to recover, run this to continue without the old keys:"
     commands = (call(names, "BGREWRITEAOF"),)
     yield danger("rdb-ignored", message, names[0], hint=hint, unless=unless, commands=commands)
 
 
 def _half_promoted(views: Views) -> Iterator[Problem]:
-    """Yield a problem for each primary that still replicates another node and would sync from an empty one.
+    """Yield a problem for each node that is a primary in the cluster but still tries to replicate a server.
 
-    Redis 8 leaves nodes in this state after two of them have replicated each other. During a failover, a new
-    primary briefly looks the same.
+    If that server came back empty, the node would sync from it and lose its keys. Redis 8 leaves nodes in
+    this state after two of them have replicated each other. During a failover, a new primary briefly looks
+    the same.
     """
     for name, view in views.items():
         seconds = silent_seconds(view)
@@ -235,7 +242,8 @@ def _no_election(views: Views, names: Mapping[str, str], alive: Collection[str])
         first = heirs[stuck[0].id]
         why = f"{first.name} cannot be elected as its replacement, because {_why_not_elected(first, views)}"
     else:
-        # All of them must be permanently lost: a primary that is still running serves clients elsewhere.
+        # The operator must make sure that every missing primary stays stopped. A primary that is only cut
+        # off from these nodes may still be serving clients.
         stuck = gone
         total = len(gone) + sum(bool(view.me.slots) for view in views.primaries)
         why = f"{len(gone)} of {count(total, 'primary', 'primaries')} cannot vote, so no replica is elected"
@@ -257,10 +265,12 @@ def _why_not_elected(heir: View, views: Views) -> str:
 
 
 def _replace_or_start(gone: Sequence[LostPrimary], views: Views, names: Mapping[str, str]) -> Remedy:
-    """Return how to restart lost primaries that no replica is elected for, or how to promote the replicas.
+    """Return the remedy if no replica is elected: promote the replicas, or start the lost primaries.
 
-    A replica that followed its primary to the end is newer than the primary's RDB file, so it takes over. But
-    an AOF is as new as the replica, and a restarted replica may be older. In those cases, start the primary.
+    A replica that was in sync when its primary died has newer data than the primary's RDB file, so the advice
+    is to promote the replica. In two cases, the advice is to start the primary instead:
+    - With an AOF, the primary's data is as recent as the replica's.
+    - A replica that has restarted may have older data than the primary.
     """
     ids, dead = {primary.id for primary in gone}, [_name_of(primary, names) for primary in gone]
     replicas = [view for view in views.values() if view.me.primary in ids]
@@ -297,15 +307,16 @@ def _failover_pending(gone: Sequence[str], heirs: Sequence[View]) -> Problem:
 
 
 def _name_of(gone: LostPrimary, names: Mapping[str, str]) -> str:
-    """Return a primary's name, or failing that its address, which other nodes may no longer know."""
+    """Return a lost primary's name. Fall back to its address or, if no node knows that, to its ID."""
     place = gone.heir.source if gone.heir else Endpoint("", 0)
     address = gone.line.address if gone.line.ip else str(place) if all(place) else f"node {gone.id[:8]}…"
     return names.get(gone.id) or address
 
 
 def give_up(node_id: str, views: Views, hint: str = "give up the keys in its slots:") -> Remedy:
-    """Return how to reassign a lost node's slots to other nodes, without its keys."""
-    # A replica cannot forget its primary. A replica without keys takes over the slots, which stay empty.
+    """Return the remedy that gives up a lost node's keys and reassigns its slots to other nodes."""
+    # A replica cannot forget its own primary. So if the lost node has a replica, even one without keys, that
+    # replica takes over the slots instead.
     followers = [view.name for view in views.values() if view.me.primary == node_id]
     shard = {peer.id for peer in views.lines if node_id in (peer.id, peer.primary)}
     gone = sorted(shard - views.names.keys())

@@ -49,12 +49,15 @@ def _owning_groups(views: Views) -> list[_Group]:
 def split_refusals(
     topology: Topology, views: Views, fresh: Placement, *, rebalance: bool
 ) -> Iterator[Problem]:
-    """Refuse separate groups that own slots, except a half-built cluster or (with `rebalance`) its parts."""
+    """Refuse to join separate groups of nodes that own slots.
+
+    The groups of a half-built cluster may be joined. With `rebalance`, so may any groups that share no slot.
+    """
     groups = _owning_groups(views)
     if len(groups) < 2 or (rebalance and not any(_overlapping(groups))):
         return
     with_keys = [cluster for cluster in groups if cluster.keys]
-    # `strangers` reports lost nodes that are not yet under `retire`, and which nodes have their data.
+    # If a lost node is not under `retire` yet, `strangers` reports it and the node restored from its backup.
     heirs = {backup.name for lost, backup in backups(views).items() if lost not in topology.gone}
     # If no group has keys, the largest group that serves all slots is the cluster.
     largest, second = sorted(groups, key=lambda cluster: cluster.size, reverse=True)[:2]
@@ -66,7 +69,7 @@ def split_refusals(
     if strays := [stray for stray in groups if not stray.keys and stray is not main]:
         yield _strays(main, strays, views)
     if pairs := [*_overlapping(with_keys)]:
-        # `up --rebalance` joins nodes with duplicated keys only once no other groups overlap.
+        # `up --rebalance` joins a node that has a copy of another's keys only if no other groups overlap.
         distinct = [pair for pair in pairs if not any(views[group.names[0]].copy_of for group in pair)]
         merge = _merge(topology, with_keys, views)
         yield (None if distinct else _copies(views)) or _both_have_keys(distinct or pairs, views, merge)
@@ -75,9 +78,10 @@ def split_refusals(
 
 
 def without_copies(views: Views) -> tuple[Views, tuple[DropSlots, ...]]:
-    """Return the views after nodes with a copy of another node's keys drop their slots, and the steps for it.
+    """Plan for every node that has a copy of another node's keys (`copy_of`) to drop its slots.
 
-    Such a node then joins with keys but no slots, and the keys that only it has are moved to the owner.
+    Returns the views as they will be afterward, and the steps. Such a node joins with keys but no slots. Any
+    keys that the slots' owner lacks are then moved to the owner.
     """
     copies = {name: view for name, view in views.items() if view.copy_of}
     freed = {name: replace(view, peers=(view.me._replace(slots=NONE),)) for name, view in copies.items()}
@@ -92,7 +96,8 @@ def _keys(views: Views, names: Sequence[str]) -> int:
 def _overlapping(groups: Sequence[_Group]) -> Iterator[tuple[_Group, _Group]]:
     """Yield (earlier, later) for every group that shares a slot with an earlier one, using the first match.
 
-    Not every pair: 100 nodes started from one dump make 4,950 pairs, each with thousands of ranges.
+    Yielding every pair would be too slow: 100 nodes started from one dump make 4,950 pairs, each with
+    thousands of ranges.
     """
     if len(union(owners.slots for owners in groups)) == sum(len(owners.slots) for owners in groups):
         return
@@ -103,9 +108,9 @@ def _overlapping(groups: Sequence[_Group]) -> Iterator[tuple[_Group, _Group]]:
 
 
 def outranked_owners(views: Views) -> Iterator[Problem]:
-    """Refuse to join parts of a cluster if a node would lose slots that others list with a higher epoch.
+    """Refuse to join parts of a cluster if a node would lose slots to a former owner with a higher epoch.
 
-    A lone node with epoch 0 is given a higher epoch first (`plan.steps`).
+    A lone node with epoch 0 is safe, because it is given a higher epoch before it joins (`plan.steps`).
     """
     groups = _owning_groups(views)
     if len(groups) < 2 or any(_overlapping(groups)):
@@ -129,7 +134,7 @@ def outranked_owners(views: Views) -> Iterator[Problem]:
 
 
 def _left_over(topology: Topology, views: Views, fresh: Placement, groups: list[_Group]) -> Iterator[Problem]:
-    """Refuse slots that differ from a fresh layout, or that two groups own; no node has keys here."""
+    """Refuse groups without keys whose slots overlap, or differ from the layout for fresh nodes."""
     hint = (
         f"{_ONE_EACH}. If this is left over from an earlier attempt, '{DOWN} --reset --yes' empties the nodes"
     )
@@ -239,10 +244,10 @@ def _take_out(names: Sequence[str]) -> Remedy:
 
 
 def _merge(topology: Topology, clusters: Sequence[_Group], views: Views) -> Remedy | None:
-    """Return how to copy all other clusters, with `restore`, into the largest one that can read their keys.
+    """Return advice to `restore` all other clusters into the largest cluster that can read their keys.
 
-    Returns None if `restore` would refuse: it needs clusters that serve all slots. The restore is not among
-    the `commands`, which scripts may run, because only the operator knows whether a merge is intended.
+    Returns None unless every cluster serves all slots, because `restore` requires that. The restore is not
+    among the `commands`, which scripts may run, because only the operator knows whether a merge is intended.
     """
     if any(len(union(peer.slots for peer in views[group.owners[0]].peers)) < COUNT for group in clusters):
         return None
@@ -263,7 +268,7 @@ def _merge(topology: Topology, clusters: Sequence[_Group], views: Views) -> Reme
             for group, file in zip(sources, arguments, strict=True)
         ]
         hint += f"list {'; '.join(files)}, with the 'auth' and 'tls' that they need, and "
-    hint += f"copy the keys into the cluster of {target.owners[0]} (if both have a key, it keeps its value):"
+    hint += f"copy the keys into the cluster of {target.owners[0]} (its existing keys are not overwritten):"
     return {"hint": hint, "extra_lines": tuple(map(restore, arguments))}
 
 

@@ -1,6 +1,7 @@
 """Refusals for IDs that nodes list but the topology does not: former, lost and running nodes. Pure.
 
-All are refused, because MEET would spread them. Many belong to nodes that came back empty with a new ID.
+Every such ID is refused, because MEET would spread it to other nodes. Many are the old IDs of nodes that came
+back empty with a new ID.
 
 Other nodes list the old ID at its address until they connect and find a different ID there, which takes a few
 tenths of a second. After that they list it without an address (`:0 noaddr`; cluster_legacy.c,
@@ -35,7 +36,7 @@ class Unlisted(str):
 
 
 class Backup(NamedTuple):
-    """The node `name`, started from the backup of a lost node that others still list with `slots`."""
+    """A node that was started from a lost node's backup, and the `slots` still listed under the lost node."""
 
     name: str
     slots: Slots
@@ -45,7 +46,8 @@ def backups(views: Views) -> dict[str, Backup]:
     """Return the nodes that were started with a lost node's data, keyed by the lost node's ID.
 
     Such a node knows no other node, and claims the slots of its keys (verifyClusterConfigWithData). With a
-    config epoch above the lost node's, it can also take the other slots. A surviving replica has newer data.
+    config epoch above the lost node's, it can also take the lost node's other slots. A lost node is skipped
+    if it has a surviving replica, because the replica's data is newer than a backup.
     """
     alone = [view for view in views.values() if len(view.peers) == 1 and view.keys and view.me.slots]
     if not alone:
@@ -66,7 +68,7 @@ def backups(views: Views) -> dict[str, Backup]:
 
 
 def start_empty(names: Sequence[str]) -> str:
-    """Return how to restart nodes empty, keeping their data in another directory."""
+    """Return the step that moves nodes' data to another directory and restarts them empty."""
     return (
         f"run SAVE on {join_words(names)}, stop {it_or_them(names)}, move dump.rdb, "
         f"appendonlydir and nodes.conf to another directory, and start {it_or_them(names)} again"
@@ -74,7 +76,7 @@ def start_empty(names: Sequence[str]) -> str:
 
 
 def retire(members: Sequence[str], *, more: bool = False) -> Remedy:
-    """Return how to remove `members` from the cluster.
+    """Return the remedy that removes `members` from the cluster.
 
     `more` means that the topology already has a `retire` list, so a second one would be an error.
     """
@@ -89,9 +91,9 @@ def unsafe_to_replace(
 ) -> Iterator[Problem]:
     """Yield a problem for each node that must not be replaced with an empty server.
 
-    `addresses` are those of the nodes without a server. If a primary ran there, its replicas would mistake
-    the empty server for their primary, and lose their data in a full sync. Nodes in `restarted` come back
-    with the same ID but without their data.
+    `addresses` has the nodes whose server is not running. If such a node was a primary, its replicas would
+    mistake the empty server for it, and lose their data in a full sync. The nodes in `restarted` would come
+    back with the same ID but without their data.
     """
     followed = {view.me.primary for view in views.values()}
     for name, (ip, port) in addresses.items():
@@ -129,7 +131,7 @@ def now_at_address(lines: Mapping[str, Mapping[str, Peer]], views: Views) -> dic
 
 @dataclass(frozen=True)
 class _Outsider:
-    """A node outside the topology, and the `lines` about it by the name of the node that lists it.
+    """A node outside the topology. `lines` has each reporting node's CLUSTER NODES line about it.
 
     `successor` is the node that now has its address, under a different ID.
     """
@@ -166,7 +168,7 @@ class _Outsider:
 
 
 def strangers(views: Views, away: Iterable[str], *, retiring: bool) -> Iterator[Problem]:
-    """Yield a problem for every ID outside the topology; `away` has the IDs of listed nodes without a view.
+    """Yield a problem for every ID outside the topology; `away` has the IDs of nodes that did not answer.
 
     `retiring` means that the topology already lists members under `retire`.
     """
@@ -182,14 +184,14 @@ def strangers(views: Views, away: Iterable[str], *, retiring: bool) -> Iterator[
     guess = None if any(node.connected for node in nodes) else newcomer
     failed = {node.id for node in nodes if all_lost(node.lines.values())}
     gone = {node.id for node in nodes if guess or node.dead or node.id in failed or node.id in heirs}
-    # A primary whose disk may hold the last copy of keys is given up with all its replicas, or not at all.
+    # A dead primary's disk may have the last copy of its keys. Its lost replicas are given up only with it.
     last = {
         node.id for node in nodes if node.dead and node.id not in heirs and node.peer.slots - views.served
     }
     followers = {node.id for node in nodes if node.id in gone and node.peer.primary in last}
     # Servers list nodes in arbitrary order.
     nodes.sort(key=lambda node: (node.id not in last, node.peer.ip, node.peer.port, node.id))
-    # A topology has only one `retire` list. Running members appear only in the hint about them.
+    # A topology has only one `retire` list, so all lost members share one hint. Running members are left out.
     bury = retire([node.id for node in nodes if node.id in gone - last - followers], more=retiring)
     # A node that is away, and that no node lists at its address, may be one of these outsiders: it may have
     # moved, or its name may not resolve.
@@ -223,7 +225,7 @@ _stranger = partial(
 
 
 def _list_again(lost: _Outsider) -> str:
-    """Return the step for a lost member whose disk may have keys; `status` then explains how to start it."""
+    """Return the step for a lost member whose disk may have keys: list it again, so `status` can advise."""
     return f"if {lost.peer.address} still has its data, add it to 'nodes' before you start it, and stop here"
 
 
@@ -244,13 +246,15 @@ def _has_backup(lost: _Outsider, heir: View, leave: Remedy) -> Problem:
 
 
 def _ghost(dead: _Outsider, views: Views, guess: str | None, leave: Remedy) -> Problem:
-    """Return the problem that members still list a node that no longer exists; `leave` is the fix.
+    """Return the problem that members still list a node that no longer exists.
 
-    `guess` is the node that may have had this ID. If its slots are unserved, a backup may have their keys.
+    `leave` is the remedy that retires it, and `guess` is the node that may once have had its ID. If the dead
+    node's slots are unserved, the advice mentions that a backup may have their keys.
     """
     names, successor = tuple(dead.lines), dead.successor
     address = dead.peer.address if dead.peer.ip else None
-    # It may have keys from an open slot whose target it was. FORGET also clears that state (clusterDelNode).
+    # If it was the target of an unfinished move, it may have had some of the slot's keys. FORGET also clears
+    # the open slot (clusterDelNode).
     half_moved = any(end == dead.id for view in views.values() for _, end in view.me.migrating)
     lost = dead.peer.slots - views.served
     why = ""
@@ -301,7 +305,7 @@ def _alive(
 ) -> Problem:
     """Return the problem that running members are not in the topology.
 
-    `leave` is how to remove them, or None if there may be several clusters.
+    `leave` is the remedy that retires them, or None if there may be several clusters.
     """
     listed = shortened([f"{peer.address} (ID {peer.id})" for peer in members])
     subject, wait = agree("it", members), ""

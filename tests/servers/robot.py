@@ -1,10 +1,10 @@
-"""A slow robot that repairs clusters: it does what the first problem of `status` says, and looks again.
+"""A slow robot that repairs clusters: it follows the advice for the first problem in `status`, and repeats.
 
     python -m tests.servers.robot SEED|FIRST-LAST|CASE|cases … [--server KIND,KIND…] [--jobs N]
 
-It knows no codes, only sentences, which it takes from the JSON or from the screen. In the end the cluster has
-to be Ready, with every key that still existed at the first look and every write confirmed since. Advice that
-it cannot follow, or gets a second time, is a fault too.
+It ignores problem codes and reads only the advice text, from the JSON or from the screen. In the end, the
+cluster must be Ready, with every key that existed at the first check and every write confirmed since. The
+test also fails if the robot cannot follow the advice, or gets the same advice twice.
 """
 
 from __future__ import annotations
@@ -31,26 +31,30 @@ from tests.servers.disasters import CASES, Scenario, scenario
 from tests.servers.stricken_cluster import Cluster, Versions, World, newest
 
 ROUNDS = 14
-# The least and the most seconds that a person needs for a step.
+# The minimum and maximum seconds that an operator needs for a step.
 SLOW = (3.0, 8.0)
-# Seconds for a temporary problem to clear: an election, a full sync, the ban after a CLUSTER FORGET.
+# Seconds to wait for a temporary problem to clear: an election, a full sync, the ban after a CLUSTER FORGET.
 PATIENCE = 100.0
-# Seconds for one command of the advice.
+# The timeout in seconds for one command in the advice.
 _LIMIT = 200.0
 GOOD = ("ready", "true loss", "skipped")
 _UNPLAYABLE = {
-    ("appendonly-switched-on", "redis62"): "it does not show that it has found no AOF",
+    ("appendonly-switched-on", "redis62"): "it does not report that it found no AOF",
     ("successor-dies-behind-a-cut", "redis8"): "it may hang forever when two nodes replicate each other",
 }
 _SERVER = re.compile(r"[\w.]+:\d{4,5}")
 _COMMAND = re.compile(r"(clusterboot|redis-cli|REDISCLI_AUTH=)")
-# There is no backup, all nodes of a cluster are in its file, and each start has cluster-enabled yes.
+# Steps that need no action here: there is no backup, every node is in its cluster's topology, and servers
+# always start with cluster-enabled yes.
 _NOTHING_TO_DO = re.compile(r"if .*stop here|make sure that|set 'cluster-enabled yes'|correct the problems")
 _URGENT = re.compile(r"in seconds|within \d+ s\.|now\.|once the hold is released")
 
 
 class Advice(NamedTuple):
-    """A problem: what to do on servers, each step with the line below it, then in the file and in a shell."""
+    """A problem and its advice: `steps` on servers, IDs to `retire` in the topology, and shell `commands`.
+
+    Each step includes the lines that are printed below it.
+    """
 
     message: str
     steps: tuple[str, ...]
@@ -60,7 +64,7 @@ class Advice(NamedTuple):
 
     @property
     def actions(self) -> object:
-        """What makes it the same as an earlier one; its message may have times in it."""
+        """The parts that identify repeated advice. The message is left out, because it may contain times."""
         return self.steps, self.retire, self.commands
 
 
@@ -76,7 +80,7 @@ def from_json(output: str) -> Advice | None:
 
 
 def from_screen(output: str) -> Advice | None:
-    """Return the first problem as a person reads it: what stands behind the first arrow."""
+    """Return the first problem as an operator reads it: the message, and the text after the first arrow."""
     if output.startswith("● Ready"):
         return None
     message, _, rest = output.partition("\n")[2].partition("    → ")
@@ -93,7 +97,7 @@ def from_screen(output: str) -> Advice | None:
 
 
 class Result(NamedTuple):
-    """How it ended: one of `GOOD`, "lost keys", "stuck", "split" or "bad command"; and the journal."""
+    """A run's journal, and its outcome: one of `GOOD`, "lost keys", "stuck", "split" or "bad command"."""
 
     name: str
     outcome: str
@@ -101,7 +105,7 @@ class Result(NamedTuple):
 
 
 class BadAdvice(Exception):
-    """The advice cannot be followed, or leads nowhere; `outcome` is its name in the table."""
+    """The advice cannot be followed or does not help; `outcome` is the label for the summary table."""
 
     def __init__(self, outcome: str, why: str) -> None:
         super().__init__(why)
@@ -109,7 +113,7 @@ class BadAdvice(Exception):
 
 
 class Person:
-    """Follows the advice in a world, without understanding it."""
+    """A simulated operator who follows the advice word for word, without understanding it."""
 
     def __init__(self, world: World, scenario: Scenario, pace: tuple[float, float]) -> None:
         self.world, self.servers, self.scenario, self.pace = world, world.servers, scenario, pace
@@ -124,7 +128,7 @@ class Person:
         self.env["PATH"] = f"{folder / 'bin'}:{self.env['PATH']}"
         self.needed: Versions = {}
         self.complete = True
-        self.options: list[str] = []  # of the last start
+        self.options: list[str] = []  # the extra options from the last step that started servers
         self.tried: list[int] = []
         self.started = False  # whether a server has started in this round
 
@@ -132,7 +136,7 @@ class Person:
         self.world.journal.append(f"{time.monotonic() - self.began:6.1f} s  {text}")
 
     def note_cluster(self) -> None:
-        """Note how things stand after a fault: the same seed may take another course next time."""
+        """Log the cluster's state after a failure, because the same seed may play out differently later."""
         for line in ("status {}", "call {} -- CLUSTER NODES", "call {} -- ROLE"):
             self.note(self.shell(f"clusterboot {line.format(self.cluster.file)}").stdout)
 
@@ -152,7 +156,7 @@ class Person:
         )
 
     def look(self) -> Advice | None:
-        """Return the most urgent first problem of the clusters, or None when all are Ready."""
+        """Return the first problem of the cluster that needs attention most, or None if all are Ready."""
         read, flags = (from_screen, "") if self.scenario.from_screen else (from_json, " -o json")
         problems: list[tuple[Cluster, Advice]] = []
         for cluster in self.world.clusters:
@@ -168,7 +172,7 @@ class Person:
         return advice
 
     def count_survivors(self) -> None:
-        """Note what has to be served in the end; the advice is not to blame for what is lost by now."""
+        """Record which keys must be served in the end. Keys that are already lost do not count."""
         world = self.world
         with world.writing:
             self.needed = newest((world.existing(), world.overlooked))
@@ -178,7 +182,7 @@ class Person:
 
     def save(self) -> str:
         """Follow the advice until the cluster is Ready, and return the outcome."""
-        time.sleep(2 * self.world.timeout / 1000 + 1)  # until an alarm has woken somebody
+        time.sleep(2 * self.world.timeout / 1000 + 1)  # the time until an alert wakes the operator
         self.count_survivors()
         followed: list[object] = []
         later, waiting_since = self.scenario.later, time.monotonic()
@@ -186,10 +190,10 @@ class Person:
             self.think()
             if advice.actions in followed:
                 self.tell(advice)
-                raise BadAdvice("stuck", "the same advice a second time")
+                raise BadAdvice("stuck", "the same advice was given twice")
             if not self.act(advice):
                 if time.monotonic() > waiting_since + PATIENCE:
-                    raise BadAdvice("stuck", "nothing to do, and the problem stays")
+                    raise BadAdvice("stuck", "there is nothing to do, but the problem persists")
                 continue
             followed.append(advice.actions)
             self.think()
@@ -208,7 +212,7 @@ class Person:
         self.note(f"{advice.message[:400]}\n{' ' * 14}→ {advice.hint[:200]}")
 
     def act(self, advice: Advice) -> bool:
-        """Do what a problem says; return whether there was anything to do."""
+        """Follow a problem's advice; return whether there was anything to do."""
         self.tell(advice)
         self.started = False
         if "check the name" in advice.hint:
@@ -239,7 +243,7 @@ class Person:
         return sorted({numbers[name] for name in _SERVER.findall(sentence) if name in numbers})
 
     def on_servers(self, step: str) -> bool:
-        """Take a step on the servers that it names; return whether to skip the rest of the advice."""
+        """Perform a step on the servers that it names; return whether to skip the rest of the advice."""
         world = self.world
         sentence, _, below = step.partition("\n")
         named = self.named(sentence)
@@ -272,7 +276,7 @@ class Person:
         return False
 
     def _other_step(self, sentence: str, command: str, named: Sequence[int]) -> bool:
-        """Take one of the rarer steps; return whether it applied."""
+        """Perform one of the rarer steps; return whether it applied."""
         if "with redis-cli on" in sentence:
             for index, line in product(filter(self.world.runs, named), command.splitlines()):
                 assert self.servers.call(index, *line.split()) == "OK"
@@ -293,7 +297,7 @@ class Person:
         return bool(command)
 
     def start(self, indexes) -> None:
-        """Start servers one after the other, as far as they are off."""
+        """Start the given servers one at a time, skipping any that are already running."""
         self.tried = [index for index in indexes if not self.world.runs(index)]
         self.think() if self.tried else None
         for index in self.tried:
@@ -301,7 +305,7 @@ class Person:
             time.sleep(self.pace[0] / 3)
 
     def type(self, line: str) -> None:
-        """Run a command in a shell; if no shell or program understands it, the advice is wrong."""
+        """Run a command in a shell. Raise BadAdvice if it is invalid, loses keys or splits the cluster."""
         done = self.shell(line)
         errors = [text for text in done.stderr.splitlines() if text.startswith("error")]
         output = errors or (done.stderr.strip() or done.stdout.strip()).splitlines()
@@ -311,27 +315,27 @@ class Person:
             raise BadAdvice("bad command", f"{line}: {' '.join(output)}")
         self.check()
         if self.world.cut and self.world.split():
-            raise BadAdvice("split", f"two clusters serve after {line}")
+            raise BadAdvice("split", f"two clusters are serving clients after {line}")
 
     def set_aside(self) -> set[str]:
-        """Return the keys of which a merge has put one of two values into a file."""
+        """Return the keys that had two values in a merge, one of which was saved to a file."""
         files = Path(self.world.env["CLUSTERBOOT_STATE"]).glob("kept/*")
         return {json.loads(line)["key"] for file in files for line in file.read_text().splitlines()}
 
     def lost(self, present: Versions) -> list[str]:
-        # Redis 6.2 forgets its history at a restart, so only a merge is left.
+        # Redis 6.2 loses its replication history when it restarts, so the advice can only merge the keys.
         exact = self.scenario.exact and self.servers.kind != "redis62"
         excused = set() if exact else self.set_aside() & present.keys()
         return [key for key in missing(self.world.confirmed, present) if key not in excused]
 
     def check(self) -> None:
-        """Fail if a key that had survived is on no server and no disk any more."""
+        """Fail if a key that survived the disaster no longer exists on any server or disk."""
         with self.world.writing:
             if lost := self.lost(newest((self.world.existing(), self.world.overlooked))):
-                raise BadAdvice("lost keys", f"{len(lost)} keys are nowhere any more, such as {lost[:3]}")
+                raise BadAdvice("lost keys", f"{len(lost)} keys no longer exist anywhere, such as {lost[:3]}")
 
     def compare(self) -> str:
-        """Return the outcome of clusters that are Ready."""
+        """Check that the Ready clusters serve every expected key, and return the outcome."""
         world, served = self.world, Versions()
         with world.writing:
             for cluster in world.clusters:
@@ -342,7 +346,7 @@ class Person:
             if lost := self.lost(served):
                 absent = sum(key not in served for key in lost)
                 raise BadAdvice(
-                    "lost keys", f"{absent} keys are gone, {len(lost) - absent} older: {lost[:3]}"
+                    "lost keys", f"{absent} keys are gone and {len(lost) - absent} are outdated: {lost[:3]}"
                 )
         return "ready" if self.complete else "true loss"
 
@@ -353,7 +357,7 @@ def missing(needed: Versions, present: Versions) -> list[str]:
 
 
 def play(name: str, kind: str, pace: tuple[float, float] = SLOW, *, screen: bool = False) -> Result:
-    """Let a case or the disasters of a seed happen, and the robot save what is left."""
+    """Simulate a named case or a seed's disasters, and let the robot repair the cluster."""
     chosen = CASES[name]._replace(from_screen=screen) if name in CASES else scenario(int(name), kind)
     for (case, server), why in _UNPLAYABLE.items():
         if kind.startswith(server) and chosen.disasters == CASES[case].disasters:
@@ -378,7 +382,7 @@ def play(name: str, kind: str, pace: tuple[float, float] = SLOW, *, screen: bool
         outcome = "skipped"
         world.journal.append(str(reason))
     except Exception:
-        outcome = "defect of the robot"
+        outcome = "bug in the robot"
         world.journal.append(traceback.format_exc())
     command = f"python -m tests.servers.robot {name} --server {kind}"
     return Result(name, outcome, "\n  ".join([f"{outcome}: {command}", *world.journal]))
@@ -394,10 +398,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.servers.robot", description=__doc__)
     parser.add_argument("names", nargs="+", type=_names, metavar="SEED|FIRST-LAST|CASE|cases")
     parser.add_argument(
-        "--server", default="redis70,redis810,valkey91", help="kinds; seeds take turns on them"
+        "--server", default="redis70,redis810,valkey91", help="server kinds; seeds rotate through them"
     )
-    parser.add_argument("--jobs", type=int, default=8, help="how many at a time")
-    parser.add_argument("--journals", type=Path, help="a folder for the journal of each")
+    parser.add_argument("--jobs", type=int, default=8, help="how many simulations to run at a time")
+    parser.add_argument("--journals", type=Path, help="a directory for each simulation's journal")
     options = parser.parse_args()
     kinds, names = options.server.split(","), [name for names in options.names for name in names]
     games = [(name, kinds[int(name) % len(kinds)]) for name in names if name.isdigit()]
