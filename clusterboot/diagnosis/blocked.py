@@ -1,7 +1,8 @@
-"""Words the problems for gaps on the cluster bus. Gaps with the same cause share one problem. Pure.
+"""Builds the problems that describe gaps on the cluster bus. Pure.
 
-Each problem gives the nodes, the address and bus port, what was observed and where, the most likely cause,
-and the next step.
+A gap means that one node cannot reach another node's bus port (`bus.Gap`). Gaps with the same cause share one
+problem. Each problem gives the nodes, the address and bus port, what was observed and where, the most likely
+cause, and the next step.
 """
 
 from __future__ import annotations
@@ -51,7 +52,10 @@ def each_other(first: Gap, second: Gap, evidence: Evidence) -> Problem:
 
 
 def cut_off(alone: Sequence[str], gaps: Sequence[Gap], evidence: Evidence) -> Problem:
-    """Return the problem for nodes that are cut off in both directions. `gaps` are their incoming gaps."""
+    """Return the problem for the nodes in `alone`, which are cut off in both directions.
+
+    `gaps` are those in which other nodes fail to reach them.
+    """
     ends = _ends(gaps)
     names = shortened(alone)
     message = (
@@ -64,7 +68,7 @@ def cut_off(alone: Sequence[str], gaps: Sequence[Gap], evidence: Evidence) -> Pr
 
 
 def reaches_none(name: str, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
-    """Return the problem for a node that cannot reach any peer, although those peers are reachable."""
+    """Return the problem for a node that cannot reach any peer, although others can reach those peers."""
     ends = _ends(gaps)
     seen = f"{observed(gaps, evidence)}{from_here(ends, evidence)}"
     message = f"{name} cannot reach any other node on the cluster bus at {_places(ends)}: {seen}."
@@ -116,11 +120,12 @@ def announced(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
 def at_former_address(bus: BusView, gap: Gap) -> bool:
     """Return whether a node is being dialed at an old address, and this run has sent no MEET to fix that.
 
-    Peers keep the last address at which they heard from the node. The address that it announces does not
-    count as old. If CONFIG is refused, that address is taken from the node's own line.
+    Peers keep dialing the last address at which they heard from the node. The address that the node announces
+    never counts as old. If CONFIG is refused, the announced address is read from the node's own line in
+    CLUSTER NODES.
     """
     if gap.kind == "noaddr":
-        # A different node answered at that address.
+        # The noaddr flag means that a different node answered at the peer's address.
         return not bus.met
     node, view = bus.nodes[gap.peer], bus.views[gap.peer]
     known = gap.kind in ("down", "fail?", "fail") and not bus.met
@@ -143,7 +148,8 @@ def moved(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
         )
     hint = f"run '{UP}' to give the nodes each other's new addresses"
     unless = None
-    # A node that moved must have restarted, so any MEET that it has counted was an attempt to fix this.
+    # A node that changed address must have restarted, which resets its counters. So any MEET that it has
+    # counted came after the change, as an attempt to reconnect it.
     if told := [gap for gap in tried if gap.node in names and evidence.met & {gap.node, gap.peer}]:
         message = (
             f"{message.removesuffix('.')}. A MEET did not help, so the network is most likely down as well."
@@ -157,7 +163,8 @@ def moved(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
 def just_back(gaps: Sequence[Gap]) -> Problem:
     """Return the problem for nodes that failed and have reconnected.
 
-    Peers wait before clearing a slot owner's flag, in case a replica takes over (clearNodeFailureIfNeeded).
+    Peers wait before they clear the fail flag of a node that owns slots, in case its replica takes over
+    (clearNodeFailureIfNeeded).
     """
     names, nodes = _peers(gaps), _nodes(gaps)
     back = shortened(names)
@@ -201,7 +208,7 @@ def observed(gaps: Sequence[Gap], evidence: Evidence, peer: str = "") -> str:
     if kind == "handshake":
         made = [evidence.links[gap.node].get(gap.at) for gap in clearest if gap.node in evidence.links]
         if made and not any(made):
-            return f"{names} cannot connect to {peer} (CLUSTER LINKS)"
+            return f"CLUSTER LINKS on {names} shows no connection to {peer}"
         if made and all(made):
             return f"{names} can connect to {peer} but {agree('gets', nodes)} no reply (CLUSTER LINKS)"
         return f"{names} {agree('is', nodes)} stuck in a handshake with {peer} (CLUSTER NODES)"
@@ -218,7 +225,7 @@ def observed(gaps: Sequence[Gap], evidence: Evidence, peer: str = "") -> str:
 
 
 def from_here(ends: Sequence[Endpoint], evidence: Evidence, *, guess: bool = True) -> str:
-    """Return the result of connecting from this machine and, with `guess`, its most likely meaning."""
+    """Return a sentence on whether this machine can connect to `ends`. `guess` adds the most likely cause."""
     outcomes = {evidence.ports.get(end) for end in ends}
     outcome = outcomes.pop() if len(outcomes) == 1 else None
     port = "the port" if len(ends) == 1 else "the ports"

@@ -5,6 +5,9 @@ as `handshake` until the peer answers. So a persistent handshake, a link that is
 mean that the node cannot reach that bus port. If only the return path is blocked, the sender lists the peer
 but the peer does not list the sender (cluster_legacy.c, clusterProcessPacket and
 clusterNodeCronHandleReconnect).
+
+A node "lists" a peer if its CLUSTER NODES has a line with the peer's ID. It "sees" the peer if that line is
+also connected and has none of the flags that indicate trouble (`Peer.seen`).
 """
 
 from __future__ import annotations
@@ -29,7 +32,8 @@ Outcome = Literal["open", "refused", "silent", "unreachable"]
 Handshakes = Mapping[str, set[Endpoint]]
 """For each node, the client addresses that it has had a handshake with."""
 
-# A cause of missing links. It also explains stale roles and slots, because gossip uses the same links.
+# Builds a problem that explains missing links. It replaces the problems about outdated roles and slots too,
+# because gossip travels over the same links.
 bus_problem = partial(
     not_ready,
     replaces=frozenset({"state-fail", "not-seen", "roles-disagree"}),
@@ -51,7 +55,7 @@ class Gap(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """The results of queries beyond the views. Anything that could not be found out in time is omitted.
+    """The results of the extra queries in `loop/investigate`. Results that came too late are missing.
 
     `rerun`: the last part of a hint, which tells the user how to continue after fixing the cause.
     `ports`: the outcome of connecting from this machine to each bus port.
@@ -69,7 +73,7 @@ class Evidence:
     `sync_delay`: its repl-diskless-sync-delay, in seconds.
     `syncs`: how many full syncs were requested from it while the evidence was collected.
     `unsaved`: the primaries that could not save their data, and whether each is retrying now.
-    `buffers`: two readings from each primary.
+    `buffers`: an earlier and a later reading of each primary's buffer limit and counters.
     `rejecting`: the primaries that are currently rejecting connections.
     """
 
@@ -126,7 +130,7 @@ class BusView:
         return bool(self._seen & self._bit[node])
 
     def unlisted(self) -> list[tuple[str, str]]:
-        """Return (node, peer) pairs where the peer sees the node but is not listed by it, up to a limit."""
+        """Return (node, peer) pairs, up to a limit, in which the peer sees a node that does not list it."""
         pairs: list[tuple[str, str]] = []
         all_nodes = (1 << len(self.names)) - 1
         for name in self.names:
@@ -161,7 +165,8 @@ class BusView:
         for name in self.names:
             for address in listed_addresses(self.nodes[name], self.views[name]):
                 by_address.setdefault(address, name)
-        # Equal lines share one `Peer`, so most of the N² lines need one lookup. Each row becomes one mask.
+        # Equal lines share one `Peer` object, so most of the N² lines need only a lookup in `seen_lines`.
+        # Each node gets a row with one binary digit per peer, which is then converted to a bit mask.
         place = {name: len(self.names) - 1 - index for index, name in enumerate(self.names)}
         seen_lines: dict[int, int] = {}
         for name in self.names:
@@ -203,7 +208,8 @@ class BusView:
         tried = {gap.node for gap in self.gaps.values()}
         active = sum(self._bit[name] for name, mask in self._sees.items() if mask)
         for name in self.names:
-            # A node that sees any peer learns the rest by gossip. One that cannot reach a peer accepts none.
+            # Skip a node that sees any peer, because it learns of the rest by gossip. Also skip a node that
+            # already has a gap, because that gap explains why it does not list its peers.
             if self._sees[name] or name in tried:
                 continue
             for other in names_in(active & ~self._lists[name] & ~self._bit[name], self.names):
@@ -214,7 +220,10 @@ class BusView:
         return self.dialled(name, line) if line.ip else self.endpoint(other)
 
     def dialled(self, name: str, line: Peer) -> Endpoint:
-        """Return the bus endpoint that `name` dials for `line`, which may show a client address instead."""
+        """Return the bus endpoint that node `name` dials for the peer in `line`.
+
+        The line itself may show the peer's address for clients rather than its bus address.
+        """
         other = self.views.names.get(line.id)
         if other in self.nodes and self.views[other].shows_client_address(self.views[name].ip):
             return self.endpoint(other)

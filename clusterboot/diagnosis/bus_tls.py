@@ -1,7 +1,8 @@
 """Problems caused by enabling TLS on the cluster bus on only some nodes, or without a restart. Pure.
 
-A server opens its bus port once, at startup (clusterInit). Unless that port is configured explicitly, the
-server derives the port that it announces from the current value of tls-cluster (deriveAnnouncedPorts).
+A server opens its bus port once, at startup (clusterInit). But unless the bus port is configured explicitly,
+the port that the server announces follows the current value of tls-cluster (deriveAnnouncedPorts). Changing
+tls-cluster at runtime therefore makes the server announce a port that it does not listen on.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ def possible_bus_ends(bus: BusView) -> Iterator[Endpoint]:
 
 
 def old_ports(bus: BusView, evidence: Evidence) -> dict[str, int]:
-    """Return the bus port of each node whose tls-cluster has changed since it opened that port."""
+    """Return the port that the bus still listens on, for each node whose tls-cluster changed at runtime."""
     ports = {}
     for name in bus.names:
         view = bus.views[name]
@@ -98,7 +99,8 @@ def _switch_together(bus: BusView, evidence: Evidence) -> Remedy:
     without = {name: view for name, view in views.items() if name not in with_tls}
     ports = {name: view.me.bus_port for name, view in without.items() if _derives_port(view)}
     ports |= old_ports(bus, evidence)
-    # Newer servers would keep dialing their primary's plaintext port, so they get this setting on restart.
+    # Only Redis before 7.2 gets tls-replication at runtime. Newer servers would keep dialing their primary's
+    # plaintext port, so they get the setting from their config file when they restart.
     replication = [
         name
         for name, view in views.items()

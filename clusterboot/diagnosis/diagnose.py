@@ -24,7 +24,8 @@ def diagnose(bus: BusView, findings: Findings, evidence: Evidence) -> tuple[Prob
     """Return every reason why the cluster is not Ready, causes first, omitting their consequences."""
     refused = wrong_address.refused(bus, evidence)
     alone = wrong_address.forgetful(bus)
-    # Other nodes that ran CLUSTER FORGET may list the banned node right now, only to drop it again.
+    # Any node that ran CLUSTER FORGET may be rejecting the forgotten node. Even if it lists that node right
+    # now, it may be about to drop it again.
     banning = {name for name in evidence.forgot if evidence.ports.get(bus.endpoint(name), "open") == "open"}
     nodes = {problem.node for problem in findings.causes if problem.node}.union(*alone.values())
     pairs = {frozenset((node, peer)) for peer, names in refused.items() for node in banning.union(names)}
@@ -37,7 +38,8 @@ def diagnose(bus: BusView, findings: Findings, evidence: Evidence) -> tuple[Prob
     ]
     if not causes and evidence.closed.isdisjoint(bus.gaps):
         causes = _apart(bus)
-    # A node that keeps being dropped never finishes its first sync.
+    # Do not report a forgotten replica as out of sync. Its peers keep dropping it, so it cannot finish its
+    # first sync.
     behind = unsynced(findings, evidence, bus.nodes.values())
     replicas = (problem for problem in behind if problem.node not in refused)
     causes += [*replicas, *old_owners(findings)]

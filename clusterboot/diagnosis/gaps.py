@@ -37,7 +37,7 @@ def explain_gaps(bus: BusView, gaps: Iterable[Gap], evidence: Evidence) -> list[
 
 
 def _just_back(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
-    # CLUSTER NODES shows a link as connected even while it is still being dialed.
+    # Rely on CLUSTER LINKS, because CLUSTER NODES shows a link as connected while it is still being dialed.
     standing = (gap for gap in gaps if evidence.links.get(gap.node, {}).get(gap.at))
     if returned := [gap for gap in standing if gap.kind == "fail"]:
         yield blocked.just_back(returned), returned
@@ -51,7 +51,8 @@ def _tls_on_one_side(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> I
 
 
 def _old_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
-    # The problem names all such nodes, because links to some of them may work briefly after a MEET.
+    # The problem names every node that is on its old port, even a node without a gap, because links to such
+    # a node may work briefly after a MEET.
     ports = bus_tls.old_ports(bus, evidence)
     if about := [gap for gap in gaps if gap.peer in ports]:
         yield bus_tls.still_on_old_port(bus, ports, evidence), about
@@ -71,7 +72,8 @@ def _published_ports(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> I
 def _other_source_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     if elsewhere := [gap for gap in gaps if wrong_address.sources(bus, gap, evidence)]:
         peers = {gap.peer for gap in elsewhere}
-        # The hint applies to all nodes, so it also covers the unclear gaps.
+        # The hint sets cluster-announce-ip on all nodes, so it also covers gaps where this cause is
+        # possible but not certain.
         unclear = {gap for gap in gaps if wrong_address.unclear(bus, gap, evidence)}
         about = unclear.union(gap for gap in gaps if peers & {gap.node, gap.peer})
         yield wrong_address.from_elsewhere(bus, elsewhere, evidence), about
@@ -155,7 +157,8 @@ def _unreached(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterato
 
 _RULES: tuple[Rule, ...] = (
     _tls_on_one_side,
-    # Must precede `_just_back`, because a link created by a MEET lasts only until the next ping.
+    # Must precede `_just_back`. After a MEET, a node on its old port has a link until the next ping, so it
+    # could be mistaken for a node that has just come back.
     _old_bus_port,
     _just_back,
     _wrong_bus_port,

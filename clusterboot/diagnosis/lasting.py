@@ -7,21 +7,26 @@ from math import inf
 
 from clusterboot.errors import Exit, Lasting, Problem
 
-# Seconds without any change. For comparison, a replica retries every second.
+# For each kind of problem, how many seconds must pass without any change before it counts as persistent.
+# For comparison, a replica retries its connection every second.
 _SECONDS = {Lasting.NETWORK: 10.0, Lasting.SETTING: 2.0, Lasting.COSTS_KEYS: 0.0}
 
 
 def all_stay_after(reasons: Iterable[Problem], handshake: float = 0.0) -> float:
-    """Return the seconds without change after which `up` can do nothing more, or inf if a reason may clear.
+    """Return how many seconds without change show that all `reasons` persist, so that `up` can give up.
 
-    `handshake` is the time after which a lost MEET is sent again.
+    Returns inf if any reason may still clear. `handshake` is the seconds until a lost MEET is sent again.
     """
     return max((_stays_after(reason, handshake) for reason in reasons), default=inf)
 
 
 def one_stays_after(reasons: Sequence[Problem]) -> float:
-    """Return the seconds after which a cluster will certainly not become Ready on its own, or inf."""
-    # While a node is unreachable, another node may still take over from it.
+    """Return how many seconds without change show that at least one of `reasons` persists.
+
+    After that time, the cluster will not become Ready on its own. Returns inf if every reason may clear.
+    """
+    # A problem that normally needs `up` may still clear while a node is unreachable, because another node may
+    # take over from that node.
     away = any(reason.exit is Exit.NODE for reason in reasons)
     for_up = inf if away else _SECONDS[Lasting.SETTING]
     return min(

@@ -1,8 +1,9 @@
 """Finds nodes that still list a lost member as the owner of slots that another node serves. Pure.
 
-A replica cannot forget its primary. Even after it starts replicating the successor, it keeps the slots
-assigned to the lost member if that member has the higher epoch (clusterUpdateSlotsConfigWith). `up` removes
-the lost member only once the cluster is Ready.
+A replica cannot forget its own primary. When that primary is lost, the replica starts replicating the node
+that took over. But if the lost primary has the higher epoch, the replica still lists it as the owner of the
+slots (clusterUpdateSlotsConfigWith). `up` does not fix this, because it removes a lost member only once the
+cluster is Ready.
 """
 
 from __future__ import annotations
@@ -17,14 +18,15 @@ from clusterboot.wording import agree, clause, join_words
 
 
 def old_owners(findings: Findings) -> Iterator[Problem]:
-    """Yield a problem for each member that is waiting to be forgotten but is listed with served slots."""
+    """Yield a problem for each lost member that is still listed with slots that another node serves."""
     views, members = findings.there, findings.judge.names
     listers = grouped(
         (peer.id, name)
         for name, health in findings.verdict.nodes.items()
         if health.stale and name in views
         for peer in views[name].peers
-        # Any other ID outside the topology is an unlisted node, which may have keys and may come back.
+        # Consider only members that are waiting to be forgotten. Any other ID outside the topology is an
+        # unlisted node, which may have keys and may come back.
         if peer.id not in members and peer.id not in health.strangers
         if peer.slots and not (peer.seen or peer.slots - views.served or views[name].me.primary == peer.id)
     )

@@ -1,4 +1,7 @@
-"""Decides which problems are shown, and in what order. No other module does this by problem code. Pure."""
+"""Decides which problems are shown, and in what order. Pure.
+
+This is the only module that hides or sorts problems by their code.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +15,11 @@ from clusterboot.nodes.views import grouped
 def in_order(problems: Iterable[Problem]) -> tuple[Problem, ...]:
     """Return the problems, most urgent first, omitting those that a more urgent problem replaces.
 
-    While keys are in danger, only the problems about that danger give advice. While a server is down, no
-    other problem offers commands to paste, except for `up`. While there is a refusal, `up` does nothing, so
-    a hint to run it tells the user to correct the refusal first.
+    Advice that would come too early is changed:
+
+    - While keys are in danger, only the problems about that danger give advice.
+    - While a server is down, the other problems offer no commands to paste, except for `up`.
+    - While there is a refusal, `up` does nothing, so a hint to run it says to correct the refusal first.
     """
     by_rank = grouped((_rank(problem), problem) for problem in dict.fromkeys(problems))
     shown: list[Problem] = []

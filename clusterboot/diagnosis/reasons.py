@@ -22,7 +22,7 @@ from clusterboot.wording import agree, clause, count, join_words, shortened
 
 _UP = f"run '{UP}' to make the missing changes"
 _PATIENCE = "gossip may still be spreading; check again in a moment"
-# For servers before Redis 7, which do not count CLUSTER FORGET.
+# The hint for servers before Redis 7. They do not count CLUSTER FORGET calls, so that cause is possible.
 _OR_FORGOTTEN = (
     "gossip may still be spreading, and after CLUSTER FORGET a node rejects the forgotten node for 60 s. "
     f"Wait a minute and run '{UP}' again"
@@ -33,7 +33,8 @@ symptom = partial(not_ready, urgency=Urgency.SYMPTOM)
 class Findings(NamedTuple):
     """The result of a look: the `verdict` that `judge` reached on the `views`, and the known `causes`.
 
-    Each cause names a node that is unreachable or shares its ID, so what its peers say about it adds nothing.
+    Each cause is a problem about a node that is unreachable or has the same ID as another server. Whatever
+    its peers report about such a node is just a consequence, and is not shown.
     """
 
     verdict: Verdict
@@ -43,7 +44,7 @@ class Findings(NamedTuple):
 
     @property
     def there(self) -> Views:
-        """The views of the nodes that no cause names. The named nodes need no further explanation."""
+        """The views, without the nodes that already have a problem in `causes`."""
         return self.views.only(self.views.keys() - {problem.node for problem in self.causes})
 
     def out_of_sync(self) -> Iterator[tuple[str, str | None]]:
@@ -69,18 +70,22 @@ class Symptoms:
     """The input to the rules below: the nodes that answer, and what is wrong with them."""
 
     def __init__(self, findings: Findings, explained: Explained | None) -> None:
-        """Take a look's findings and, optionally, the missing links explained beyond their `causes`."""
+        """Take a look's findings and the missing links that are already `explained`.
+
+        By default, those are the links of the nodes that have a problem in `findings.causes`.
+        """
         verdict, judge, views, causes = findings
-        # Ignore what a node reported before it became unreachable. A node with a clone still answers.
+        # Ignore what a node reported before it became unreachable. Keep a node that shares its ID with
+        # another server, because it still answers.
         away = {problem.node for problem in causes if problem.exit is Exit.NODE}
         self.judge, self.views = judge, views.only(views.keys() - away)
         self.explained = explained or Explained({problem.node for problem in causes if problem.node})
         self.nodes = {name: health for name, health in verdict.nodes.items() if name in self.views}
         self.unserved = _unserved(verdict, judge, views)
         self.before_redis_7 = any(0 < view.version.major < 7 for view in self.views.values())
-        # Nodes whose own line differs from the plan. Their peers may merely be repeating that line.
+        # Nodes whose own CLUSTER NODES line differs from the plan. Peers may merely be repeating that line.
         self.off = {name: self.views[name].me for name, health in self.nodes.items() if name in health.stale}
-        # Some of them are just behind the plan, because they do not replicate their primary yet.
+        # The nodes in `off` that are planned as replicas and have not started replicating their primary yet.
         self.behind = {
             name: judge.target.primary_of[name]
             for name, me in self.off.items()
@@ -90,7 +95,8 @@ class Symptoms:
     def is_excused(self, name: str) -> bool:
         """Whether a node only needs to start replicating its primary, or to be given unassigned slots."""
         me, target = self.off[name], self.judge.target
-        # A replica that has lost its primary is expected to take over, so it has no slots yet either.
+        # A replica that has lost its primary is expected to take over, so treat it like a primary that is
+        # still waiting for its slots.
         takes_over = me.primary is not None and me.primary not in self.judge.names
         is_head = name not in target.primary_of and (takes_over or not me.replica)
         return name in self.behind or (is_head and me.slots == target.spots[name].slots - self.unserved)
@@ -115,7 +121,8 @@ def symptoms(findings: Findings, explained: Explained | None = None) -> Iterator
 def memory_full(judge: Judge, views: Views) -> Iterator[Problem]:
     """Yield a problem if any nodes reject writes because their memory is full.
 
-    `Judge` ignores this reason, because `up` does not wait for it to clear and moves slots off such nodes.
+    `Judge` does not check for full memory, because `up` must not wait for it to clear. Instead, `up` has to
+    continue so that it can move slots off such nodes.
     """
     full = [name for name, view in views.items() if is_full(view)]
     if full and not judge.mesh_only:
@@ -157,7 +164,10 @@ def _unserved(verdict: Verdict, judge: Judge, views: Views) -> Slots:
 
 
 def _writes_refused(facts: Symptoms) -> Iterator[Problem]:
-    """Yield problems for nodes that reject writes, or probably do if PING is forbidden and cannot confirm."""
+    """Yield problems for nodes that reject writes because they cannot save their data.
+
+    PING confirms this. If the user is not allowed to run PING, the message says "most likely".
+    """
     names = [name for name, view in facts.views.items() if not view.writable]
     hidden = [name for name in names if not facts.views[name].misconf.startswith("MISCONF")]
     replicas = [name for name in names if facts.views[name].me.replica]
@@ -198,7 +208,7 @@ def _links_and_roles(facts: Symptoms) -> Iterator[Problem]:
     """Yield, for each node, the peers that it does not see or that it lists with the wrong role or slots."""
     off = facts.off
     claims = {me.id: me.place for me in off.values()}
-    # Lines in other views that merely repeat what such a node says about itself.
+    # Find the lines in which peers merely repeat what a node in `off` says about itself.
     repeats = {id(peer) for peer in facts.views.lines if peer.place == claims.get(peer.id)} if off else set()
     for name, health in facts.nodes.items():
         yield from _links(facts, name, health)

@@ -17,7 +17,8 @@ from clusterboot.nodes.views import number
 LIMIT = "client-output-buffer-limit"
 _COUNTER = "client_output_buffer_limit_disconnections"
 _OF_REPLICAS = re.compile(r"(?:slave|replica) (\d{1,19}) (\d{1,19}) ", re.ASCII)
-# Never advise removing the limit, because a primary that runs out of memory may hold the only copy of a key.
+# The advice is to multiply the limit by _FACTOR, and to set at least _LEAST_MEGABYTES. Never advise removing
+# the limit. The primary could then run out of memory while it holds the only copy of a key.
 _FACTOR, _LEAST_MEGABYTES = 4, 1024
 
 
@@ -49,7 +50,7 @@ class Buffer(NamedTuple):
 def overflowed(before: Buffer, after: Buffer) -> bool:
     """Whether a sync hit the limit and started over between two readings.
 
-    The disconnection counter alone is not enough, because subscribers also have such a limit.
+    The disconnection counter alone is not enough, because it also counts subscribers that hit their limit.
     """
     disconnected = (after.disconnections or 0) > (before.disconnections or 0)
     return disconnected and after.syncs > max(1, before.syncs) and after.limit != 0
@@ -82,7 +83,10 @@ def raise_limit(buffer: Buffer) -> Remedy:
 
 
 def earlier_overflows(buffer: Buffer, replicas: int) -> str:
-    """Return a remark if a primary's counters suggest that syncs start over, but too slowly to observe."""
+    """Return a remark if a primary's counters suggest that the buffer has overflowed in earlier syncs.
+
+    This covers syncs that start over too rarely to be caught between two readings.
+    """
     # Each replica needs one full sync, and one extra sync is not unusual.
     if buffer.syncs <= max(1, replicas) + 1 or buffer.disconnections == 0 or buffer.limit == 0:
         return ""

@@ -34,14 +34,15 @@ def unsynced(findings: Findings, evidence: Evidence, nodes: Collection[Node]) ->
     for name, primary in findings.out_of_sync():
         replica = _Replica(views[name], primary, views, evidence, nodes)
         problem = next(chain.from_iterable(rule(replica) for rule in _RULES))
-        # A sync cannot finish while another server has the primary's ID, or start while it cannot save.
+        # A sync cannot finish while another server has the primary's ID, and cannot start while the primary
+        # is unable to save. Both are reported as problems of the primary.
         waits = primary in cloned or (replica.source is not None and not replica.source.writable)
         if problem.passes or not waits:
             yield problem
 
 
 def ended(problem: Problem, views: Views) -> Problem:
-    """Add an explanation to the problem of a node that stopped listening, if its first sync crashed it."""
+    """Extend the problem of a node that stopped listening, if the node probably crashed in its first sync."""
     name = problem.node or ""
     view = views.get(name)
     down = problem.cause is Cause.NOT_LISTENING
@@ -72,7 +73,8 @@ class _Replica:
         self.to = str(where) if all(where) else self.primary  # the address that it dials for its primary
         of_primary = evidence.replication.get(self.primary, {})
         self.state = sync_state(view, of_primary, views)  # its state according to its primary
-        # A primary lists only the replicas that it accepted, so a listed replica is not the rejected one.
+        # A primary lists only the replicas that it has accepted. If it lists this replica, the errors that it
+        # has counted came from another one.
         refused = self.link == "down" and not self.state
         self.denied = evidence.denied.get(self.primary, "") if refused else ""  # the error
         self.refused = f". Its link to {self.to} is down (INFO replication), and {self.primary} has rejected"
@@ -128,7 +130,10 @@ def _has_old_address(replica: _Replica) -> Iterator[Problem]:
 
 
 def _dials_port_for_other_protocol(replica: _Replica) -> Iterator[Problem]:
-    """Changing tls-replication leaves the port as is, and Valkey 8.1 ignores a repeated CLUSTER REPLICATE."""
+    """Detect a Valkey replica that still dials the old port after tls-replication was changed at runtime.
+
+    Only a restart helps, because Valkey 8.1 ignores a repeated CLUSTER REPLICATE.
+    """
     name, source = replica.name, replica.source
     setting = replica.view.config.get("tls-replication")
     if source is None or setting is None or replica.view.kind != "valkey":
@@ -184,7 +189,7 @@ def _syncs_fail(replica: _Replica) -> Iterator[Problem]:
     log = f"check the log of {name} (most likely its disk is full, or it cannot read what {primary} sends)"
     problem = replica.lags(why, log)
     buffer = replica.buffers[1] if replica.buffers else None
-    # Without the counter, only the primary's log shows whether the limit is the cause.
+    # On a server that does not count disconnections, only its log shows whether the limit is the cause.
     if buffer and buffer.disconnections is None and buffer.limit != 0:
         unless = (
             f"the client-output-buffer-limit on {primary} may be too small. If its log does not mention "
@@ -209,7 +214,7 @@ def _may_not_replicate(replica: _Replica) -> Iterator[Problem]:
 
 def _cannot_log_in(replica: _Replica) -> Iterator[Problem]:
     if replica.denied:
-        # Set it on all nodes, because a primary with an old password could not replicate after a failover.
+        # Set masterauth on all nodes. A primary with an old value could not replicate after a failover.
         way_out = give_masterauth(replica.views, replica.nodes)
         if replica.evidence.masteruser.get(replica.name):
             way_out = {"hint": f"set masterauth and masteruser on {replica.name}; {replica.evidence.rerun}"}
@@ -238,7 +243,8 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
     begins, sooner = "has not started the sync, which happens while another save is running", ""
     if delay := replica.evidence.sync_delay.get(primary, 0):
         begins = f"delays each sync by {delay} s (repl-diskless-sync-delay)"
-        # If the primary came back with less data, the sync would make the replica lose the difference.
+        # Do not suggest an earlier sync if the replica is ahead of its primary, which may have come back with
+        # less data. The sync would delete the replica's newer writes.
         if source and bytes_ahead(replica.view, source) <= 0:
             sooner = f", or start it immediately with CONFIG SET repl-diskless-sync-delay 0 on {primary}"
     why = (
@@ -255,7 +261,7 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
             "the extra options"
         )
     problem = problem.with_remarks(replica.overflows)
-    # A delay as long as an hour is deliberate.
+    # A delay as long as an hour means that the user has put full syncs on hold.
     for held in copies_held(replica.views) if delay > LONG_DELAY else ():
         problem = replica.because(
             "replica-waits", why, **held.remedy, kind=held.kind, lasting=Lasting.SETTING
@@ -287,14 +293,15 @@ _RULES: tuple[Callable[[_Replica], Iterator[Problem]], ...] = (
     _has_old_address,
     _dials_port_for_other_protocol,
     _lacks_module,
-    # Must precede `_syncs_fail`. A primary without save points lets syncs start even though it cannot save,
-    # so they keep failing for that reason.
+    # Must precede `_syncs_fail`. A primary without save points lets syncs start even though it cannot save.
+    # Those syncs keep failing, and `_syncs_fail` would report them without naming the cause.
     _primary_cannot_save,
     _buffer_overflows,
     _syncs_fail,
     _may_not_replicate,
     _cannot_log_in,
-    # Must follow the rules for rejected replicas, which report a sync in progress until they read the error.
+    # Must follow the two rules above, because a rejected replica reports a sync in progress until it has read
+    # the error.
     _syncs_now,
     _waits_for_sync,
     _connections_rejected,
@@ -305,8 +312,9 @@ _RULES: tuple[Callable[[_Replica], Iterator[Problem]], ...] = (
 def sync_state(view: View, of_primary: Mapping[str, str], views: Views) -> str:
     """Return the state that a primary reports for an out-of-sync replica, or an empty string.
 
-    The primary may list the replica at a different address, as happens behind NAT. In that case any line that
-    is not online will do, provided that there is one such line for each out-of-sync replica.
+    `of_primary` is the primary's INFO replication. It may list the replica at a different address, as happens
+    behind NAT. In that case, use the first replica line whose state is not online, provided that there are at
+    least as many such lines as out-of-sync replicas.
     """
     waiting = []
     for key, line in of_primary.items():

@@ -15,13 +15,14 @@ from clusterboot.wording import milliseconds
 FLOOR, RATIO = 0.05, 10
 # A single late reply may be due to a fork or a lost packet, so it takes this many to call a node slow.
 LATE_REPLIES = 3
-# Sampling more nodes in parallel would keep clusterboot itself busy.
+# The maximum number of nodes that get more samples. Sampling more in parallel would keep clusterboot busy.
 _MAX_SUSPECTS = 16
 
 
 class Timing(NamedTuple):
-    """A node's timings in seconds: one for each of its `replies`, and one for all queries of the `look`.
+    """A node's timings, in seconds.
 
+    `replies` has the time of each sampled reply. `look` is the total time for all of the look's queries.
     `slow_command` is set if its slow log shows that a command recently blocked it for at least `FLOOR`.
     """
 
@@ -54,7 +55,7 @@ def usual_times(timings: Mapping[str, Timing]) -> dict[str, float]:
     def usual(timing: Timing) -> float:
         if timing.zone in medians:
             return medians[timing.zone]
-        # The only node in a zone may simply be far away. Its fastest reply shows how far.
+        # The only node in a zone may simply be far away, so use its fastest reply as its baseline.
         return max(overall, min(timing.replies)) if timing.zone and not timing.slow_command else overall
 
     return {name: usual(timing) for name, timing in timings.items()}
@@ -68,8 +69,8 @@ def late_from(usual: float) -> float:
 def suspects(timings: Mapping[str, Timing]) -> dict[str, float]:
     """Return the nodes that need more than one sample, each with its threshold for a late reply.
 
-    The first sample directly follows other replies, so it tends to catch a node between two stalls. In that
-    case the slow log or the duration of the look still reveals the problem.
+    The first sample is taken right after the node has sent other replies, so it tends to fall between two
+    stalls. A node is therefore also a suspect if its slow log has a slow command, or if its look was slow.
     """
     if len(timings) < 2:
         return {}
@@ -78,8 +79,9 @@ def suspects(timings: Mapping[str, Timing]) -> dict[str, float]:
 
     def suspect(name: str) -> bool:
         timing = timings[name]
-        # The threshold rules out distance (even with TLS and login, a look takes fewer than `RATIO` round
-        # trips) and a busy machine, where all looks are slow and vary widely.
+        # The first threshold excludes a node that is just far away: even with TLS and login, a look takes
+        # fewer than `RATIO` round trips. The second excludes a busy machine, where all looks are slow and
+        # vary widely.
         held_up = timing.look - usual_look >= max(late_from(timing.response), 2 * usual_look)
         return timing.response >= limits[name] or timing.slow_command or held_up
 

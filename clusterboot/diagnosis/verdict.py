@@ -20,7 +20,7 @@ from clusterboot.plan.placement import Placement
 from clusterboot.slots import COUNT, Slots, union
 
 _MAX_LINES_KEPT = 100_000
-# A node that is unusable for one of these causes serves no clients, provided that no peer sees it either.
+# If clusterboot cannot use a node for one of these causes, and no peer sees it either, it serves no clients.
 DEAF = Cause.SILENT | Cause.NOT_LISTENING
 
 
@@ -84,7 +84,8 @@ def served_slots(views: Views, nodes: Mapping[str, NodeHealth], away: Mapping[st
     """Return the slots for which clients get replies, or None if that is uncertain.
 
     It is uncertain if a node without a view may be serving clients, or if the nodes with views do not see
-    each other. `away` maps the ID of each node that clusterboot cannot use to whether the cause is in `DEAF`.
+    each other. `away` has the ID of each node that clusterboot cannot use. Its value is True if the cause is
+    in `DEAF`, which means that the node is silent or not listening.
     """
     served = union(view.me.slots for view in views.values() if view.state_ok)
     if not views or (served and any(name in views for health in nodes.values() for name in health.unseen)):
@@ -102,7 +103,7 @@ def served_slots(views: Views, nodes: Mapping[str, NodeHealth], away: Mapping[st
 
 
 def answers(served: Slots | None) -> str:
-    """Return ", all slots served" or the number not served, for a headline. Empty if that is unknown."""
+    """Return the end of a headline, such as ", all slots served" or ", 5 slots not served". "" if unknown."""
     if served is None:
         return ""
     missing = COUNT - len(served)
@@ -144,7 +145,7 @@ class Judge:
         self.names = {node_id: name for name, node_id in ids.items()}
         self.mesh_only = mesh_only
         self._gone = gone
-        # Keyed by the peer's id(), which stays unique because the line keeps the peer alive.
+        # Keyed by Python's id() of each `Peer`. The `_Line` keeps the `Peer` alive, so no id() is reused.
         self._lines: dict[int, _Line] = {}
         self._latest: dict[str, tuple[tuple[Peer, ...], NodeHealth]] = {}
 

@@ -1,4 +1,4 @@
-"""Gaps that no firewall causes: peers dial a node at the wrong address, or they reject it. Pure.
+"""Explains gaps that are caused by a wrong address or by CLUSTER FORGET, rather than by a firewall. Pure.
 
 A node that learns of a peer through MEET dials the source address of the peer's packets, unless the peer
 announces an address (cluster_legacy.c, nodeIp2String). It uses the bus port that the peer announces
@@ -38,11 +38,12 @@ _OWN_ADDRESSES = "make each node announce its address, both at runtime and in it
 
 
 def sources(bus: BusView, gap: Gap, evidence: Evidence) -> set[str]:
-    """Return the unexpected source addresses that a gap's peer connects from, and that the node dials back.
+    """Return the unexpected source addresses from which `gap.peer` connects to `gap.node`.
 
-    They show up as handshakes on the peer's port, at an address that belongs to no other node. When both
-    nodes share a host, the source is the dialed address or 127.0.0.1. The node then has a handshake with
-    itself or, after a MEET, lists the peer's ID at that address.
+    The node dials the peer back at such an address. That shows up as a handshake with the peer's port, at an
+    address that belongs to no other node. When both nodes share a host, the source is the address that the
+    peer dialed, or 127.0.0.1. The node then has a handshake with itself or, after a MEET, lists the peer's ID
+    at that address.
     """
     peer, place = bus.views[gap.peer], bus.endpoint(gap.peer).host
     if not _silent(bus, gap.peer):
@@ -108,14 +109,14 @@ def perhaps_from_elsewhere(bus: BusView, gaps: Sequence[Gap], evidence: Evidence
 def _set_own_addresses(bus: BusView) -> tuple[str, ...]:
     """Return the commands that make every node announce the address that MEET uses for it.
 
-    Every node needs the setting. A node that has it loses track of a peer without it as soon as that peer
-    sends its next ping (nodeUpdateAddressIfNeeded).
+    Every node needs cluster-announce-ip. If only some have it, they lose track of a peer without it as soon
+    as that peer sends its next ping (nodeUpdateAddressIfNeeded).
     """
     return configure({name: {IP: bus.endpoint(name).host} for name in bus.names if _silent(bus, name)})
 
 
 def published(bus: BusView, gap: Gap) -> bool:
-    """Return whether clusterboot reaches the peer on a different port from the one it gives other nodes."""
+    """Return whether the peer gives other nodes its own port, but clusterboot reaches it on another port."""
     node, view = bus.nodes[gap.peer], bus.views[gap.peer]
     own = _tells_own_port(view) and view.me.port != node.port
     return own and node.announce is None and gap.at == bus.endpoint(gap.peer)
@@ -127,7 +128,7 @@ def _tells_own_port(view: View) -> bool:
 
 
 def own_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
-    """Return the problem for nodes that announce internal ports but sit behind published (container) ones."""
+    """Return the problem for nodes that announce their port inside a container, not the published port."""
     names = list(dict.fromkeys(gap.peer for gap in gaps))
     ports = {name: bus.nodes[name].port for name in bus.names}
     outside = {
@@ -168,7 +169,8 @@ def wrong_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> bool:
 def _real(bus: BusView, name: str) -> Endpoint | None:
     """Return the real bus address of a node that announces a different port, or None if that may be intended.
 
-    It may be intended, as with NAT, if the client port also differs or the topology has an `announce` for it.
+    The difference may be intended, as with NAT, if the node also announces a different client port, or if the
+    topology has an `announce` for the node.
     """
     view = bus.views[name]
     announced = number(view.config.get(BUS_PORT, ""))
@@ -217,7 +219,7 @@ def refused(bus: BusView, evidence: Evidence) -> dict[str, list[str]]:
 
 
 def _banned(bus: BusView, evidence: Evidence, node: str, peer: str) -> bool:
-    """Whether `node`, which `peer` sees but which does not list `peer`, has most likely banned it."""
+    """Whether `node` has most likely banned `peer`, given that `peer` sees `node` but is not listed by it."""
     if (node, peer) in evidence.closed or evidence.ports.get(bus.endpoint(peer), "open") != "open":
         return False
     gap = bus.gaps.get((node, peer))
@@ -245,7 +247,8 @@ def forgotten(bus: BusView, evidence: Evidence, peer: str, nodes: Sequence[str])
     end = bus.endpoint(peer)
     if evidence.ports.get(end) == "open":
         how += f". From this machine, its bus port {end} accepts connections"
-    # The FORGET counter has no timestamp, so a ban is certain only if the node is dropped again.
+    # commandstats does not show when FORGET was run, so the ban may have expired. It is certain only if the
+    # peer was seen being dropped again.
     news = "" if again else ". Alternatively, gossip about it may still be spreading"
     told = list(nodes)
     if not evidence.forgot.issuperset(nodes):
@@ -255,7 +258,7 @@ def forgotten(bus: BusView, evidence: Evidence, peer: str, nodes: Sequence[str])
     if remedy := _replica_takes_over(bus, peer):
         return bus_problem("forgotten", message, nodes[0], peer, **remedy, lasting=Lasting.MAY_PASS)
     way = f"If the problem persists, open TCP port {end.port} on {peer} to {join_words(nodes)}"
-    # A node without slots does not matter to clients, so unserved slots are reported first.
+    # A forgotten node without slots does not matter to clients. If slots are unserved, report those first.
     served = len(bus.views.served) in (0, COUNT) or bus.views[peer].me.slots
     urgency = Urgency.CAUSE if served else Urgency.SYMPTOM
     remedy = {"unless": "wait a minute", "hint": f"run '{UP}'. {way}", "commands": (UP,)}
@@ -273,21 +276,24 @@ def _replica_takes_over(bus: BusView, name: str) -> Remedy | None:
             and replica.in_sync
             and all(view.knows(replica.id) for view in views)
         ):
-            # Clients may still be writing to the forgotten node, which will then sync from its successor.
+            # Clients may still be writing to the forgotten node, which will later sync from this replica.
             what = f"promote {replica.name}, which all nodes still know, to get the slots served right away"
             return promote([replica.name], not_held([replica]), what)
     return None
 
 
 def forgetful(bus: BusView) -> dict[str, list[str]]:
-    """Return the nodes that know no peers but are still listed as members, grouped by the cause.
+    """Return the nodes that know no peers but that other nodes still list, grouped by the cause.
 
-    CLUSTER RESET SOFT keeps the ID and the epochs (clusterReset). The highest epoch that a node knows is its
-    own, unless other members have sent it theirs. A node that has known any peer since startup has sent a
-    PING, and a node that took part in a MEET has counted it. If this run has sent MEETs, they fixed this.
+    - The node started without peers in nodes.conf if it has received PINGs but has neither sent one nor taken
+      part in a MEET. A node that has known any peer since startup has sent a PING.
+    - The node was reset if it knows a higher epoch than its own, which it can only have learned from other
+      members. CLUSTER RESET SOFT keeps the ID and the epochs (clusterReset).
+
+    Returns nothing if this run has sent MEETs, because those make such nodes rejoin.
     """
     views = [bus.views[name] for name in bus.names]
-    # Peers reconnect when such a node's links close, so they never stop listing it.
+    # Peers simply reconnect when such a node closes its links, so they never stop listing it.
     listed_ids = {peer.id for view in views if len(view.peers) > 1 for peer in view.peers}
     alone: dict[str, list[str]] = {}
     for view in views:

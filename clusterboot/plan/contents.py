@@ -1,8 +1,9 @@
 """Chooses slots to move so that each primary gets its share of keys, memory or load. Pure.
 
 A slot cannot be split, and a single slot may hold more than a whole share. A primary's excess moves in runs
-of adjacent slots, because clients have to read every slot range. Only if that is not enough are big slots
-placed first, with other slots making room for them. No slot moves twice.
+of adjacent slots. This keeps the number of slot ranges low, because clients have to read every range. If that
+does not balance the primaries, the big slots are placed first, and other slots move to make room for them. No
+slot moves twice.
 """
 
 from __future__ import annotations
@@ -19,15 +20,16 @@ from clusterboot.plan.steps import Failover, MoveSlots, Step
 from clusterboot.slots import COUNT, Slots
 from clusterboot.topology.model import Balance
 
-# How far a primary may deviate from its share, in percent. Moves start above _BEGIN and stop within _END.
-# Measurements vary by a percent or two, and load measurements by more.
+# How far a primary may deviate from its share before any slots move, in percent. Measurements vary by a
+# percent or two, and load measurements by more.
 _BEGIN: Mapping[str, int] = {"keys": 10, "memory": 10, "load": 20}
+# Once slots move, the aim is to bring every primary within this many percent of its share.
 _END = 5
-# The weight of the slots themselves, regardless of their contents, as a fraction of the total.
+# Every slot counts for a little, even if it is empty. Over all slots, this adds this fraction to the total.
 _EMPTY = 0.01
 # The minimum size at which a slot is reported as too big. Any primary has room for a smaller slot.
 _WORTH_TELLING: Mapping[str, int] = {"keys": 1000, "memory": 1_000_000, "load": 0}
-# Load is moved off a primary in about this many runs of slots, starting with those that hold little data.
+# A primary's excess load is split into about this many runs of slots. Runs with little data move first.
 _RUNS = 16
 # A further round may improve the result if slots are as big as shares, or if a primary is retiring.
 _MAX_ROUNDS = 5
@@ -58,7 +60,7 @@ class Contents(NamedTuple):
 
 
 class Balanced(NamedTuple):
-    """Each primary's total of the balanced measure, by name, `before` and `after` the moves."""
+    """How much of the measure `by` each primary holds before and after the moves, by node name."""
 
     by: Balance
     before: Mapping[str, int]
@@ -121,7 +123,7 @@ def load_not_counted(view: View) -> Problem:
 
 
 def oversized(weights: Iterable[float], contents: Contents) -> list[int]:
-    """Return the slots that alone exceed every primary's share plus the tolerance, biggest first."""
+    """Return the slots that are too big for any primary's share, even with the tolerance. Biggest first."""
     sizes, parts = contents.sizes, [*weights]
     most = (1 + _END / 100) * sum(sizes.values()) * max(parts) / sum(parts)
     most = max(most, _WORTH_TELLING[contents.by])
@@ -170,8 +172,8 @@ class _Round:
     def _goals(self) -> dict[str, float]:
         """Return the total that each primary should end up with.
 
-        A primary that owns a slot bigger than any share keeps only that slot (`_alone`). The other primaries
-        share the rest.
+        A primary that owns a slot bigger than any share keeps only that slot, and is added to `_alone`. The
+        other primaries share the rest.
         """
         self._alone: set[str] = set()
         sharing, whole = dict(self._weights), sum(self._sizes)
@@ -196,7 +198,7 @@ class _Round:
         return sum(abs(self._have[name] - goal) for name, goal in self._goal.items())
 
     def _place_big(self) -> None:
-        """Place each slot that is too big for other slots to compensate for, biggest first."""
+        """Assign the big slots, biggest first. A slot is big if it exceeds the smallest share's tolerance."""
         least = self._share * min(self._weights.values()) * _END / 100
         most = {name: self._share * weight * (1 + _END / 100) for name, weight in self._weights.items()}
         placed = dict.fromkeys(self._weights, 0.0)

@@ -1,8 +1,9 @@
 """Limits how many keys and slots are copied at a time, so that clients barely notice. Pure.
 
-MIGRATE blocks the source until the target replies, so clients are affected by how long each call takes and
-how long a slot stays open. While a slot is open, commands on several of its keys get TRYAGAIN, and clients
-give up after a few retries. valkey-py and redis-py do so after about three sleeps of 50 ms.
+Slots are copied in batches, called windows. MIGRATE blocks the source until the target replies, so clients
+are affected by how long each call takes, and by how long a slot stays open. While a slot is open, commands on
+several of its keys get TRYAGAIN, and clients give up after a few retries. valkey-py and redis-py give up
+after about three sleeps of 50 ms.
 """
 
 from __future__ import annotations
@@ -23,21 +24,27 @@ def first_with(slots: Sequence[int], keys: Mapping[int, int], most: float) -> Se
 
 
 class Pace:
-    """The pace of one source: at most `keys` keys per MIGRATE. `alone` and `cut` mirror `JobPace`."""
+    """How fast one source copies its keys. `keys` is the current maximum number of keys per MIGRATE.
 
-    # A target imports from one source at a time. MIGRATE blocks both ends, so two would wait for each other.
+    `JobPace`, the counterpart for atomic slot migration, also has `alone` and `cut`.
+    """
+
+    # A target imports from one source at a time. MIGRATE blocks both the source and the target, so two
+    # sources would wait for each other.
     alone: ClassVar = True
     # How many seconds the keys of one MIGRATE should block the source, unless the round trip takes longer.
     _BLOCKED = 0.0003
     _FIRST_KEYS, _MAX_KEYS = 4, 400
-    # The time budget for a window's keys, in seconds: the maximum, and the minimum when replicas lag.
+    # How many seconds it may take to copy a window's keys. When replicas lag, the budget shrinks from
+    # _WINDOW down to _LEAST_WINDOW.
     _WINDOW, _LEAST_WINDOW = 0.025, 0.001
-    # The target receives all slots of a window together.
+    # The maximum number of slots in a window. The target receives all of them together.
     _MAX_SLOTS = 64
     # How many seconds the target's replicas may take to catch up after a window.
     _LAG = 0.25
-    # A client that gets ASK for a node without slots before any MOVED may not know that node, which makes
-    # redis-py and valkey-py fail. So a window has at most one slot per this many slots that the target owns.
+    # A client may not know a node that had no slots until a MOVED reply sends it there. If an ASK reply sends
+    # it there first, redis-py and valkey-py fail. To make that unlikely, the target must own this many slots
+    # for each slot in a window.
     _SERVED_PER_SLOT = 20
 
     def __init__(self) -> None:
@@ -75,8 +82,9 @@ class Pace:
 
 
 def first_window(slots: Sequence[int], keys: Mapping[int, int]) -> Sequence[int]:
-    """Return the slot with the fewest keys, to be the first slot of a target that has none.
+    """Return the first window for a target without slots: just the slot with the fewest keys.
 
-    If a primary dies, its replica is promoted only if that primary owned slots.
+    If a primary dies while it owns no slots, its replica is not promoted. So the target should own a slot
+    before it receives many keys.
     """
     return [min(slots, key=lambda slot: keys.get(slot, 0))]

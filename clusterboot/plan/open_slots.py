@@ -1,9 +1,9 @@
 """Decides how to finish open slots, which a killed run or redis-cli left in the middle of a move. Pure.
 
-A primary's own line marks its open slots: MIGRATING on the source and IMPORTING on the target. Redis loses
-these marks when the source or target fails over, so the deciding facts are which primary owns the slot and
-which other primary has keys in it. Clients find keys on the owner and on the target that it redirects them
-to. Keys on any other primary are leftovers.
+A primary's own line in CLUSTER NODES has a mark for each open slot: MIGRATING on the source and IMPORTING on
+the target. Redis loses these marks when the source or target fails over. So decisions depend on which primary
+owns the slot, and which other primary has keys in it. Clients can reach the keys on the owner and on the
+target that the owner redirects them to. Keys on any other primary are called leftovers.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ from clusterboot.wording import agree, it_or_them, join_words
 
 
 def _unowned(owner: str, others: Sequence[str], owner_id: str, slots: Slots) -> Problem:
-    """Refuse unowned slots whose keys may be on unreachable `others`. Failing that, `owner` gets them."""
+    """Refuse slots that have no owner, because their keys may be on the unreachable nodes in `others`.
+
+    If those nodes have lost their data, the advice is to assign the slots to `owner`.
+    """
     return refusal(
         "open-slot-unclear",
         f"{_are(slots)} open from an unfinished move, and no node serves {it_or_them(slots)}. "
@@ -91,7 +94,7 @@ Keys = Mapping[str, Mapping[int, int]]
 
 
 class Tell(NamedTuple):
-    """Tell `node` that `owner` owns `slots`, because it still lists another owner or has a stale mark."""
+    """Tell `node` that `owner` owns `slots`, because `node` lists another owner or has a stale mark."""
 
     node: str
     owner: str
@@ -137,7 +140,7 @@ def stale_marks(views: Views) -> dict[str, Slots]:
     """Return, by replica name, the slots that are marked on a replica but not on its primary.
 
     Valkey 8 replicates SETSLOT, so replicas carry their primary's marks. A replica that was unreachable when
-    the move finished keeps them, and so does a primary that comes back as a replica. No sync removes them.
+    the move finished keeps the marks, as does a primary that comes back as a replica. No sync removes them.
     """
     primaries = {view.id: view for view in views.primaries}
     return {
@@ -197,8 +200,9 @@ def move_state(views: Views) -> tuple[object, ...]:
 def has_opened(before: Views, after: Views) -> bool:
     """Whether a slot was opened between two looks.
 
-    Closed slots do not count, because a node may only just have learned of the closing. A change of source or
-    target does not count either, because Valkey 8 updates it after a failover (clusterUpdateSlotsConfigWith).
+    A slot that was closed does not count, because a node may have just learned of an earlier move. Neither
+    does a mark that names a different node, since Valkey 8 updates marks after a failover
+    (clusterUpdateSlotsConfigWith).
     """
 
     def open_ends(views: Views) -> set[tuple[str, int, bool]]:
@@ -239,7 +243,8 @@ class _Settling:
         # Both map a node and a slot to the ID of the node at the other end of the move.
         self._migrating = {view.name: dict(view.me.migrating) for view in views.primaries}
         self._importing = {view.name: dict(view.me.importing) for view in views.primaries}
-        # Slots keyed by what to build from them: a step class or problem function, plus its other arguments.
+        # Maps each decision to its slots. A key is a step class or problem function, followed by all of its
+        # arguments except for the slots.
         self._decided: defaultdict[tuple[Any, ...], list[int]] = defaultdict(list)
 
     def settlement(self) -> Settlement:
@@ -278,11 +283,11 @@ class _Settling:
         if is_open:
             self._decide(slot, owner)
             return
-        # A node that still claims the slot deletes its keys when it learns of the real owner.
+        # Skip any node that still claims the slot, because it deletes its keys when it learns of the owner.
         holders = [name for name in self._holders(slot, owner) if not self._lists(name, slot, name)]
         promoted = [name for name in holders if was_promoted(self._views[name])]
         if promoted and was_promoted(self._views[owner]):
-            # Both ends of a move may have failed over and lost their marks in the process.
+            # The source and target of a move may both have failed over and lost their marks, so finish it.
             self._decided[MoveSlots, owner, promoted[0]].append(slot)
             holders.remove(promoted[0])
         self._leave(slot, (owner,), holders)
@@ -293,9 +298,10 @@ class _Settling:
         importers = [name for name, marks in self._importing.items() if slot in marks and name != owner]
         target_id = self._migrating[owner].get(slot)
         marked = self._serving(target_id) if target_id else None
-        # If the marked target is no longer known, a node with keys is its replica, which has taken over.
+        # If the target in the mark is no longer known, assume that a node with keys is its promoted replica.
         lost = None if marked else target_id
-        # A mark that names a third node is left over from deleting copies (`rebalance.half_moved_slots`).
+        # Ignore an IMPORTING mark that does not name the owner. It remains from an interrupted deletion of
+        # leftovers (`rebalance.half_moved_slots`), not from a move.
         taking = [name for name in importers if target_id or self._sender(name, slot) in (None, owner)]
         targets = [name for name in holders if lost or name == marked or name in taking]
         if marked in targets:
@@ -310,7 +316,7 @@ class _Settling:
             self._refuse(_unreachable, slot, owner, [lost])
             return
         if target is None and marked in importers:
-            # No key has moved, but both ends are marked, so the move was intended. It may be impossible.
+            # No key has moved yet, but both nodes are marked, so a move was intended. Finish it if possible.
             possible = not cannot_move(self._views[owner], self._views[marked], "copy")
             target = marked if possible else None
         for name in importers:

@@ -1,9 +1,11 @@
 """Chooses primaries, replicas and slots. The same topology always yields the same placement. Pure.
 
-A pin (the place that a node already has) never changes. Primaries are spread across zones, then across hosts.
-Replicas are distributed evenly, each in a different zone from its primary or, failing that, on a different
-host. Slots assigned in the topology go to their nodes, and served slots stay where they are. Primaries
-without slots share the rest by weight. With mixed versions, no replica is older than its primary if possible.
+A node that already has a place (its role, primary and slots) keeps it. That place is called a pin.
+
+Primaries are spread across zones, then across hosts. Replicas are distributed evenly, each in a different
+zone from its primary or, failing that, on a different host. Slots assigned in the topology go to their nodes,
+and served slots stay where they are. Primaries without slots share the rest by weight. With mixed versions,
+no replica runs an older version than its primary, if that can be avoided.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from clusterboot.slots import NONE, Slots, divide, split, union
 from clusterboot.topology import Node, Role, Topology
 from clusterboot.wording import agree, count, join_words, shortened
 
-# How many choices of primaries are compared for mixed versions. Each choice costs a full placement.
+# With mixed versions, how many candidate sets of primaries are compared. Each set costs a full placement.
 _MAX_CHOICES = 3
 
 
@@ -126,13 +128,16 @@ def fresh_primaries(topology: Topology, formats: Formats) -> set[str]:
 
 
 def _primaries_around(topology: Topology, pins: Pins, fresh: set[str], formats: Formats) -> set[str]:
-    """Return the primaries given `pins`, keeping the choice for `fresh` nodes where possible."""
+    """Return the primaries when some nodes are pinned.
+
+    `fresh` holds the primaries that would be chosen if all nodes were fresh. They are preferred.
+    """
     chosen = {name for name, spot in pins.items() if spot.role == "primary"}
     followed = {node.replica_of for node in topology.nodes if node.replica_of}
     named = {n.name for n in topology.nodes if n.name in followed or spelled_role(n) is not None}
     succeeded = {node.replica_of for node in topology.nodes if node.name in chosen}
     # The primaries chosen for fresh nodes come first, so that an interrupted run continues as planned. A node
-    # whose replica has taken over comes last, so that a failover stands even if the old primary is new.
+    # whose replica has taken over comes last, so that the failover is not undone if the node returns empty.
     candidates = sorted(
         (node for node in topology.nodes if node.name in followed or spelled_role(node) != "replica"),
         key=lambda node: (node.name in succeeded, node.name not in named, node.name not in fresh),
@@ -164,7 +169,7 @@ def _choices(
 
 
 def _replicable(topology: Topology, primaries: set[str], pins: Pins, formats: Formats) -> bool:
-    """Whether every replica without a fixed primary can be given one of `primaries` that it can replicate."""
+    """Whether every replica that still needs a primary can get one with a compatible version."""
     if not formats:
         return True
     given = _given_primaries(topology, primaries, _current_heads(topology, primaries, pins))
@@ -175,7 +180,7 @@ def _replicable(topology: Topology, primaries: set[str], pins: Pins, formats: Fo
 
 
 def _current_heads(topology: Topology, primaries: set[str], pins: Pins) -> dict[str, str]:
-    """Return the current primary of each pinned replica, and of each primary whose replica has taken over."""
+    """Return the current primary of each pinned replica, and of each former primary after a failover."""
     heads = {name: spot.primary or name for name, spot in pins.items() if spot.role == "replica"}
     for node in topology.nodes:
         # If a primary came back empty, the node that took over from it is now its primary.
@@ -189,7 +194,8 @@ def _slots_of(
 ) -> dict[str, Slots]:
     """Return every primary's slots: those that it already owns, plus its share of the unassigned slots.
 
-    If one of the `planned` primaries (chosen for fresh nodes) is not a primary, its share goes elsewhere.
+    `planned` holds the primaries that would be chosen for fresh nodes. If one of them is not in `primaries`,
+    another primary gets its share.
     """
     heads = _current_heads(topology, primaries, pins)
     served = {name: spot.slots for name, spot in pins.items() if spot.slots}
@@ -227,7 +233,11 @@ def _given_primaries(topology: Topology, primaries: set[str], heads: Mapping[str
 def _primary_of_replicas(
     topology: Topology, primaries: set[str], pins: Pins, fresh: Mapping[str, str], formats: Formats
 ) -> dict[str, str]:
-    """Return every replica's primary, keeping the choice for `fresh` nodes where it still fits."""
+    """Return every replica's primary.
+
+    `fresh` maps each replica to the primary that it would get if all nodes were fresh. That choice is kept
+    where it still fits.
+    """
     nodes = {node.name: node for node in topology.nodes}
     heads = _current_heads(topology, primaries, pins)
     primary_of = _given_primaries(topology, primaries, heads)

@@ -3,8 +3,8 @@
     each shard: its replicas → a failover → the former primary
 
 If a primary has no replica, its slots are first moved to the other primaries. Each step is chosen from a new
-look, so resuming a killed run needs no special handling. A node is done if it has started since a given time
-or, by default, if it runs the newest version and other nodes do not.
+look, so resuming a killed run needs no special handling. A node is done if it has started since a given time.
+If no time is given, a node is done if it runs the newest version while some other node runs an older one.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ from clusterboot.wording import join_words, shortened
 
 
 class Restart(NamedTuple):
-    """Restart `node`, a replica or a primary without slots. If `emptied`, move its slots away first."""
+    """Restart `node`, a replica or a primary without slots.
+
+    If `emptied` is set, the node is a primary whose slots must first be moved away.
+    """
 
     node: str
     emptied: bool = False
@@ -40,8 +43,8 @@ def restarted_nodes(
 ) -> frozenset[str]:
     """Return the nodes that need no restart, because they run the newest version and started after `since`.
 
-    If the user has `named` nodes, only those are considered. Without `since`, no node is done if nodes were
-    named or if all run the same version. `since` and `now` are Unix timestamps.
+    If `named` is not empty, only those nodes are considered. Without `since`, the version alone decides, but
+    the result is empty if nodes were named or all run the same version. `since` and `now` are Unix times.
     """
     versions = {name: _version(views[name]) for name in named or views}
     newest = max(versions.values())
@@ -65,9 +68,10 @@ def needs_open_bus(view: View) -> bool:
 
 
 def after_upgrade(view: View) -> str:
-    """Return the setting that a node needs if its restart command installs a newer server, or "" for none.
+    """Return a note on the setting that a node needs if its restart installs a newer server, or "" for none.
 
-    The node's current value is no guide, because earlier versions with this setting have a different default.
+    The node's current value of BUS_MODE is ignored, because older versions that have the setting use a
+    different default.
     """
     if view.kind == "valkey" or needs_open_bus(view) or view.config.get("tls-cluster") == "yes":
         return ""
@@ -77,8 +81,8 @@ def after_upgrade(view: View) -> str:
 def plan(topology: Topology, views: Views, over: Collection[str]) -> tuple[Step, ...]:
     """Return all remaining steps, in order. The nodes in `over` are already done.
 
-    A partly finished shard comes first. Shards without replicas come next, because their keys move to other
-    primaries, which must not run older versions.
+    A partly finished shard comes first. Shards without replicas come next, because their keys have to move to
+    other primaries, and those must not run an older version than the node that sends the keys.
     """
     places = {node.name: place for place, node in enumerate(topology.nodes)}
     shards: dict[str, list[str]] = {view.name: [] for view in views.primaries}
@@ -99,7 +103,8 @@ def _shard(primary: str, replicas: list[str], views: Views, over: Collection[str
         return
     slots = bool(views[primary].me.slots)
     if slots and replicas:
-        # An older replica cannot sync with a newer primary. Replicas that restart first may be upgraded.
+        # Promote the replica with the oldest version, because an older replica cannot sync with a newer
+        # primary. A replica that has yet to restart counts as the newest, since the restart may upgrade it.
         newest = max(_version(views[name]) for name in replicas)
         oldest = min(replicas, key=lambda name: _version(views[name]) if name in over else newest)
         yield Failover(oldest, primary)
@@ -127,7 +132,7 @@ def with_emptied_primary(topology: Topology, views: Views, name: str | None) -> 
         primary = views.names.get(views[node.name].me.primary or "")
         slots = NONE if node.name == name else node.slots if as_written and role == "primary" else None
         nodes.append(node._replace(role=role, replica_of=primary, slots=slots))
-    # Keeping `primaries` would change roles.
+    # Unset `primaries`, or reaching that number could change the nodes' roles.
     return topology._replace(nodes=tuple(nodes), primaries=None)
 
 
@@ -146,7 +151,7 @@ def restart_refusals(
     """Yield a refusal wherever `steps` would keep clients from reading or writing keys.
 
     `needed` holds the number of replicas that each node needs to accept writes (min-replicas-to-write).
-    `nodes` specify where their passwords come from.
+    `nodes` are the topology's nodes, which say where each password comes from.
     """
     primary_ids = {name: view.me.primary or view.id for name, view in views.items()}
     replicas = Counter(view.me.primary for view in views.values() if view.me.replica)

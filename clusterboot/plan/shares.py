@@ -5,9 +5,9 @@ slots according to its weight. A retiring primary should own none. A primary wit
 alone, unless other primaries cannot reach their shares without it.
 
 Sources (givers) and targets (takers) are matched in order, as in the northwest corner rule for transportation
-problems. A source gives up its highest slots first, in the order of its targets. So if any part of a plan has
-run, in any order, a new plan moves the remaining slots to the same targets (except where the tolerance leaves
-a choice), and no slot moves twice.
+problems. A source gives up its highest slots first, in the order of its targets. This makes plans resumable.
+Whichever moves have already run, a new plan sends the remaining slots to the same targets, and no slot moves
+twice. The targets can differ only where the 2% tolerance leaves a choice.
 """
 
 from __future__ import annotations
@@ -47,10 +47,11 @@ def moves(owned: Mapping[str, Slots], wants: Wanted, tolerance: int = TOLERANCE)
     """Return the moves that produce the wanted distribution, with at most one step per pair of primaries.
 
     `owned` holds every primary's slots in topology order, including primaries that are retiring or empty. The
-    steps follow that order, by source and then by target. `tolerance` is in percent. Unless it is 0, it
-    allows at least one slot, because that is how far fresh nodes can be from their shares.
+    steps follow that order, by source and then by target. `tolerance` is in percent. Unless it is 0, a
+    primary may always be off by one slot, because rounding causes that much even on fresh nodes.
 
-    Raises ValueError unless every slot has one owner and `owned` covers `wants`, and whenever `shares` does.
+    Raises ValueError if a slot does not have exactly one owner, if a primary in `wants` is missing from
+    `owned`, or if `shares` raises it.
     """
     if union(owned.values()) != ALL or sum(map(len, owned.values())) != COUNT:
         raise ValueError("every slot must have one owner")
@@ -95,9 +96,9 @@ def amounts(
 ) -> tuple[dict[str, Amount], dict[str, Amount]]:
     """Return how much each source gives and each target takes, in the order of `have`. The totals are equal.
 
-    Primaries that are not `near` their goal reach it exactly. The rest make up the difference, starting with
-    those furthest from their goals, and never overshoot. Retiring primaries end up with nothing, and empty
-    primaries always receive something.
+    `near` is each primary's tolerance. A primary outside its tolerance is brought exactly to its goal. The
+    other primaries make up the difference, starting with those furthest from their goals, and never
+    overshoot. Retiring primaries end up with nothing, and empty primaries always receive something.
     """
     lack = {name: goal[name] - amount for name, amount in have.items()}
     flexible = [name for name in have if have[name] and goal[name] and abs(lack[name]) <= near[name]]

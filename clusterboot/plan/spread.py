@@ -1,7 +1,8 @@
 """Spreads primaries and replicas across zones, then across hosts. Pure.
 
 Ties go to the node that comes first in the topology. With mixed versions, a replica is assigned only to a
-primary that it can replicate, as long as an even spread allows that.
+primary that it can replicate, as long as an even spread allows that. A node's "format" is the version of the
+data format that it writes (`nodes/versions`). The lower their `closeness`, the more distant two nodes are.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from clusterboot.nodes.versions import Format, Formats, reads
 from clusterboot.nodes.views import grouped
 from clusterboot.topology import Node
 
-# A replica and its primary. None stands for a vacancy.
+# A replica and its primary. None in place of the replica is a vacancy: the primary has room for one more.
 _Pair = tuple[Node | None, Node]
 
 
@@ -45,9 +46,10 @@ def closeness(primary: Node, replica: Node | None) -> int:
 
 
 def level(counts: Iterable[int], more: int) -> tuple[int, int]:
-    """Add `more` evenly to `counts`, and return the height that they reach and how many get one extra.
+    """Distribute `more` items over `counts`, always adding to the lowest count.
 
-    Counts above that height do not change. There must be at least one count.
+    Returns the height that the low counts reach, and how many of them end up one higher. Counts above that
+    height do not change. There must be at least one count.
     """
     heights = sorted(counts)
     total = more + sum(heights)
@@ -65,11 +67,12 @@ def pair(
 ) -> dict[str, str]:
     """Assign a primary to every replica, aiming first for even counts and then for the greatest distance.
 
-    Dealing replicas out and then swapping pairs is optimal on fresh nodes, and nearly optimal with existing
-    replicas (tests/plan/test_placement.py tries all combinations). `have` counts each primary's existing
-    replicas, which are the only thing that can make the result uneven. `wish` names the primaries to prefer
-    if the counts stay just as even. `formats` is given for mixed versions, and is ignored if some replica
-    would be left without a compatible primary.
+    The replicas are dealt out like cards, and then swapped in pairs. The result is optimal on fresh nodes,
+    and nearly optimal with existing replicas (tests/plan/test_placement.py tries all combinations).
+
+    `have` counts each primary's existing replicas, which are the only thing that can make the result uneven.
+    `wish` maps replicas to the primaries that they should get if the counts stay just as even. `formats` is
+    given for mixed versions, and is ignored if some replica would be left without a compatible primary.
     """
     if not replicas:
         return {}
@@ -101,14 +104,15 @@ def improved_pairs(
     count.update(primary.name for _, primary in pairs)
     fit = Fit(formats, count, [], 0)
     improved = _leveled(pairs, primaries, count, fit)
-    # Replicas that must move anyway swap first, so that a new plan does not undo an interrupted one.
+    # Try swaps first among the replicas that must move anyway. Otherwise, if a run is interrupted, the next
+    # plan could undo its changes.
     before = {replica.name: primary.name for replica, primary in pairs}
     improved.sort(key=lambda pair: pair[0] is not None and before[pair[0].name] == pair[1].name)
     return _traded(improved, primaries, count, fit)
 
 
 def _leveled(pairs: Iterable[_Pair], primaries: Sequence[Node], count: Counter[str], fit: Fit) -> list[_Pair]:
-    """Reassign replicas until none can move to a primary with at least two fewer. Updates `count`."""
+    """Move replicas from the fullest primaries to those with at least two replicas fewer. Updates `count`."""
     improved = [*pairs]
     while improved:
         fullest = max(count[primary.name] for _, primary in improved)
@@ -130,7 +134,7 @@ def _leveled(pairs: Iterable[_Pair], primaries: Sequence[Node], count: Counter[s
 
 
 def _deal(replicas: Sequence[Node], primaries: Sequence[Node], count: Counter[str], fit: Fit) -> list[_Pair]:
-    """Deal out `replicas`, always giving the primary with the fewest the replica that is furthest from it."""
+    """Deal out `replicas`. In each turn, the primary with the fewest gets the replica furthest from it."""
     places = grouped(((node.zone, node.host, fit.formats.get(node.name)), node) for node in replicas[::-1])
     order = {node.name: index for index, node in enumerate(replicas)}
     turn = [(count[node.name], index) for index, node in enumerate(primaries)]
@@ -139,7 +143,8 @@ def _deal(replicas: Sequence[Node], primaries: Sequence[Node], count: Counter[st
     while places:
         have, index = heappop(turn)
         primary = primaries[index]
-        # Among equally good places, use the fullest first, so that the last primaries still have a choice.
+        # A place is a zone, host and format. Among equally distant places, take from the one with the most
+        # replicas left, so that the last primaries still have a choice.
         ranked = sorted(
             places.items(),
             key=lambda place: (closeness(primary, place[1][-1]), -len(place[1]), order[place[1][-1].name]),
@@ -152,7 +157,8 @@ def _deal(replicas: Sequence[Node], primaries: Sequence[Node], count: Counter[st
                 if not nodes:
                     del places[key]
                 break
-        # If no replica fit, this primary is done. Giving it any replica would leave another without a place.
+        # If no replica fit, this primary gets no more turns. Giving it one would leave another replica
+        # without a compatible primary.
     return pairs
 
 
@@ -212,7 +218,7 @@ class Fit:
 
     @property
     def possible(self) -> bool:
-        """Whether an assignment exists, by Hall's condition for both the replicas and the places to fill."""
+        """Whether an assignment exists (Hall's marriage theorem, checked for replicas and for primaries)."""
         return not self.formats or (
             _covered(self._left, self._room, lambda reader, sent: reads(sent, reader))
             and _covered(self._need, self._left, reads)
@@ -245,7 +251,10 @@ class Fit:
 def _covered(
     wanted: Counter[Format], offered: Counter[Format], fits: Callable[[Format, Format], bool]
 ) -> bool:
-    """Whether enough is offered for every subset of the wanted formats. A cluster has only a few formats."""
+    """Whether each subset of the `wanted` formats has enough compatible matches in `offered`.
+
+    Checking every subset is cheap, because a cluster has only a few formats.
+    """
     used = [number for number, count in wanted.items() if count]
     return all(
         sum(wanted[number] for number in some)
@@ -258,8 +267,9 @@ def _covered(
 def format_shares(candidates: Iterable[Format], count: int) -> Iterator[dict[Format, int]]:
     """Yield how many primaries of each format to try when choosing `count` primaries from `candidates`.
 
-    The oldest formats come first, since an older replica could simply swap places with its primary. That
-    leaves a choice only between formats that cannot read each other, and for unknown formats.
+    Nodes with the oldest formats become primaries first. This loses nothing, because a replica that is older
+    than its primary could simply swap roles with it. Alternatives are yielded only for formats that cannot
+    read each other, and for unknown formats.
     """
     available = Counter(candidates)
     known = sorted(number for number in available if number is not None)

@@ -1,8 +1,8 @@
 """Defines the steps, and plans the missing ones as an immutable tuple. Pure.
 
-An interrupted run is resumed by planning again (tests/plan/test_steps.py replays every prefix). Joining N
-groups of nodes takes N − 1 MEETs, because gossip spreads membership within a group and the receiver of a MEET
-accepts its sender.
+An interrupted run is resumed by planning again (tests/plan/test_steps.py tries an interruption after every
+step). Joining N groups of nodes takes N − 1 MEETs, because gossip spreads membership within a group and the
+receiver of a MEET accepts its sender.
 
 `loop/act` has the command for each kind of step except MoveSlots, which needs many commands. `render/words`
 has the display names. Type checks or a test fail if a kind is missing from either.
@@ -23,7 +23,7 @@ from clusterboot.topology import Topology
 
 
 class SetEpoch(NamedTuple):
-    """Set the config epoch of `node`. Primaries with equal epochs would have to change them later."""
+    """Set the config epoch of `node`, so that primaries do not have to resolve equal epochs later."""
 
     node: str
     epoch: int
@@ -39,7 +39,7 @@ class AddSlots(NamedTuple):
 
 
 class DropSlots(NamedTuple):
-    """Remove `slots` from `node`, which no other node knows. `peer` also has their keys, and keeps them."""
+    """Remove `slots` from `node`, a node that no other node knows. `peer` keeps its copy of their keys."""
 
     node: str
     peer: str
@@ -100,7 +100,8 @@ def detaching(replica: str, primary: str, views: Views) -> Detach:
     """Return the step that turns a replica into an empty primary, using the least disruptive command.
 
     Since Redis 7.2, nodes have shard IDs, and RESET SOFT keeps the former primary's shard ID. CLUSTER SHARDS
-    would then list one shard with two primaries, and show the slots of only one of them.
+    would then list one shard with two primaries, and show the slots of only one of them. So those versions
+    need RESET HARD.
     """
     if views[replica].kind == "valkey" and views[replica].version >= (9, 1):
         return Detach(replica, primary, "REPLICATE NO ONE")
@@ -119,9 +120,9 @@ class BumpEpoch(NamedTuple):
 class TakeOver(NamedTuple):
     """Promote the replica `node` in place of the lost primary `peer` (its name or, failing that, address).
 
-    If `votes` is set, the other primaries elect it. If they do not form a majority, it promotes itself. It
-    holds `keys` keys in the slots of `peer`, and last heard from `peer` `silence` seconds ago (None if not
-    since it started).
+    If `votes` is set, the other primaries elect the replica. Otherwise they do not form a majority, and it
+    promotes itself. `keys` counts the replica's keys in the slots of `peer`. `silence` is the number of
+    seconds since it last heard from `peer`, or None if it has not heard from `peer` since it started.
     """
 
     node: str
@@ -190,7 +191,8 @@ def connected_groups(views: Views, *, connected: bool = True) -> list[list[str]]
 def mutual_groups(lists: Sequence[int], linked: Sequence[int]) -> list[int]:
     """Return the groups of nodes that list each other, as bit masks ordered by their lowest member.
 
-    `lists[i]` holds the nodes that node i lists, `linked[i]` those it has a link to. A pair needs one link.
+    `lists[i]` is the mask of the nodes that node i lists, and `linked[i]` of those that it has a link to. Two
+    nodes belong together if each lists the other and at least one of them has a link to the other.
     """
     unseen = (1 << len(lists)) - 1
     groups: list[int] = []
@@ -254,7 +256,8 @@ def plan(topology: Topology, target: Placement, views: Views | None = None) -> P
         Replicate(name, primary)
         for name, primary in target.primary_of.items()
         if views is None
-        # All replicas of a lost primary switch to the replica that takes over.
+        # Skip a replica that has the same primary as its planned primary. That shared primary is lost, and
+        # its replicas switch on their own once the planned primary takes over.
         or (views[name].me.primary or name) not in (views[primary].id, views[primary].me.primary)
         or dials_old_address(views[name], views[primary])
     ]
@@ -281,11 +284,13 @@ def _meets(topology: Topology, groups: Sequence[Sequence[str]], views: Views | N
 def _epochs(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
     """Return a distinct epoch for each node of a cluster with slots, with replicas below all primaries.
 
-    Every node is a primary until its REPLICATE, and when primaries have equal epochs, one of them jumps past
-    all other nodes. Valkey 8.1 and later ignore a replica's messages while its primary's epoch is lower than
-    the replica's own former epoch. Some nodes then list it as a primary forever (measured in one of six runs
-    with 150 nodes). SET-CONFIG-EPOCH works only on a node that has epoch 0 and knows no other node. A node
-    without slots that joins a live cluster keeps epoch 0, because it must never outrank the existing nodes.
+    Replicas need distinct epochs too. Every node is a primary until its REPLICATE, and when two primaries
+    have equal epochs, one of them jumps past all other nodes. If that node then becomes a replica, Valkey 8.1
+    and later ignore its messages while its primary's epoch is lower than its own former epoch. Some nodes
+    then list it as a primary forever (measured in one of six runs with 150 nodes).
+
+    SET-CONFIG-EPOCH works only on a node that has epoch 0 and knows no other node. A node without slots that
+    joins a live cluster keeps epoch 0, because it must never outrank the existing nodes.
     """
     views = views or Views()
     serving = any(view.state_ok and view.me.slots for view in views.values())
@@ -308,8 +313,8 @@ def _epochs(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
 def _outranking_epochs(views: Views) -> dict[str, int]:
     """Return epochs above all existing ones for nodes that have keys, know no peers and have no epoch yet.
 
-    Otherwise such a node would lose its slots and keys if other nodes still list an owner with a higher epoch
-    for those slots, such as a lost node.
+    Other nodes may still list a different owner for such a node's slots, for example a lost node. If that
+    owner had the higher epoch, the node would lose its slots and keys when it joined.
     """
     owners = [name for name, view in views.items() if view.me.slots]
     alone = [name for name in owners if len(owners) > 1 and views[name].keys and len(views[name].peers) == 1]

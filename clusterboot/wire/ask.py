@@ -15,7 +15,7 @@ from clusterboot.wire.replies import Command, Rejected, Reply, raise_errors, wit
 
 CLUSTER_INFO: Command = ("CLUSTER", "INFO")
 CLUSTER_NODES: Command = ("CLUSTER", "NODES")
-GREETING: tuple[Command, ...] = (("INFO",), CLUSTER_INFO)  # the first commands of every first look
+GREETING: tuple[Command, ...] = (("INFO",), CLUSTER_INFO)  # the first commands that a run sends to a node
 CLUSTER_LINKS: Command = ("CLUSTER", "LINKS")  # since Redis 7.0
 REPLICATION: Command = ("INFO", "replication")
 PERSISTENCE: Command = ("INFO", "persistence")  # shows that Valkey is loading its data
@@ -25,7 +25,7 @@ DBSIZE: Command = ("DBSIZE",)
 # A node that rejects all writes because it cannot save its data also rejects PING (processCommand).
 PING: Command = ("PING",)
 
-# Seconds between two looks: normally, and while clients are blocked.
+# Seconds between two looks. SHORT_PAUSE applies while clients are blocked.
 PAUSE, SHORT_PAUSE = 0.05, 0.005
 # Seconds to wait for a node's reply.
 ANSWER_SECONDS = 5.0
@@ -118,9 +118,9 @@ async def ask_all(
 
 
 async def until(look: Callable[[], Awaitable[T]], seconds: float = inf, pause: float = PAUSE) -> T:
-    """Call `look` until it returns no reason to wait. After `seconds`, give up and return the last reason.
+    """Call `look` repeatedly while it returns a reason to wait (any true value), and return its last result.
 
-    If a look is slow because the nodes are busy, the pause after it is longer.
+    Gives up after `seconds`. If a look is slow because the nodes are busy, the pause after it is longer.
     """
     end = now() + seconds
     while True:

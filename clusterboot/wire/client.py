@@ -33,11 +33,11 @@ from clusterboot.wire.traffic import OnExchange, Record
 CONNECT_SECONDS = 3.0
 _MIN_IDLE_SECONDS = 1.0
 _PROBE_SECONDS = 0.3
-# Maximum seconds to wait for the reply to a greeting. Nearby nodes answer within this time.
+# Maximum seconds to wait for replies to commands sent in advance (`greet`). Nearby nodes answer in time.
 _GREETING_SECONDS = 0.05
 # The number of connections that `spread` uses.
 _SPREAD = 16
-# The maximum number of raw connections to a node, plus the files that they write to.
+# How many open files to allow per node for raw connections and for the files that they write to.
 _RAW_FILES = 6
 # Open files besides the connections: streams, event loop, records, probes of bus ports, name servers.
 _OTHER_FILES = 100
@@ -195,9 +195,9 @@ class Fleet:
     async def spread(self, name: str, *commands: Command, timeout: float = ANSWER_SECONDS) -> list[Reply]:
         """Like `ask`, but over several connections in parallel, for commands that block their client.
 
-        Valkey replies to some commands only after its replicas have acknowledged them. Replicas acknowledge
-        commands that arrive together immediately, but each later command waits 40 ms for TCP to acknowledge
-        the previous reply. All packets are therefore written in one go.
+        Valkey replies to some commands only after its replicas have acknowledged them. Commands that reach a
+        replica together are acknowledged immediately. A command that arrives later waits 40 ms, until TCP has
+        acknowledged the replica's previous reply. So all connections are written to in one go.
         """
         if name not in self._parallel:
             allow_open_files(len(self._links) + _SPREAD * (len(self._parallel) + 1))
@@ -207,7 +207,7 @@ class Fleet:
         async with self._links[name].spreading:
             pings = [self._ask(link, (("PING",),), timeout, None) for link in links if not link.connected]
             if await asyncio.gather(*pings, return_exceptions=True) != [["PONG"]] * len(pings):
-                return await self.ask(name, *commands, timeout=timeout)  # it accepts no more connections
+                return await self.ask(name, *commands, timeout=timeout)  # no extra connections available
             pairs = [*zip(links, parts, strict=True)]
             for write in [link.connection.writes(part) for link, part in pairs if link.connection]:
                 write()
@@ -238,7 +238,9 @@ class Fleet:
                 await self._connect(link, record)
             assert link.connection is not None, "it is connected"
             timeout = self._within(timeout, link)
-            link.asked_at = now()  # reading thousands of replies may take longer than the server's `timeout`
+            # Record the time before the exchange, because the server may close the connection as idle
+            # (its `timeout` setting) while thousands of replies are still being read.
+            link.asked_at = now()
             secrets = {link.secret}
             filled = tuple(self._filled(command, secrets) for command in commands)
             try:
@@ -312,7 +314,7 @@ class Fleet:
                 return
             except NodeFailed as failed:
                 problems[ip] = failed.problems[0]
-            left -= min(now() - start, share)  # a pause must not use up the other addresses' time
+            left -= min(now() - start, share)  # at most `share`, in case this process was suspended
         raise NodeFailed(failures.of_all(node, problems))
 
     async def _open(self, connection: Connection, link: _Link, share: float, seconds: float) -> None:
@@ -322,14 +324,14 @@ class Fleet:
             async with timeout_without_pauses(share, self._latest(link)):
                 await connection.connect()  # type: ignore[no-untyped-call]  # redis-py has no type here
         except TimeoutError as slow:
-            # The kernel accepts connections even for a stopped process.
+            # Even a suspended server seems to accept connections, because the kernel accepts them.
             if connection.accepted:
                 raise NodeFailed(failures.silent(node, seconds)) from slow
             if connection.handshake_begun:
                 raise NodeFailed(failures.silent_in_handshake(node, link.ip)) from slow
             raise NodeFailed(failures.unreachable(node, link.ip, seconds)) from slow
         except ResponseError as refused:
-            # Drop the cause, because a server without AUTH echoes the password in its error reply.
+            # Do not chain the exception, because a server without AUTH echoes the password in its error.
             reply = Rejected(hide((link.secret,), str(refused)), command="AUTH")
             raise NodeFailed(failures.refused_login(reply, node, link.secret)) from None
 
@@ -376,8 +378,9 @@ class Fleet:
 async def _drop_idle(link: _Link) -> None:
     """Drop a connection that the server closed for being idle, so that the caller reconnects.
 
-    Servers close idle connections after `timeout` seconds, which is at least 1. An earlier close is an error,
-    so that the run learns that the node went down. If nothing is listening, `_explain` reports that.
+    Servers close idle connections after their `timeout` setting, which is at least 1 s. If the connection
+    closed sooner, or if nothing is listening, it is not dropped. The next command then fails, and `_explain`
+    reports that the node went down.
     """
     if now() - link.asked_at < _MIN_IDLE_SECONDS:
         return

@@ -57,7 +57,8 @@ class Connection(AbstractConnection):
             socket_connect_timeout=None,
             encoding_errors=BYTES_KEPT,
         )
-        # Skip CLIENT SETINFO, which a node might reject. In redis-py 7, driver_info replaces the other two.
+        # Skip CLIENT SETINFO, which a node might reject. redis-py 7 uses driver_info, and earlier versions
+        # use lib_name and lib_version.
         self.driver_info = self.lib_name = self.lib_version = None
         self.user = (username if password else None) or "default"
         self._ip, self._port, self._tls = ip, port, tls
@@ -67,7 +68,7 @@ class Connection(AbstractConnection):
         if is_socket(self._ip):
             self.streams = await asyncio.open_unix_connection(self._ip)
         elif self._tls:
-            # Connect in two steps, so that the caller knows which step timed out.
+            # Connect first and start TLS afterward, so that the caller knows which of the two timed out.
             tcp = await _connected_socket(self._ip, self._port)
             self.handshake_begun = True
             self.streams = await asyncio.open_connection(sock=tcp, ssl_handshake_timeout=inf, **self._tls)
@@ -99,7 +100,7 @@ class Connection(AbstractConnection):
     async def receive(self, most: int = 1, wanted: str = "") -> list[Reply]:
         """Wait for the next reply, and return it with any others that have arrived, up to `most` in total.
 
-        `wanted` applies to the first reply. Raises the same errors as `ReplyReader.read`.
+        `wanted` filters the lines of the first reply. For that and for the errors, see `ReplyReader.read`.
         """
         return [await self._replies.read(wanted), *self._replies.arrived(most - 1)]
 
@@ -188,9 +189,10 @@ class ReplyReader:
         return elements
 
     def arrived(self, most: int) -> list[Reply]:
-        """Return the next replies, up to `most`, that have arrived in full and are neither errors nor lists.
+        """Return up to `most` replies that are already in the buffer. Stops at the first error or list.
 
-        Nearly all replies qualify, and awaiting thousands of them one by one would dominate the run time.
+        This is the fast path for nearly all replies. Awaiting thousands of them one by one would dominate the
+        run time.
         """
         data, at = self._data, self._at
         replies: list[Reply] = []

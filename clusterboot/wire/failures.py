@@ -82,8 +82,8 @@ def _not_listening(node: Node, ip: str, tls: Tls | None) -> Problem:
     # --spawn starts servers on this machine, without TLS.
     spawn = ""
     if tls is None and is_loopback(node.host):
-        spawn = f" ('{UP} --spawn' starts an empty one, unless it was stopped with 'down --keep-data')"
-    hint = f"start the server{spawn}, or fix its host and port in the topology"
+        spawn = f". '{UP} --spawn' starts it empty, or with its data if you used 'down --keep-data'"
+    hint = f"start the server, or fix its host and port in the topology{spawn}"
     text = f"cannot be reached: nothing is listening at {_where(node, ip)}."
     return _problem("connection-refused", text, node, hint)
 
@@ -113,7 +113,10 @@ def _handshake(error: ssl.SSLError, node: Node, tls: Tls | None) -> Problem:
 
 
 def client_certificate(node: Node, cert: Path | None, why: str = "") -> Problem:
-    """Return the problem for a node that rejects the client certificate (`why`), or that requires one."""
+    """Return the problem for a node that rejects or requires a client certificate.
+
+    `cert` is None if no certificate was sent. Otherwise `why` is the reason for the rejection.
+    """
     hint = f"set tls.cert to a certificate signed by a CA in the tls-ca-cert-file of {node.name}"
     text = f"rejects the client certificate {cert}: {why}."
     if cert is None:
@@ -149,7 +152,7 @@ def _chain(error: BaseException) -> list[BaseException]:
     chain: list[BaseException] = []
     cause: BaseException | None = error
     while cause is not None and cause not in chain:
-        # asyncio gets this exception whenever it waits for the rest of a handshake.
+        # Skip SSLWantReadError, which only means that asyncio was waiting for the rest of a handshake.
         if not isinstance(cause, ssl.SSLWantReadError):
             chain.append(cause)
         cause = cause.__cause__ or cause.__context__
@@ -182,7 +185,7 @@ def unresolved(node: Node) -> Problem:
 
 
 def unreachable(node: Node, ip: str, seconds: float | None) -> Problem:
-    """Return the problem for a connection attempt that timed out after `seconds` (None: kernel timeout)."""
+    """Return the problem for a connection that timed out. `seconds` is None if the kernel timed it out."""
     spent = "in time" if seconds is None else f"within {_seconds(seconds)}"
     hint = _with_more_time("check the address, and check for firewalls that drop packets", seconds)
     text = f"cannot be reached: {_where(node, ip)} did not answer {spent}."
@@ -206,7 +209,10 @@ def silent_in_handshake(node: Node, ip: str) -> Problem:
 
 
 def of_all(node: Node, problems: Mapping[str, Problem]) -> Problem:
-    """Reduce the problems of several addresses to one: that of an address that answered, or a summary."""
+    """Return one problem for a host that failed at all of its addresses.
+
+    If any address answered, return the problem for that address. Otherwise summarize all of them.
+    """
     for problem in problems.values():
         if len(problems) == 1 or problem.cause not in _NO_CONNECTION:
             return problem

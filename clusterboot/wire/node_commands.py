@@ -1,6 +1,6 @@
 """A table of the commands sent to nodes: what may be logged, and which ACL permissions they need. Pure.
 
-For a command without a row, only its name and sizes are shown, and it needs only its own ACL rule.
+If a command has no row, only its name and sizes are logged, and the only ACL rule that it needs is +COMMAND.
 """
 
 from __future__ import annotations
@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 
-# Servers reject a command whose keys are in two different slots.
 _KEY = "{no-such-key}"
+# These keys are in different slots, so servers reject any command that names both.
 _TWO_KEYS = f"{_KEY} {{nor-this-one}}"
 
 
@@ -19,8 +19,9 @@ class Row(NamedTuple):
     `shown` is what --verbose and --log may show: "all" if neither the command nor its reply contains user
     data, "command" if only the reply does, and otherwise "size" (only the name and sizes).
 
-    `probe` holds arguments that make the command change nothing, whatever the server's state. The server
-    checks the argument count and the permission first, and then rejects the arguments or finds nothing.
+    `probe` holds arguments for testing the user's permission without changing anything, whatever the server's
+    state. The server checks the argument count and the permission first, and then rejects the arguments or
+    finds nothing to act on.
 
     `rules` holds the ACL rules that allow the command. It is empty if the command's own rule is enough.
     """
@@ -45,7 +46,7 @@ _TABLE = {
     "CLUSTER ADDSLOTSRANGE, CLUSTER SETSLOT": Row("all", "x x"),
     "CLUSTER SLOT-STATS": Row("all", "SLOTSRANGE x x"),
     "CLUSTER GETKEYSINSLOT": Row("command", "x x"),
-    # There is no harmless way to probe the permission to cancel.
+    # CANCELSLOTMIGRATIONS has no harmless probe, so its rule is listed with MIGRATESLOTS.
     "CLUSTER MIGRATESLOTS": Row(
         "all", "SLOTSRANGE x x NODE x", ("+cluster|migrateslots", "+cluster|cancelslotmigrations")
     ),
@@ -55,7 +56,7 @@ _TABLE = {
     "CONFIG SET": Row("command", "x x"),
     "CLIENT SETNAME": Row("all", "", ("+client|setname", "+client|getname", "+client|list")),  # for `lock`
     "CLIENT PAUSE": Row(rules=("+client|pause", "+client|unpause")),  # UNPAUSE has no harmless probe
-    # Servers check key permissions only if the user is allowed to run the command.
+    # Servers check key permissions only once the command is allowed, so "~*" is suggested along with it.
     "MIGRATE": Row(probe="x x x x x", rules=("+migrate", "~*")),
     "RESTORE-ASKING": Row(probe="x x x"),
     "RESTORE": Row(probe=f"{_KEY} x x", rules=("+restore", "~*")),
@@ -70,7 +71,7 @@ _TABLE = {
 _ROWS: Mapping[str, Row] = {name: row for names, row in _TABLE.items() for name in names.split(", ")}
 # Commands with subcommands.
 _CONTAINERS = ("CLUSTER", "CONFIG", "CLIENT", "ACL", "FUNCTION", "MEMORY", "COMMAND")
-# Read-only commands that are often used with `call`.
+# Read-only commands that users often run with `clusterboot call`.
 _READS = {
     *("PING", "ECHO", "INFO", "ROLE", "DBSIZE", "TIME", "LASTSAVE", "CONFIG GET", "FUNCTION LIST"),
     *("CLIENT LIST", "CLIENT INFO", "ACL LIST", "ACL USERS", "ACL GETUSER", "ACL WHOAMI", "MODULE LIST"),

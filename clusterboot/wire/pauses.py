@@ -17,7 +17,7 @@ _TICK_SECONDS = 0.5
 
 @contextmanager
 def after_pauses(callback: Callable[[float], None]) -> Iterator[None]:
-    """Call `callback` with each pause's length in seconds, before any timers that came due during it."""
+    """Call `callback` after each pause, with its length in seconds, before the overdue timers fire."""
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
 

@@ -48,7 +48,7 @@ def packed(*words: bytes) -> bytes:
 
 
 def for_each_key(names: Iterable[str], keys: Sequence[bytes]) -> list[bytes]:
-    """Return, for each key, the commands in `names` (such as "MEMORY USAGE") encoded as RESP."""
+    """Return one RESP string per key, which runs each command in `names` (such as "MEMORY USAGE") on it."""
     first, *others = (packed(*name.encode().split(), b"").removesuffix(b"$0\r\n\r\n") for name in names)
     # The key goes between these parts.
     parts = (first, *(b"\r\n" + start for start in others), b"\r\n")
@@ -61,7 +61,7 @@ def any_rejected(replies: Iterable[RawReply]) -> bool:
 
 
 def _pieces(size: int, lines: Iterable[bytes]) -> list[bytes]:
-    """Return the lines received so far of a `size`-byte string that contains line breaks."""
+    """Collect the `lines` that make up a string of `size` bytes with line breaks. It may be incomplete."""
     pieces, length = [], -2
     for line in lines:
         pieces.append(line)
@@ -96,7 +96,7 @@ class RawConnection:
         return self._reader.at_eof()
 
     async def ask(self, name: str, commands: bytes, number: int, max_bytes: float = inf) -> list[RawReply]:
-        """Send `number` commands, all called `name`, and return their replies.
+        """Send `commands`, which encodes `number` commands that are all called `name`. Return the replies.
 
         Only SCAN may reply with a list, which is flattened into the cursor and the keys. Error replies are
         `Rejected` values. The call fails if the replies total more than `max_bytes`.

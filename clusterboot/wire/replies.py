@@ -28,7 +28,7 @@ ENABLE_CLUSTER = (
     "which keeps its keys, and start it again. 'clusterboot status HOST:PORT' shows what else it needs"
 )
 # For each problem code: the pattern at the start of the reply, the message and the hint. The first match
-# wins. `or_kill` suggests the command that stops a script (SCRIPT KILL or FUNCTION KILL) if the reply does.
+# wins. If the reply suggests SCRIPT KILL or FUNCTION KILL, `or_kill` adds that command to the hint.
 _KINDS = {
     "auth-required": (
         r"NOAUTH\b|ERR operation not permitted",
@@ -93,19 +93,19 @@ _KINDS = {
 }
 # Shown below the hint, but not offered to scripts as a command, since it would overwrite any masterauth.
 _EXTRA_LINES = {"auth-required": (call((), 'CONFIG SET masterauth "${REDIS_PASSWORD:?}"'),)}
-# EXEC reports it as "EXECABORT Transaction discarded because of: NOPERM …".
+# Matches NOPERM, including the form that EXEC uses: "EXECABORT Transaction discarded because of: NOPERM …".
 _DENIED = re.compile(r"(EXECABORT .*: )?NOPERM\b")
-# An unknown command's arguments may include a password, as in 'redis-cli -a x'. A busy server suggests
-# SHUTDOWN NOSAVE, which would lose keys if a user followed that advice.
+# The parts of an error reply that must not be shown. "Unknown command" echoes the arguments, which may
+# include a password, as in 'redis-cli -a x'. A busy server suggests SHUTDOWN NOSAVE, which would lose keys.
 _HARMFUL = re.compile(
     r", with args.*| or (kill the server in a hard way using the )?SHUTDOWN NOSAVE( command)?", re.DOTALL
 )
-# What else NOPERM can refer to besides the command, and the ACL rule that grants full access to each.
+# NOPERM can also deny access to keys, channels or databases. `_ALL` has the ACL rule that allows each kind.
 _ACCESS = re.compile(r"permissions to access .*?\b(key|channel|database)")
 _ALL = {"key": ("~*",), "channel": ("&*",), "database": ("alldbs",)}
 
-# "Unknown node": gossip has not arrived yet. "Already busy" or "already non-zero": another run got there
-# first. LOADING: the node restarted.
+# Errors that may be harmless. "Unknown node" means that gossip has not arrived yet. "Already busy" and
+# "already non-zero" mean that another run made the change first. LOADING means that the node restarted.
 _TRANSIENT = re.compile(
     r"LOADING\b|(?i:ERR (unknown node"
     r"|slot \d+ is already busy"
@@ -116,8 +116,9 @@ _TRANSIENT = re.compile(
     r"|i can only replicate a (master|primary), not a replica))"
 )
 
-# The node is still deleting keys from slots that left by atomic slot migration (clusterCommand in Redis 8.4),
-# or has not learned yet that a replica was promoted.
+# Errors that clear within seconds. The first means that the node is still deleting the keys of slots that it
+# exported by atomic slot migration (clusterCommand in Redis 8.4). The second means that it has not learned
+# yet that a replica was promoted.
 _PASSING = ("pending trim job", "Target node is not a master")
 
 
@@ -176,7 +177,10 @@ class Rejected(str):
 
     @property
     def transient(self) -> bool:
-        """Whether the next look will show if this matters: gossip is spreading, or another run was first."""
+        """Whether the error may be harmless, because gossip is spreading or another run got there first.
+
+        The next look shows whether the step is still needed.
+        """
         return _TRANSIENT.match(self) is not None
 
     @property
@@ -285,7 +289,10 @@ def _quoted(word: str) -> str:
 
 
 def loading(node: str) -> Problem:
-    """Return the problem for a loading node. Valkey 9.1 answers INFO and CLUSTER, but its bus is silent."""
+    """Return the problem for a node that is loading its data, even if it has not replied with LOADING.
+
+    While loading, Valkey 9.1 answers INFO and CLUSTER commands, but does not answer on the cluster bus.
+    """
     return explain(Rejected("LOADING"), node)
 
 

@@ -17,7 +17,8 @@ from clusterboot.addresses import is_loopback_address, is_numeric
 from clusterboot.errors import NodeFailed, Problem, node_problem
 from clusterboot.topology import Announce, Node, Topology
 
-# Maximum seconds to resolve a name that a node announces itself. The address it answered at is the fallback.
+# Maximum seconds to resolve a hostname that comes from a node's settings rather than from the topology. If
+# the lookup fails, the address at which the node answered is used instead.
 _OWN_NAME_SECONDS = 2.0
 
 
@@ -64,7 +65,8 @@ async def resolve_announced(
             async with asyncio.timeout_at(seconds):
                 addresses = await resolve(host, node.port)
         except OSError as failed:
-            # If the node announces the name itself, only the other nodes need to resolve it.
+            # Only a name from the topology must resolve here. If the name comes from the node's settings, it
+            # is enough that the other nodes can resolve it.
             if node.announce is not None:
                 silent = isinstance(failed, TimeoutError)
                 fault = "could not be resolved in time" if silent else "does not resolve"

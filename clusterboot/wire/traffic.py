@@ -42,7 +42,7 @@ OnExchange = Callable[[Exchange], None]
 
 
 class Record:
-    """Reports each command of one request to a tap as its reply arrives."""
+    """Reports each command of one request to the callback `tap` as soon as its reply arrives."""
 
     def __init__(
         self, tap: OnExchange, node: str, commands: Iterable[Command], clock: Callable[[], float]
@@ -55,7 +55,7 @@ class Record:
         self._awaited: deque[tuple[Command, float]] = deque()
 
     def connecting(self, *where: str) -> None:
-        """Note that a connection is being opened first. Its reply is the address that answered."""
+        """Record that a connection is being opened. It is logged as CONNECT, and its reply is the address."""
         self._awaited.append((("CONNECT", *where), self._clock()))
 
     def sent(self, number: int) -> None:
