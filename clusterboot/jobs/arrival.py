@@ -1,4 +1,4 @@
-"""Detects from a target's INFO stats counters whether it loses keys during a move."""
+"""Detects whether the target of a move is losing keys, by watching the counters in its INFO stats."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from clusterboot.wire.replies import Command, Reply
 STATS: Command = ("INFO", "stats")
 # Redis 7.0 and later accept both sections in one command.
 STATS_AND_MEMORY: Command = (*STATS, "memory")
-# Counts error replies to sources, primaries and replicas, not to clients (afterErrorReply in networking.c).
+# The first counts error replies to move sources, primaries and replicas, but not to ordinary clients
+# (afterErrorReply in networking.c).
 _ERRORS, _EVICTED = "unexpected_error_replies", "evicted_keys"
 
 
@@ -44,10 +45,10 @@ class Arrival:
 
     @property
     def too_much(self) -> Problem | None:
-        """The problem for a target that has filled up even though it had room for the incoming keys.
+        """The problem to report if the target has filled up, although it was expected to have enough room.
 
-        A Redis task ignores the target's maxmemory, so keys are evicted at the end. None if the source has
-        also evicted keys, because eviction is normal in such a cache.
+        A Redis task ignores the target's maxmemory, so the target evicts keys afterward. If the source has
+        also evicted keys, the cluster is used as a cache in which eviction is normal, and this is None.
         """
         if not (self._full or self._evicted) or number(self._source.info.get(_EVICTED, "")):
             return None
@@ -62,7 +63,8 @@ class Arrival:
     def refuses(self, *, moved: bool) -> Problem | None:
         """Return the problem for a target that rejected some of the commands from a Redis task.
 
-        The source is never told. If `moved` is true, it has deleted the keys anyway.
+        The source never learns of these errors. If the task has completed (`moved`), the source has deleted
+        its copies of the keys, so the rejected keys are lost.
         """
         if not self._refused:
             return None

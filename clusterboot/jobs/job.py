@@ -1,4 +1,4 @@
-"""A migration job (a task, in Redis terms) and the window of slots that it moves atomically."""
+"""A migration job (a task, in Redis terms) and its window, the batch of slots that it moves atomically."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from clusterboot.slots import NONE, Slots
 from clusterboot.wire.ask import CLUSTER_NODES, Asker, now, text, until
 from clusterboot.wire.replies import Command, Reply, items, raise_errors
 
-# Seconds that a node may stay silent before its job is abandoned, and seconds between retries.
+# A job is abandoned once a node has not answered for SILENT seconds. Retries are _BACK_OFF seconds apart.
 SILENT, _BACK_OFF = 10.0, 0.1
-# After Ctrl-C: seconds to wait for the job to finish on its own, and then to stop once canceled.
+# After Ctrl-C, a job gets _GRACE seconds to finish. It is then canceled, and gets _CANCELLED_GRACE to stop.
 _GRACE, _CANCELLED_GRACE = 2.0, 3.0
 
 
@@ -72,7 +72,7 @@ def unanswered(failed: NodeFailed) -> NodeFailed:
 
 
 def slots_moving(node: str, what: str, hint: str = "wait for that move to finish") -> Problem:
-    """Return the refusal for slots that are already moving; `what` names them, or is the node's reply."""
+    """Return the refusal for slots that are already moving. `what` describes the move or quotes the node."""
     message = f"{node} is already part of a slot move: {what}"
     return refusal("slots-moving", message, node, hint=f"{hint}, then rerun the same command")
 
@@ -85,8 +85,8 @@ def key_bytes(source: View) -> int:
 def job_seconds(blocked: float) -> float:
     """Return how long a job should take if even the smallest job blocks its source for `blocked` seconds.
 
-    Normally this is the time that a canceled run waits for a job. It is longer if the forks of a large source
-    would otherwise use more than a twentieth of the time.
+    Normally this is _GRACE, so that a job can still finish after Ctrl-C. A source with a lot of data takes
+    long to fork, so its jobs run longer, up to 10 s, to keep forks within 5% of the total time.
     """
     return min(10.0, max(_GRACE, 20 * blocked))
 
@@ -106,7 +106,7 @@ class JobPace(ABC):
     def cut(self, left: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
         """Return as many slots from the start of `left` as one job may move, at least one.
 
-        Unlike in a key-by-key move, it does not matter how many slots the target has `served` so far.
+        `served` is the number of slots that the target owns so far. Only key-by-key moves use it.
         """
         return first_with(left[: self.slots], keys, self.keys)
 
@@ -115,20 +115,21 @@ class JobPace(ABC):
         """Adjust the pace after a job that took `seconds` and paused its source for `paused` seconds."""
 
     def tried_first(self, target: str, slots: Slots, keys: Mapping[int, int]) -> Slots:
-        """Return the `slots` that must move to `target` in a separate job, before the rest.
+        """Return the `slots` that must move to `target` first, in a separate trial job. By default, none.
 
         `keys` is the number of keys in each non-empty slot.
         """
         return NONE
 
     def starved(self, slots: int) -> None:  # noqa: B027  # only Valkey waits for a gap in the writes
-        """Adjust the pace after a job of `slots` slots found no gap in the writes to them."""
+        """Adjust the pace after a job with this many `slots` starved (see `Window`)."""
 
 
 class Window(ABC):
-    """A window of slots to move from their owner, `source`, to `target`, and the job that moves them.
+    """A batch of slots to move from their owner, `source`, to `target`, and the job that moves them.
 
-    `starved` means that the job found no gap in the writes to its slots.
+    `starved` means that the job could not finish, because it needs a gap in the writes to its slots and
+    clients never left one.
     """
 
     def __init__(self, fleet: Asker, source: View, target: View, slots: Slots) -> None:
@@ -173,7 +174,7 @@ class Window(ABC):
         """Cancel this job if it is still running, without affecting other jobs."""
 
     async def ask(self, node: View, command: Command) -> Reply:
-        """Query a node, retrying for a few seconds. Raises NodeFailed if it stays silent or refuses."""
+        """Query a node, retrying for a few seconds. Raises NodeFailed on an error reply or no reply."""
         [reply] = await self.ask_all(node, command)
         return reply
 
@@ -195,7 +196,7 @@ class Window(ABC):
         return replies
 
     async def by_owner(self) -> Job:
-        """Infer the outcome of a job that is no longer listed from the current owner of its slots."""
+        """Infer the outcome of a job that is no longer listed, by checking which node owns its slots now."""
         peers = parse_nodes(text(await self.ask(self.target, CLUSTER_NODES)))
         moved = any(peer.id == self.target.id and not self.slots - peer.slots for peer in peers)
         ends = self.source.id, self.target.id
@@ -207,7 +208,8 @@ class Window(ABC):
         hint = f"check the logs of {source} and {target}, then rerun the same command"
         if self.starved:
             reason = "clients never stop writing to the keys being moved"
-            hint = f"first run 'CONFIG SET slot-migration-max-failover-repl-bytes 16mb' on {source}"
+            hint = f"run 'CONFIG SET slot-migration-max-failover-repl-bytes 16mb' on {source}, "
+            hint += "then rerun the same command"
         message = f"{source} could not move {self.slots.named} to {target}: {reason}."
         return node_problem("move-failed", message, source, target, hint)
 
@@ -216,6 +218,6 @@ class Window(ABC):
         source, target = self.source.name, self.target.name
         message = f"{target} took over {self.slots.named} so late that {source} may still have accepted "
         message += f"writes to the moved keys. Any such writes are lost: {job.message}."
-        hint = "check what clients wrote during those seconds and the load on both nodes, then run the "
-        hint += "command again"
+        hint = "check the load on both nodes and what clients wrote during those seconds, "
+        hint += "then rerun the same command"
         return node_problem("writes-may-be-lost", message, source, target, hint, kind=Kind.KEYS_AT_RISK)

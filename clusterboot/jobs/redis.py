@@ -7,7 +7,7 @@ task at a time, whether as source or as target.
 
 If the target cannot store a key, it only logs the error, and the source still deletes the key at the end
 (afterErrorReply in networking.c). So every poll of the task also reads the target's counters, and the task is
-canceled as soon as they show a problem. This is early enough unless the task is as short as one poll.
+canceled as soon as they show a problem. That saves the keys, unless the task completes before the next poll.
 """
 
 from __future__ import annotations
@@ -40,11 +40,12 @@ from clusterboot.wire.replies import Command, Rejected, Reply, explain
 _MIGRATION: Command = ("CLUSTER", "MIGRATION")
 TASKS: Command = (*_MIGRATION, "STATUS", "ALL")
 _FINAL = frozenset({"completed", "canceled"})
-# The state of a task that has not started yet, and the seconds after which that state is an error.
+# _NOT_BEGUN is the state of a task that has not started yet. It counts as an error after _BEGINS seconds.
 _NOT_BEGUN, _BEGINS = "none", 10.0
 _FAILED = "failed"
 _WAITS = "the task cannot start while the target has writes paused or is deleting keys from an earlier move"
-# Phrases in the error replies of a target that is already moving slots, or has yet to learn a slot's owner.
+# Phrases in a target's error replies. _OF_OTHERS: it is already part of another move. _UNHEARD: it has not
+# learned yet which node owns a slot.
 _OF_OTHERS = ("in progress", "overlapping", "STABLE")
 _UNHEARD = ("no owner", "different source")
 # How many times a target may retry a task.
@@ -72,8 +73,9 @@ def parse(node: str, reply: Reply) -> list[Job]:
 async def cancel(fleet: Asker, ends: Iterable[Job]) -> None:
     """Cancel a task on its target, which would otherwise restart it, and then on its source.
 
-    If the task were canceled only on the source, the source would accept writes again. They would be lost if
-    the target took over at that moment. A source whose task has failed already accepts writes.
+    The order matters. Canceling on the source makes it accept writes again, and those writes would be lost if
+    the target then took over the slots. So the source is canceled only if canceling on the target succeeded,
+    or if the source's task has failed, in which case it already accepts writes.
     """
     ended: Reply = 0
     for job in sorted(ends, key=lambda job: job.exports):
@@ -140,7 +142,7 @@ class TaskWindow(Window):
                 if any(words in task.message for words in _OF_OTHERS):
                     raise Refused(slots_moving(self.source.name, task.message))
                 return task._replace(ended=True)
-            # A short task leaves little time to cancel it.
+            # Poll often at first, because a short task leaves little time to cancel it.
             await asyncio.sleep(min(SHORT_PAUSE, (now() - start) / 10))
 
     async def _stop(self, task: Job) -> None:
@@ -181,8 +183,8 @@ class TaskWindow(Window):
     async def _both_ends(self, task: Job) -> Job:
         """Wait until the source knows that the slots have moved; return the task with `paused` filled in.
 
-        Both the write pause and the fork block the source. After a failover, `self.source` is not the node
-        that the task names as its source.
+        Both the write pause and the fork block the source, so `paused` is the longer of the two. After a
+        failover, the task names another node as its source, so `self.source` is not checked for lost writes.
         """
         at_source: Job | None = None
 
@@ -200,15 +202,16 @@ class TaskWindow(Window):
 
 
 class Pace(JobPace):
-    """Limits the size of a task. A task of any size pauses its source for only a few milliseconds.
+    """Limits the size of a task, so that it takes about as long as `job_seconds` allows.
 
-    But every task needs a fork, which blocks a large source for longer. So `job_seconds` sets the size.
+    The write pause does not limit the size, because it lasts only a few milliseconds for any task. But every
+    task needs a fork, which blocks a source with a lot of data for longer.
     """
 
     alone = True
     _FIRST_BYTES, _LEAST_KEYS = 100_000_000, 1_000
-    # A task with more keys than this runs long enough to be canceled if the target rejects keys. A smaller
-    # task may finish too soon, so a few keys move first to test whether the target accepts them.
+    # A task with at least _CANCELLED_IN_TIME keys runs long enough to be canceled if the target rejects keys.
+    # A smaller task may finish too soon, so about _FEW keys move first to test that the target accepts them.
     _CANCELLED_IN_TIME, _FEW = 5_000, 30
 
     def __init__(self, source: View) -> None:
@@ -218,7 +221,7 @@ class Pace(JobPace):
         self.keys = max(self._LEAST_KEYS, self._FIRST_BYTES // key_bytes(source))
 
     def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
-        """Adjust the pace after a task moved `keys` in `seconds` and blocked its source for `paused`."""
+        """Adjust the pace after a task that took `seconds` and blocked its source for `paused` seconds."""
         aim = job_seconds(paused)
         if keys > self.keys // 2 or seconds > aim:
             factor = min(8.0, max(0.25, aim / max(seconds, 0.001)))

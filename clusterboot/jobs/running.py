@@ -1,7 +1,8 @@
 """Lists, cancels and reports a cluster's migration jobs, on either Redis or Valkey. Most clusters have none.
 
-`running_jobs` returns the atomic moves in progress. `View.moves` shows from a look alone whether there may be
-any. Neither detects key-by-key moves, which appear as open slots in CLUSTER NODES (`plan/open_slots`).
+`running_jobs` asks the nodes for the atomic moves in progress. `View.moves` shows, without an extra query,
+whether there may be any. Neither detects key-by-key moves, which appear as open slots in CLUSTER NODES
+(`plan/open_slots`).
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ async def running_jobs(fleet: Asker, views: Views) -> list[Job]:
     """Return the unfinished jobs that the primaries in `views` list.
 
     Both the source and the target list a job. Raises NodeFailed if a node does not answer, and Refused if a
-    node has jobs but refuses to list them.
+    node has jobs but rejects the command that lists them.
     """
     primaries = [view for view in views.primaries if view.moves is not None]
     listed = await asyncio.gather(*(_listed(fleet, view) for view in primaries))

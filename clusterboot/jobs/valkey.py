@@ -1,9 +1,9 @@
 """Migration jobs in Valkey 9.0 and later: CLUSTER MIGRATESLOTS, sent to the source.
 
 The source forks a snapshot of the slots, streams later writes, and pauses all writes. The target then takes
-over all the slots in one step. A failed job changes nothing. An OK from MIGRATESLOTS proves nothing, so a job
-counts as finished only when CLUSTER GETSLOTMIGRATIONS, which shows its state on both nodes, says so. Jobs do
-not appear in CLUSTER NODES. See Valkey's cluster_migrateslots.c.
+over all the slots in one step. A failed job changes nothing. An OK from MIGRATESLOTS does not mean that the
+slots will move, so clusterboot polls CLUSTER GETSLOTMIGRATIONS, which shows the job's state on both nodes.
+Jobs do not appear in CLUSTER NODES. See Valkey's cluster_migrateslots.c.
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ _FINAL = frozenset({"success", "failed", "cancelled"})
 
 # Appears in INFO clients while a job has paused writes on the source.
 _PAUSED = "paused_reason:slot_migration_in_progress"
-# Seconds between attempts to start a job, and minimum seconds between polls of the job list.
+# Attempts to start a job are _BACK_OFF seconds apart. Polls of the job list are at least _LOOK seconds apart.
 _BACK_OFF, _LOOK = 0.25, 0.1
-# If a job has more ranges, Valkey 9.0.0 to 9.0.4 write to freed memory in generateSyncSlotsEstablishCommand
-# (fixed by valkey-io/valkey#3283).
+# If a job has more slot ranges than this, Valkey 9.0.0 to 9.0.4 write to freed memory in
+# generateSyncSlotsEstablishCommand (fixed by valkey-io/valkey#3283).
 _MAX_RANGES = 7
 
 
@@ -120,9 +120,9 @@ class JobWindow(Window):
     async def follow(self, end: float = inf) -> Job:
         """Wait until the job has finished on both nodes, or until `end` (loop time).
 
-        INFO shows the pause and is cheaper than listing the job log, which takes 50 ms for 1,000 jobs.
-        `paused` is the longest interval between two replies that showed no pause, so it includes the fork and
-        the deletion of the keys.
+        This mainly polls INFO, which shows whether writes are paused. Listing the jobs is more expensive: it
+        takes 50 ms for 1,000 jobs. The returned job's `paused` is the longest interval between two replies
+        that showed no pause, so it also covers the time spent forking and deleting the keys.
         """
         longest, was_paused = 0.0, False
         start = waiting_since = look_at = unpaused_at = now()
@@ -149,7 +149,7 @@ class JobWindow(Window):
                 elif now() - waiting_since > MAX_WAITING_TO_PAUSE and self._alone(jobs):
                     self.starved = True
                     await self.ask(self.source, CANCEL)
-            # A long job is waiting for a child process, possibly for minutes.
+            # Poll less often after a second: such a job is waiting for a child process, possibly for minutes.
             between = SHORT_PAUSE if now() - start < 1 else 4 * SHORT_PAUSE
             await asyncio.sleep(SHORT_PAUSE / 5 if paused else between)
 
@@ -165,7 +165,7 @@ class JobWindow(Window):
         return next((job for job in own if job.target == self.target.id), None), jobs
 
     async def _both_ends(self, job: Job) -> Job:
-        """Wait until a failed job has also finished on the target; return it with both nodes' messages.
+        """Wait until a failed job has also stopped on the target; return it with both nodes' messages.
 
         Until then, the target is still deleting keys in these slots.
         """
@@ -201,24 +201,28 @@ class Pace(JobPace):
 
     Every job waits about 100 ms for the servers' ticks. At the end, the source pauses all writes for about
     15 ms and then deletes the keys in one go. That takes 1 to 2 ms per 1,000 keys, or 9 ms if the source
-    lists 1,000 finished jobs. If slots have few keys, jobs are kept so small that clients hardly notice. With
-    many keys, such small jobs would run for minutes and delay requests ten times a second, so fewer, larger
-    jobs are used.
+    lists 1,000 finished jobs.
 
-    The fork and the pause do not depend on the size of the job. If they alone take longer than a job should,
-    smaller jobs would only repeat them more often.
+    If slots have few keys, jobs are kept so small that clients hardly notice them. If slots have many keys, a
+    move made of such small jobs would take minutes and delay requests ten times a second, so it uses fewer,
+    larger jobs instead.
+
+    The fork and the pause do not depend on the size of the job. If they alone block the source for longer
+    than intended, smaller jobs would not help, and would only repeat them more often.
     """
 
     alone = False
-    # Slots in a small job. Large jobs are used if that many slots hold more keys or bytes, on average.
+    # A small job moves up to _SMALL_SLOTS slots. Large jobs are used instead if that many slots hold, on
+    # average, more than _MANY_KEYS keys or _MANY_BYTES bytes.
     _SMALL_SLOTS, _MANY_KEYS, _MANY_BYTES = 600, 25_000, 50_000_000
-    # The number of keys in the first job, and the seconds for which a job should block its source.
+    # For small and for large jobs: (keys in the first job, seconds for which a job should block its source).
     _SMALL, _LARGE = (8_000, 0.05), (25_000, 0.18)
     # Deleting this many keys adds little to the fork and the pause.
     _FEW_KEYS = 2_500
-    # After a job has starved, the slot limit doubles again each time this many jobs have succeeded.
+    # A starved job (see `Window`) halves the slot limit. The limit doubles every _RECOVERY successful jobs.
     _RECOVERY = 8
-    # Clients that were blocked for more than _NOTICED seconds get up to half that time to catch up.
+    # If a job blocked clients for more than _NOTICED seconds, rest for half as long, at most _MAX_REST
+    # seconds, so that they can catch up.
     _NOTICED, _MAX_REST = 0.08, 0.25
 
     def __init__(self, source: View) -> None:
@@ -240,7 +244,7 @@ class Pace(JobPace):
         return allowed[: len(first_with(left, keys, share)) + 1]
 
     def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
-        """Adjust the pace after a job moved `keys` in `seconds` and blocked its source for `paused`."""
+        """Adjust the pace after a job that took `seconds` and blocked its source for `paused` seconds."""
         self.rest = min(paused / 2, self._MAX_REST) if paused > self._NOTICED else 0.0
         self._since_starved += 1
         if self._since_starved % self._RECOVERY == 0:
@@ -249,11 +253,11 @@ class Pace(JobPace):
         self._had_small_job |= keys <= self._FEW_KEYS or slots == 1
         unavoidable = self._least_pause if self._had_small_job else 0.0
         room = job_seconds(unavoidable) / max(seconds, 0.001)
-        if keys > self.keys // 4 or room < 1:  # a smaller job is a poor guide
+        if keys > self.keys // 4 or room < 1:  # a job far below the key limit says little about that limit
             room = min(room, max(self._aim, 1.5 * unavoidable) / max(paused, 0.001))
             wanted = (keys + keys / slots / 2) * room  # `cut` rounds down to whole slots
             self.keys = max(self._least_keys, self.keys // 4, min(4 * self.keys, int(wanted)))
 
     def starved(self, slots: int) -> None:
-        """Adjust the pace after a job of `slots` slots found no gap in the writes to them."""
+        """Halve the slot limit after a job with this many `slots` starved (see `Window`)."""
         self.slots, self._since_starved = min(self.slots, max(1, slots // 2)), 0

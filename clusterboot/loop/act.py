@@ -1,7 +1,7 @@
-"""Sends steps as commands, pipelined per node and to all nodes concurrently.
+"""Sends a plan's steps to the nodes as commands: one pipeline per node, and all nodes concurrently.
 
-A node that does not answer is not an error here, because the next look shows what it has done. An error reply
-stops the run unless it is transient.
+A node that does not answer is not an error here, because the next look shows which steps it has carried out.
+An error reply stops the run, unless the error is transient.
 """
 
 from __future__ import annotations
@@ -17,9 +17,10 @@ from clusterboot.slots import Slots
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.replies import Command, Rejected, explain
 
-# Max commands per pipeline. The hub of a 1,000-node cluster gets its MEETs in ten pipelines.
+# Max commands per pipeline. The node that sends all MEETs in a 1,000-node cluster needs ten pipelines.
 _MAX_PIPELINED = 100
-# FLUSHALL keeps function libraries. A replica rejects this command, but CLUSTER RESET deletes its libraries.
+# FLUSHALL does not delete function libraries, but this command does. Replicas reject it, which is harmless,
+# because CLUSTER RESET deletes a replica's libraries.
 FLUSH_FUNCTIONS: Command = ("FUNCTION", "FLUSH")
 _WITHOUT_ARGUMENTS = {steps.BumpEpoch: "BUMPEPOCH", steps.Failover: "FAILOVER", steps.Reset: "RESET HARD"}
 
@@ -79,8 +80,9 @@ class Actor:
     ) -> set[steps.OneCommand]:
         """Send a plan's steps; return those that were rejected for a transient reason.
 
-        `again` and `extra` label the steps in `done`. For such steps, a missing permission counts as
-        transient, because it was not probed. Any other error reply raises NodeFailed. Nodes that do not
+        `again` means that the steps are being resent, and `extra` that they are not part of the plan. Both
+        flags are recorded in `done`. Permissions for such steps were not checked up front, so a permission
+        error counts as transient. Any other error that is not transient raises NodeFailed. Nodes that do not
         answer are skipped.
         """
         by_node = grouped((step.node, step) for step in plan)

@@ -49,7 +49,7 @@ def _refused(nodes: Sequence[str], command: Command, reply: Rejected) -> Iterabl
 async def _ask(fleet: Asker, name: str, command: Command, seconds: float) -> Reply:
     """Return a node's reply, or None if the command stopped the node."""
     ending = begins(command, ENDING) is not None
-    if ending:  # make sure that the port does not close every connection anyway
+    if ending:  # a closed connection will count as success, so first check that the node answers at all
         await fleet.ask(name, ("PING",), timeout=seconds)
     try:
         [reply] = await fleet.ask(name, command, timeout=seconds)

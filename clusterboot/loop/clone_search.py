@@ -1,7 +1,8 @@
 """Finds clones: servers outside the cluster that have the same ID as one of its nodes. Changes nothing.
 
-In a healthy cluster, a few nodes are queried once. If a link to a node is new, or a node is listed at another
-address, they are polled for up to a second. After a restart or a MEET, those signs disappear in that time.
+The search asks a few nodes, the observers, at which address they list each ID. In a healthy cluster, it asks
+only once. If a link to a node is new, or a node is listed at an unexpected address, it polls for up to a
+second. A restart or a MEET causes the same symptoms as a clone, but they clear within that second.
 """
 
 from __future__ import annotations
@@ -21,15 +22,17 @@ from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import CLUSTER_LINKS, CLUSTER_NODES, Asker, now, text, until
 from clusterboot.wire.replies import Command
 
-# How many nodes to query: normally, and if some list peers at unexpected addresses. If two nodes both have
-# clones, each may stay connected to one of the servers with the other's ID, so only a third node reveals it.
+# How many observers to query. _MORE_OBSERVERS applies if any node lists a peer at an unexpected address.
+# Two are not enough: if both have clones, each observer may stay connected to just one of the two servers
+# that have the other's ID. Only a third observer then reveals the clones.
 _OBSERVERS, _MORE_OBSERVERS = 3, 8
 _LINKS: tuple[Command, ...] = (CLUSTER_LINKS, ("INFO", "server"))
 _SECONDS = 1.0
-# Seconds between looks. A node and its clone both connect every 100 ms. If one always connects right after
-# the other, an address is listed for only a few ms, and slower or synchronized polling may never see it.
+# Seconds between looks. A node and its clone each connect to their peers every 100 ms. If one always connects
+# right after the other, one address is listed for only a few ms. Polling more slowly, or in step with those
+# connections, might never show that address.
 _PAUSE = 0.007
-# Max addresses to query. After a restart of all nodes, every node has a former address.
+# Max addresses to query. After a restart of the whole cluster, every node may have an old address.
 _MAX_ASKED = 32
 # Causes that prove that no cluster node answers at an address.
 _NOBODY = Cause.NOT_LISTENING | Cause.NO_CLUSTER_NODE | Cause.NO_SERVER
@@ -38,8 +41,9 @@ _NOBODY = Cause.NOT_LISTENING | Cause.NO_CLUSTER_NODE | Cause.NO_SERVER
 async def find_clones(fleet: Asker, topology: Topology, views: Views) -> tuple[Problem, ...]:
     """Return a problem for each node in `views` whose ID is also used by a server outside the cluster.
 
-    That server is a clone if it answers with the same ID and a different run_id. If it is unreachable, it is
-    a clone if the cluster alternates between the two addresses. Takes up to a second if there is any doubt.
+    A server at a second address is a clone if it answers with the node's ID but a different run_id. If that
+    server is unreachable, it counts as a clone if the cluster keeps switching between the two addresses.
+    Takes up to a second if there is any doubt.
     """
     listed = (node.name for node in topology.nodes if node.name in views)
     members = Views({name: views[name] for name in listed if len(views[name].peers) > 1})
@@ -74,10 +78,10 @@ class _Search:
         witnesses = [name for name, view in views.items() if strange and strange & {*map(id, view.peers)}]
         observers = [*dict.fromkeys((*witnesses, *views))]
         self._observers = observers[: _MORE_OBSERVERS if strange else _OBSERVERS]
-        self._read = {name: views[name].peers for name in self._observers}  # read a moment ago
+        self._read = {name: views[name].peers for name in self._observers}  # recent enough for the first look
 
     def _elsewhere(self, line: Peer) -> bool:
-        """Whether a line lists a node at an address that is not known to be its own."""
+        """Whether a CLUSTER NODES line lists a node at an address that is not known to be the node's own."""
         return line.id in self._own and bool(line.ip) and _address(line) not in self._own[line.id]
 
     def _note(self, observer: str, lines: Iterable[Peer]) -> None:
@@ -107,7 +111,10 @@ class _Search:
         return bool(doubtful)
 
     def _doubtful(self, observer: str, line: Peer, linked: frozenset[str] | None) -> bool:
-        """Whether a line suggests that a node has a clone. `linked` has IDs with stable links, if known."""
+        """Whether a CLUSTER NODES line suggests that a node has a clone.
+
+        `linked` has the IDs of the nodes to which the observer has a stable link, or is None if unknown.
+        """
         listed = self._listed.get((observer, line.id))
         if not listed:
             return False

@@ -1,4 +1,4 @@
-"""The initial examination of a cluster, with follow-up queries for what a single look cannot settle."""
+"""Examines a cluster for the first time, with follow-up queries where a single look is inconclusive."""
 
 from __future__ import annotations
 
@@ -47,9 +47,10 @@ async def examine_closely(
     *,
     until: float,
 ) -> Goal:
-    """Return the goal from a first look, including any `clones`. Looks again if the result is in doubt.
+    """Return the goal from a first look, including any `clones`. Looks again if a refusal is in doubt.
 
-    `find` is `examine` bound to these nodes. `recorded` has the nodes that an earlier version left lowered.
+    `find` is `examine` with the arguments for this cluster already filled in. `recorded` has the original
+    settings of the nodes that an earlier version of clusterboot left lowered.
     """
     goal = find(views)
     if clones := await find_clones(fleet, topology, views):
@@ -70,7 +71,7 @@ async def _merged(
     copied = {view.me.primary for view in views.values() if view.keys and not view.in_sync}
 
     def apart(line: Peer) -> bool:
-        """Whether a node is neither a replica of one of our nodes nor the sync source of one."""
+        """Whether an unlisted node neither replicates one of our nodes nor is about to sync to one."""
         return line.id not in copied and line.primary not in views.names
 
     while len(asked) < SMALL:  # unlisted nodes may know more unlisted nodes

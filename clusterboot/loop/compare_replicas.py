@@ -1,6 +1,7 @@
-"""Compares the keys of waiting replicas with those of the servers that they are about to sync from.
+"""Compares the keys of out-of-sync replicas with those of the servers that they are about to sync from.
 
-Key counts do not show which data is newer: new writes hide lost keys, and changed values do not affect them.
+Key counts alone do not show which side is newer: new keys can make up for lost ones, and a changed value does
+not change the count.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ async def with_differences(fleet: Asker, views: Views, until: float) -> Views:
             covered = covered or (await _compare(fleet, replica, best, end)).harmless
             return replace(replica, difference=difference._replace(in_newest=covered))
 
-        # One at a time, because each replica is compared with both the source and another replica.
+        # Compare one replica at a time, because all comparisons query the same source and newest replica.
         return [await compare(replica) for replica in replicas]
 
     shards = [
@@ -56,7 +57,10 @@ async def with_differences(fleet: Asker, views: Views, until: float) -> Views:
 
 
 async def _compare(fleet: Asker, replica: View, other: View, end: float) -> Difference:
-    """Return what `replica` has in its shard's slots that `other` lacks, as far as is known by `end`."""
+    """Return the keys that `replica` has in its shard's slots and `other` lacks or has with another value.
+
+    If the comparison is not done by `end` (loop time), the result is partial.
+    """
     comparison = _Comparison(fleet, replica, other)
     try:
         with suppress(TimeoutError):
@@ -82,7 +86,7 @@ class _Comparison:
         slots = primary.slots if primary else Slots()
         counts = await by_database(fleet, replace(replica, peers=(replica.me._replace(slots=slots),)), slots)
         if any(counts.values()):
-            # Otherwise a replica redirects every read to its primary.
+            # Without READONLY, a replica redirects every read to its primary.
             await asyncio.gather(
                 *(ask_or_raise(fleet, view.name, ("READONLY",)) for view in (replica, other))
             )

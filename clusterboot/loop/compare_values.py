@@ -13,11 +13,11 @@ from clusterboot.wire.replies import Command, Reply
 
 # Max bytes and elements compared per request. This limits reply size and how long other clients wait.
 _BYTES, _ELEMENTS = 2**20, 5000
-# Max seconds for one comparison. A run stops after 60 s without progress.
+# Max seconds for one comparison. This must stay below the 60 s without progress after which a run stops.
 _MAX_SECONDS = 30.0
-# The largest value that is compared in serialized form, by the server's estimate of its size.
+# Max size in bytes, as estimated by MEMORY USAGE, of a value that is compared through DUMP.
 MAX_DUMPED = 4 * 2**20
-# The largest value that is compared in a batch with other values.
+# Max size in bytes of a value that is compared in a batch with other values.
 _SMALL = 4096
 _LENGTHS = {"string": "STRLEN", "list": "LLEN", "zset": "ZCARD", "hash": "HLEN", "set": "SCARD"}
 # The command that reads a range of a value, and its options.
@@ -46,7 +46,7 @@ async def same_value(fleet: Asker, source: View, target: View, database: int, ke
     """Return whether `key` has the same value on both nodes, or is now missing on either. TTLs may differ.
 
     Values that cannot be compared count as different: streams, arrays and module values above 4 MB, and any
-    value that takes longer than 30 s to compare. Raises NodeFailed if a node refuses.
+    value that takes longer than 30 s to compare. Raises NodeFailed if a node rejects a command.
     """
     return await _Comparison(fleet, source.name, target.name, database, key).same()
 

@@ -15,9 +15,10 @@ from clusterboot.wire.ask import Asker, now
 
 
 async def discover(seed: Node, fleet: Asker, within: float, *, wait: float = 0.0) -> Answers:
-    """Return the members that answer `within` seconds, waiting up to `wait` seconds for `seed` to be usable.
+    """Return the members of `seed`'s cluster that answer in time. `within` is the time limit in seconds.
 
-    `fleet` must already contain `seed`. Raises NodeFailed if `seed` is not usable.
+    Waits up to `wait` seconds for `seed` to become usable, and raises NodeFailed if it does not. `fleet` must
+    already contain `seed`.
     """
     until = now() + within
     first = (await look_at(fleet, [seed.name], until=until, wait=wait)).all[seed.name]
@@ -37,12 +38,14 @@ async def reach_members(
     skipped: Container[str] = (),
     until: float | None = None,
 ) -> tuple[Answers, dict[str, Problem]]:
-    """Query the members that `views` list, except the IDs in `skipped`. The first view's node is on `host`.
+    """Query the members that `views` list, except those whose IDs are in `skipped`.
 
-    Returns the members that answer and, by ID, why the rest do not. Each member is tried at the address that
-    its peers list, then at its hostname. If the first node is behind NAT or has the same IP address, `host`
-    is tried last, with the member's port. No other hosts are tried: only the node ID proves that a server is
-    the right one, and by the time it reports its ID, it has received the password.
+    Returns the members that answer and, by ID, why the rest do not. `host` is where the first view's node was
+    reached. Each member is tried at the address that its peers list, then at its hostname. If the first node
+    is behind NAT or has the same IP address as the member, `host` is tried last, with the member's port.
+
+    No other hosts are tried, because that could leak the password. Only the node ID proves that a server is
+    the right one, and a server has already received the password by the time it reports its ID.
     """
     first = views[0]
     answers: dict[str, tuple[Endpoint, View]] = {}

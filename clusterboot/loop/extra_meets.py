@@ -1,12 +1,16 @@
 """Extra MEETs beyond the minimal plan, for cases where gossip is slow or does not help. Pure.
 
-Newcomers: with the default cluster-node-timeout, gossip takes up to 30 s to spread a newcomer and its role to
-all nodes of a live cluster. After a MEET, the two nodes exchange full headers immediately.
-Moved nodes: a node accepts a new address from gossip only once it considers that peer failing, which takes
-cluster-node-timeout (clusterProcessGossipSection in cluster_legacy.c). A MEET to the new address gives both
-nodes each other's address. The handshake then ends immediately, with 'we already know this node'.
-One-sided pairs: for 60 s after CLUSTER FORGET, a node ignores gossip about the forgotten node
-(clusterBlacklistExists). It also ignores all packets from unknown nodes, but it accepts a MEET from any node.
+Newcomers are nodes that join a live cluster. With the default cluster-node-timeout, gossip takes up to 30 s
+to tell all nodes about a newcomer and its role. After a MEET, two nodes exchange full headers immediately.
+
+Moved nodes have a new address. A peer accepts that address from gossip only once it considers the node
+failing, which takes cluster-node-timeout (clusterProcessGossipSection in cluster_legacy.c). A MEET to the new
+address gives both nodes each other's address. The handshake then ends immediately, with 'we already know this
+node'.
+
+In a one-sided pair, only one of the two nodes knows the other. For 60 s after CLUSTER FORGET, a node ignores
+gossip about the forgotten node (clusterBlacklistExists). It also ignores packets from unknown nodes, but it
+accepts a MEET from any node.
 """
 
 from __future__ import annotations
@@ -24,7 +28,8 @@ Pair = tuple[str, str]
 
 # Max extra MEETs that a node sends per round, which also limits how many links are down at the same time.
 MAX_MEETS_PER_ROUND = 16
-# How many MEETs a pair gets before its pause starts to double, and the max number of doublings.
+# After a pair of nodes has had _MEETS_BEFORE_DOUBLING extra MEETs, the pause before the next one doubles with
+# each further MEET, up to _MAX_DOUBLINGS times.
 _MEETS_BEFORE_DOUBLING, _MAX_DOUBLINGS = 4, 5
 
 
@@ -41,10 +46,11 @@ def newcomers(views: Views) -> frozenset[str]:
 
 
 def pause(seconds: float, count: int) -> float:
-    """Return the pause before a pair's next extra MEET, after `count` of them. It starts at `seconds`.
+    """Return the seconds to wait before the next extra MEET for a pair that has already had `count` of them.
 
-    If a few MEETs did not help, the cause is not slow gossip but something else, such as a changed role.
-    Every MEET drops the pair's link, so they are sent less and less often.
+    The pause is `seconds` at first, and grows later. If a few MEETs did not help, the cause is not slow
+    gossip but something else, such as a changed role. Every MEET drops the pair's link, so it is better to
+    send them less and less often.
     """
     return seconds * float(2 ** max(0, min(count - _MEETS_BEFORE_DOUBLING, _MAX_DOUBLINGS)))
 
@@ -59,11 +65,13 @@ def newcomer_meets(
 ) -> tuple[Meet, ...]:
     """Return MEETs between the newcomers in `joining` and other nodes, where either side is out of date.
 
-    Only the receiver learns from a MEET, because the reply ends the handshake and the rest of it is ignored
-    (clusterProcessPacket). So the peer sends the MEET if only the newcomer is out of date, and a node that
-    does not match the plan yet sends no MEET to advertise itself. `attaching` maps newcomers that have yet to
-    become replicas to their primaries. They meet only their primaries, because all other nodes would have to
-    learn the new role afterward. (sender, receiver) pairs in `resting` are skipped.
+    Only the receiver learns from a MEET. The sender uses the reply to end the handshake and ignores the rest
+    of it (clusterProcessPacket). So if only the newcomer is out of date, the peer sends the MEET. A node
+    whose own state does not match the plan yet sends no MEET to advertise that state.
+
+    `attaching` maps newcomers that have yet to become replicas to their primaries. These newcomers meet only
+    their primaries, because any other node would have to learn their new role afterward anyway. `resting` has
+    the (sender, receiver) pairs to skip because they had a MEET too recently.
     """
     attaching = attaching or {}
     differing = {name for name, health in verdict.nodes.items() if name in health.stale}

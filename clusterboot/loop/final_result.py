@@ -37,7 +37,7 @@ from clusterboot.wording import count, duration, shortened
 
 # Max seconds for the last look, before the reasons are investigated.
 _LOOK_SECONDS = 0.5
-# Max seconds to wait for nodes that an earlier version left lowered.
+# Max seconds to wait for nodes that an earlier version of clusterboot left lowered.
 _RECORDED_SECONDS = 5.0
 # Max seconds for refreshing the key counts and memory use in a result.
 _NUMBERS_SECONDS = 5.0
@@ -53,7 +53,7 @@ def preview(run: Run, goal: Goal) -> UpResult:
     result = outcome(run, goal.everything)
     verdict = with_reasons(result.verdict, goal.judge, goal.views, run.away)
     verdict = with_full_nodes(verdict, goal.judge, goal.views)
-    # The topology may still list nodes that --take-over names.
+    # Omit the lost nodes named by --take-over, which the topology may still list.
     nodes = tuple(node for node in result.topology.nodes if node.name in goal.views)
     spots = {name: spot for name, spot in goal.target.spots.items() if name in goal.views}
     return result._replace(
@@ -68,15 +68,15 @@ def preview(run: Run, goal: Goal) -> UpResult:
 
 async def final_result(run: Run, goal: Goal) -> UpResult:
     """Return the result of `up` once nothing is left to do. A node with full memory makes it Not Ready."""
-    # Slots may have moved for hours since the first look.
+    # Search for clones again, because moving the slots may have taken hours since the first search.
     if run.rebalance.moved.slots and (clones := await find_clones(run.fleet, run.topology, goal.views)):
         raise from_problems(problem._replace(exit=Exit.NODE) for problem in clones)
     result = outcome(run, run.missing)
     if full := [view.name for view in goal.views.values() if is_full(view)]:
-        # The views of these nodes may be old.
+        # The views of these nodes may be old, so check that their memory is still full.
         views = goal.views.updated((await look_at(run.fleet, full)).views)
         result = result._replace(verdict=with_full_nodes(result.verdict, goal.judge, views))
-    # Replicas may have synced since their INFO was read. Skip the round trip if the cluster is empty.
+    # Refresh the key counts, because replicas may have synced since INFO was read. An empty cluster has none.
     if any(view.keys for view in goal.views.values()):
         # Use only half the remaining time, so that a node that stalls now cannot make a Ready run fail.
         until = now() + min(_NUMBERS_SECONDS, run.deadline.left() / 2)
@@ -88,7 +88,7 @@ async def final_result(run: Run, goal: Goal) -> UpResult:
 
 
 async def _with_current_numbers(fleet: Asker, row: NodeRow, view: View | None, until: float) -> NodeRow:
-    """Return the row with the node's current key count and memory use, or None for each if it is silent."""
+    """Return the row with the node's current key count and memory use (None if the node does not answer)."""
     if view is None or view.hides_info:
         return row
     try:
@@ -112,7 +112,7 @@ async def why_ended(run: Run, ended: BaseException) -> BaseException:
     if isinstance(ended, TimeoutError):
         ended = await _out_of_time(run)
     if run.rebalance.moved.slots and run.goal is not None:
-        # The last look predates this move, which has since finished its open windows.
+        # The last look is from before the slots moved, and the move has since finished the slots in flight.
         look = await look_at(run.fleet, run.names, until=now() + _LOOK_SECONDS)
         run.follow(run.goal._replace(views=run.goal.views.updated(look.views)))
     return ended
@@ -158,7 +158,7 @@ async def _out_of_time(run: Run) -> OutOfTime:
     if run.verdict is None:
         return OutOfTime(late(run), *run.away.values())
     if (unfinished := run.rebalance.unfinished) is not None:
-        # The cluster has formed; only the stages are unfinished.
+        # The cluster has formed; only the work of --rebalance is unfinished.
         away = await find_away(run.fleet, run.names, _LOOK_SECONDS)
         stages = () if away and run.rebalance.all_moved else (unfinished,)
         return OutOfTime(late(run), *stages, *(problem._replace(exit=Exit.NOT_READY) for problem in away))
@@ -180,9 +180,11 @@ async def _judge_again(run: Run) -> None:
 
 
 async def set_marks(fleet: Asker, recorded: Mapping[str, Settings]) -> list[str]:
-    """Set marks on nodes that an earlier version left lowered, so that any run can restore them.
+    """Set marks on the nodes that an earlier version of clusterboot left lowered.
 
-    Returns the nodes whose records are no longer needed.
+    That version kept a node's original settings in a record, and `recorded` has these records. A mark stores
+    the same values on the node itself (`nodes/borrowed`), so that any run can restore them. Returns the nodes
+    whose records are no longer needed.
     """
     views = (await look_at(fleet, recorded, until=now() + _RECORDED_SECONDS)).views
     configure = Configurator(fleet)

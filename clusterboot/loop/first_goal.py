@@ -35,7 +35,7 @@ _LATE_SECONDS = 0.4
 async def first_goal(run: Run) -> Goal:
     """Look at all nodes once they answer, and return what is missing. Raises problems that block the run."""
     run.report(Phase("look", count(len(run.names), "node")))
-    with run.deadline.extended(2 * _LATE_SECONDS):  # to name the nodes that did not answer
+    with run.deadline.extended(2 * _LATE_SECONDS):  # extra time to name the nodes that did not answer
         if (goal := await run.rebalance.take_over_goal()) is not None:
             return goal
         try:
@@ -45,21 +45,22 @@ async def first_goal(run: Run) -> Goal:
             raise
         goal = assess(run, goal)
     await refuse(run, goal)
-    if not run.rebalance.has_work(goal):  # a rebalance does this itself once it holds the lock
+    if not run.rebalance.has_work(goal):  # a rebalance calls `find_lowered` itself once it holds the lock
         await find_lowered(run, None)
     return goal
 
 
 async def _examine_all(run: Run) -> Goal:
-    """Look at all nodes and return the goal. Always waits for loading nodes; with `wait`, for unusable ones.
+    """Look at all nodes and return the goal.
 
-    Raises NodeFailed for all unusable nodes, raises any urgent problems, and raises TimeoutError if a node is
-    still loading at the deadline.
+    Always waits for nodes that are loading their data, and with --wait also for other unusable nodes. Raises
+    NodeFailed with a problem for each node that stays unusable, and TimeoutError if a node is still loading
+    at the deadline. Also raises any urgent problems (`find_urgent`).
     """
     # Let the connection and reply timeouts expire first, because their errors say more about a node.
     until = run.deadline.end + _LATE_SECONDS
     own, asked, fleet = run.members.own, run.request, run.fleet
-    # In a dry run, or without extra MEETs, leave the nodes that answer as they are.
+    # While waiting, reconnect the nodes that answer, unless this is a dry run or extra MEETs are turned off.
     meanwhile = partial(_rejoin, run) if own.extra_meets and not run.dry_run else None
     names = [node.name for node in own.nodes]
     look = await look_at(fleet, names, until=until, wait=asked.wait, report=run.report, meanwhile=meanwhile)
@@ -101,7 +102,8 @@ def _check_away(run: Run, look: Look) -> None:
 async def _rejoin(run: Run, views: Views) -> None:
     """Reconnect the members that answer, so that the cluster can serve clients without the missing ones.
 
-    This is done only if no outside node can join with them: gossip adds every node that any of them knows.
+    This is skipped if any member knows a node outside the topology, because gossip would spread that node to
+    all the members.
     """
     own = run.members.own
     there = own._replace(nodes=tuple(node for node in own.nodes if node.name in views))
@@ -109,7 +111,7 @@ async def _rejoin(run: Run, views: Views) -> None:
     nodes = {node.name: node for node in there.nodes}
     if not know_only_members(views, ids) or preflight.node_refusals(there, views, views.outside):
         return
-    # If two servers share an ID, the first look reports it once the missing nodes answer.
+    # Leave clones alone. The first look reports them once the missing nodes answer.
     if not moved_meets(nodes, views) or await find_clones(run.fleet, there, views):
         return
     try:

@@ -1,4 +1,4 @@
-"""Follows a plan: polls until it has taken effect, and helps the nodes along after each look."""
+"""Follows a plan: polls until it has taken effect, and sends commands between looks to speed that up."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from clusterboot.wire.ask import ANSWER_SECONDS, now
 # Bounds, in seconds, for the pause between rounds. The pause is as long as the round took, or twice as long
 # in a large cluster, so that the nodes get time for their own work instead of answering polls.
 _MIN_PAUSE, _MAX_PAUSE = 0.02, 0.5
-# Seconds between extra MEETs for a pair with old addresses in a large cluster. Views of a large cluster are
-# stale, and the pair has most likely connected in the meantime.
+# Seconds between extra MEETs for two nodes that list old addresses, in a large cluster. The pause is long
+# because views of a large cluster lag behind, and the two nodes have most likely connected already.
 _LARGE_PAIR_SECONDS = 60.0
 # How many nodes of a large cluster are read in full per round while a node is joining.
 _SAMPLE = 32
@@ -37,7 +37,7 @@ Followed = Literal["ready", "stuck", "changed"]
 async def follow(
     run: Run, goal: Goal, patience: float, joining: Newcomers, standstill: Standstill
 ) -> Followed:
-    """Poll until a look shows a Ready cluster, giving each helper a turn after each look.
+    """Poll until a look shows a Ready cluster. After each look, let each `Helper` act.
 
     Returns early if nothing has changed for `patience` seconds, if a node that was away is back, or if a live
     node takes an unplanned role. `run.views` and `run.verdict` come from the last look.
@@ -95,7 +95,7 @@ def _report(run: Run, watch: Watch, phases: set[PhaseName], *, attaching: bool) 
 
 
 def _serving(watch: Watch) -> dict[str, bool]:
-    """Return the nodes of a live cluster that match the plan, and whether each is a replica."""
+    """Map each live node that matches the plan to whether it is a replica."""
     return {
         name: watch.views[name].me.replica
         for name, health in watch.verdict.nodes.items()
@@ -106,8 +106,9 @@ def _serving(watch: Watch) -> dict[str, bool]:
 def _role_changed(serving: Mapping[str, bool], watch: Watch) -> bool:
     """Whether a node that matched the plan reports a different role, and its failover has finished.
 
-    Its planned steps would be rejected. No plan is possible while two nodes claim the same slots. Slots that
-    have merely moved do not need a new plan.
+    If so, a new plan is needed, because the node would reject its planned steps. The failover has to finish
+    first, because no plan can be made while two nodes claim the same slots. Slots that have merely moved do
+    not need a new plan.
     """
     verdict, views = watch.verdict, watch.views
     stale = (name for name in serving if (health := verdict.nodes.get(name)) and name in health.stale)
@@ -120,7 +121,7 @@ class Helper(Protocol):
     """Helps nodes find each other faster than by gossip alone."""
 
     async def after_look(self, watch: Watch) -> bool:
-        """Help if it is time to; return whether an immediate next look may show the effect."""
+        """Send any commands that are due; return whether looking again immediately may show their effect."""
 
 
 class Attaching:
@@ -138,7 +139,8 @@ class Attaching:
         """Send the steps that are now likely to succeed; return whether any node accepted one."""
         actor = self._run.actor
         if watch.small and not self._run.mesh_only:
-            # Only once per replica. In a large cluster, the next plan includes these steps.
+            # Point each replica to its primary's new address, but only once.
+            # In a large cluster, the next plan includes these steps instead.
             moved = {*self._dialling_old_addresses(watch.views)} - self._planned
             self._planned |= moved
             self.pending |= moved
@@ -160,8 +162,9 @@ class Attaching:
         """Return whether a replica knows its primary yet, and can therefore replicate it.
 
         In a small cluster, the views show this. In a large cluster, it is guessed from how many nodes the
-        replica knows, and the server replies 'Unknown node' if the guess is too early. Earlier is better: a
-        new link carries a node's role immediately, but an existing link only with the next ping.
+        replica knows, and the server replies 'Unknown node' if REPLICATE comes too early. Sending it early is
+        worth that risk: links that open afterward carry the new role immediately, while existing links carry
+        it only with the next ping.
         """
         view = watch.views[step.node]
         if watch.small:
@@ -192,14 +195,15 @@ class ExtraMeets:
             watch.sample_at_least(_SAMPLE)
 
     async def after_look(self, watch: Watch) -> bool:
-        """Send the next batch."""
+        """Send the extra MEETs that are due."""
         meets = [*self._for_newcomers(watch), *self._for_moved(watch)]
         self._sent.note_extra(meets)
         await self._actor.send(meets, watch.views, extra=True)
         return False
 
     def _for_moved(self, watch: Watch) -> list[Meet]:
-        # In a large cluster this is too expensive for every round. The next plan finds links lost later.
+        # In a large cluster, checking every round is too expensive, so stop once no such pair is left.
+        # The next plan finds any links that are lost later.
         lost = moved_meets(self._nodes, watch.views) if self._moved or watch.small else ()
         self._moved = bool(lost)
         return self._sent.rested(lost, PAIR_SECONDS if watch.small else _LARGE_PAIR_SECONDS) if lost else []
@@ -212,7 +216,8 @@ class ExtraMeets:
             self._connected = len(connected_groups(views)) == 1
             # The planned MEETs are still forming links, and extra MEETs would abort their handshakes.
             self._sent.let_rest((peer, name) for name in self._joining for peer in views if peer != name)
-        # Extra MEETs teach newcomers the slots sooner. Valkey is fast without them, and would drop links.
+        # On Redis, start before the planned MEETs are done, so that newcomers learn the slots sooner.
+        # Valkey is fast enough without that, and would drop links.
         if self._connected or all(view.kind == "redis" for view in views.values()):
             resting = self._sent.resting()
             attaching = {step.node: step.primary for step in self._attaching.pending}

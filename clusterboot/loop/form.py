@@ -48,15 +48,16 @@ async def form(run: Run, goal: Goal) -> Goal:
             await run.actor.send(meets, views, again=again)
         # Sends REPLICATE to each replica as soon as it knows its primary.
         followed = await follow(run, goal, wait, newcomers, standstill)
-        # A clone of a member may have appeared since the first look. New nodes have new links and no clones.
+        # A clone may have appeared since the first look. Check only the nodes that were already members: new
+        # nodes have no clones, and their new links would look suspicious.
         doubtful = members and followed != "changed"
         if doubtful and (clones := await find_clones(run.fleet, run.topology, run.views.only(members))):
             raise from_problems(during_run({}, views, clones, acted=bool(run.actor.done)))
         if followed == "ready":
             run.follow(goal._replace(views=run.views))
             return goal._replace(views=run.views, plan=Plan((), goal.plan.groups))
-        # Steps that have had no effect within a handshake's lifetime were lost. Otherwise, roles have changed
-        # or a node is back and may have been replaced. In all cases, do another full look.
+        # "stuck" means that steps were lost: they had no effect within a handshake's lifetime. "changed"
+        # means that a role has changed, or that a node is back and may have been replaced. Replan either way.
         stuck = followed == "stuck"
         if not stuck:
             standstill = Standstill(run, wait)
@@ -64,7 +65,8 @@ async def form(run: Run, goal: Goal) -> Goal:
         restarted = restarted_since(views, goal.views)
         run.meets.forget(restarted)
         await boost.lower_again(restarted.values())
-        # Links may be forming too slowly, or nodes may have just started and reject writes for two seconds.
+        # If links are still missing, raise the low timeouts, because the nodes may be too slow for them. With
+        # all links up, the nodes may simply have just started, and reject writes for two seconds.
         assert run.verdict is not None, "assess has judged"
         eased = await boost.ease() if stuck and not run.verdict.mesh else None
         wait = wait if eased is None else handshake_seconds(eased)

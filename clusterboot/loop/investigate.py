@@ -53,14 +53,14 @@ MAX_ASKED = 32
 _MAX_SILENT = 500
 # A link is established within two ticks of the server's 100 ms cron, and a handshake within three.
 _LINK_SECONDS = 0.15
-# Full syncs, rejected commands and their errors, all counted since the server started.
+# The INFO sections that count full syncs, rejected commands and errors since the server started.
 _COUNTERS = (("INFO", "stats"), ("INFO", "commandstats"), ("INFO", "errorstats"))
 # A replica tries to reach its primary once a second (replicationCron), or less often on a busy host.
 _RETRY_SECONDS = 1.3
 # Extra seconds allowed for checking a primary that rejects replicas.
 _REPLICA_SECONDS = 0.5
-# How many times to read each node's peer list, and the pause between reads as a fraction of the time limit.
-# A forgotten node appears and disappears about once a second.
+# To catch a peer being dropped, read each node's peer list _LOOKS times. _PAUSE is the time between reads, as
+# a fraction of the time limit. A forgotten node appears and disappears about once a second.
 _LOOKS, _PAUSE = 4, 0.29
 
 
@@ -91,9 +91,9 @@ async def why(
     unsynced = [name for name, _ in findings.out_of_sync()]
     nodes = findings.verdict.nodes.items()
     lacking = {name for name, health in nodes if health.unseen or health.stale or health.handshakes}
-    # Check the remaining nodes too, but last: servers tell each other which nodes were forgotten.
+    # Check the healthy nodes too, but last, because servers tell each other which nodes were forgotten.
     doubtful = sorted(here, key=lambda name: name not in lacking) if lacking & here.keys() else []
-    # Rerunning `status` would repair nothing, because nodes that have lost each other need a MEET.
+    # `status` advises running `up` next, because nodes that have lost each other need a MEET to reconnect.
     evidence = Evidence() if in_run else Evidence(rerun=f"then run '{UP}'")
     inquiry = _Inquiry(fleet, bus, evidence, max(0.1, end - now()))
     for name, view in here.items():
@@ -131,7 +131,7 @@ async def replica_buffer(fleet: Asker, primary: str) -> Buffer:
 
 
 class _Inquiry:
-    """Collects `evidence` about the gaps in `bus`, about replicas, and about forgotten nodes."""
+    """Collects `evidence` about the missing links (gaps) in `bus`, replicas, and forgotten nodes."""
 
     def __init__(self, fleet: Asker, bus: BusView, evidence: Evidence, seconds: float) -> None:
         self._fleet = fleet
@@ -158,7 +158,7 @@ class _Inquiry:
         self.evidence.ports[end] = await probe(*end, self.seconds * 0.8)
 
     async def _wait_for_links(self, name: str) -> None:
-        """Poll a node until its gaps close or prove persistent, because a link may still be connecting."""
+        """Poll a node until its missing links are up or clearly stay down; they may still be connecting."""
         gaps = [gap for gap in self._bus.gaps.values() if gap.node == name]
 
         async def missing() -> bool:
@@ -195,7 +195,7 @@ class _Inquiry:
             self.evidence.links[name] = made
 
     async def _replica(self, name: str, primary: str | None) -> None:
-        """Poll a replica and its primary until a sync is running or queued; it may be about to start."""
+        """Poll a replica and its primary until a sync is running or queued, in case one is imminent."""
         replication = self.evidence.replication
 
         async def idle() -> bool:
@@ -234,14 +234,17 @@ class _Inquiry:
             if _rejected(later) > _rejected(before):
                 self.evidence.rejecting.add(name)
             if _refused(later) > _refused(before):
-                # If clusterboot may not run CONFIG, its own attempts increase NOPERM.
+                # If clusterboot may not run CONFIG, ignore NOPERM, because our own attempts raise that count.
                 kinds = ("WRONGPASS", *(["NOPERM"] if isinstance(delay, list) else []), "NOAUTH")
                 errors = {kind: f"errorstat_{kind}" for kind in kinds}
                 grown = (kind for kind, error in errors.items() if before.get(error) != later.get(error))
                 self.evidence.denied[name] = next(grown, "")
 
     async def _watch_syncs(self, name: str, end: float) -> None:
-        """Count the syncs that start on a primary. If a buffer has ever overflowed, watch until `end`."""
+        """Count the syncs that start on a primary.
+
+        If a replica's output buffer has ever overflowed, keep watching until `end` for another overflow.
+        """
         first, pause = await replica_buffer(self._fleet, name), self.seconds * 0.7
         while True:
             await asyncio.sleep(pause)
@@ -252,7 +255,7 @@ class _Inquiry:
                 return
 
     async def _find_forgotten(self, names: Sequence[str]) -> None:
-        """Find the nodes that have run CLUSTER FORGET and, if any, the peers that are being dropped."""
+        """Find the nodes that have run CLUSTER FORGET and, if there are any, the peers being dropped."""
         await asyncio.gather(*map(self._forgot, names))
         if not self.evidence.forgot:
             return
@@ -263,7 +266,8 @@ class _Inquiry:
 
     async def _forgot(self, name: str) -> None:
         view = self._views[name]
-        # Redis 6.2 does not count subcommands, but it sends a MEET only on command.
+        # Redis 6.2 has no statistics for subcommands. But it sends a MEET message only after CLUSTER MEET, so
+        # that message's counter shows whether the command was run.
         if view.version.major == 6 and "cluster_stats_messages_meet_sent" in view.cluster:
             self.evidence.met.add(name)
         with suppress(NodeFailed):

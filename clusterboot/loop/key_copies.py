@@ -18,18 +18,20 @@ from clusterboot.wire.replies import Command, words
 
 # Max replicas compared concurrently. After a large cluster restarts, many are out of sync.
 _COMPARED_AT_ONCE = 64
-# A node that took over a replica's slots without the data has at most this fraction of the replica's keys.
+# A primary that got a replica's slots without their data has at most this fraction of the replica's keys.
+# A larger overlap shows that the primary has kept the shard's data.
 _FEW = 0.1
-# Max slots to count keys in, max slots to compare (those with the fewest keys), and max keys per slot.
+# To compare two nodes, count the keys in up to _MAX_SLOTS slots. Then pick the _SAMPLE non-empty slots with
+# the fewest keys, and list up to _MAX_KEYS keys from each.
 _MAX_SLOTS, _SAMPLE, _MAX_KEYS = 2000, 8, 5000
 # Two nodes are copies if one has at least this fraction of the other's keys. Clients may have added more.
 _MOST = 0.6
 
 
 async def with_shard_keys(fleet: Asker, views: Views) -> Views:
-    """Return the views with `shard_keys` set: how many of the shard's keys a replica has but not its primary.
+    """Return the views with `shard_keys` set for each replica: how many of its keys its primary lacks.
 
-    Keys in other slots do not count, because the replica may have just come from another shard.
+    Only keys in the shard's slots count, because the replica may have just come from another shard.
     """
     gate = asyncio.Semaphore(_COMPARED_AT_ONCE)
 
@@ -43,14 +45,14 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
             except NodeFailed as failed:
                 if source is not None:
                     return replace(view, unchecked=failed.problems[0].message)
-                return replace(view, shard_keys=view.keys)  # count all keys, because none may be lost
+                return replace(view, shard_keys=view.keys)  # to be safe, assume that all its keys are at risk
 
     doubtful = []
     for view in views.values():
         primary = view.knows(view.me.primary or "")
         if primary is None or not view.keys:
             continue
-        # A different node may answer at the primary's address. The replica would sync from that node as well.
+        # Replicas connect by address. If another node now has the primary's address, it is the sync source.
         dialled = (other for other in views.values() if dials(view, other))
         source = views.get(views.names.get(primary.id, "")) or next(dialled, None)
         if source is None:
@@ -65,7 +67,7 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
 async def _compared(fleet: Asker, view: View, source: View, slots: list[int]) -> View:
     """Return a replica's view with the number of its keys that are missing on `source`, its sync source.
 
-    Raises NodeFailed if either node does not answer or refuses.
+    Raises NodeFailed if either node does not answer or rejects a command.
     """
     counts = await key_counts(fleet, view, slots)
     if not any(counts):
@@ -73,7 +75,7 @@ async def _compared(fleet: Asker, view: View, source: View, slots: list[int]) ->
     pairs = [*zip(counts, await key_counts(fleet, source, slots), strict=True)]
     missing = sum(max(0, replica - primary) for replica, primary in pairs)
     others = sum(max(0, primary - replica) for replica, primary in pairs)
-    # While a replica is away, clients delete keys and write others.
+    # Differences can be harmless, because clients keep deleting and adding keys while a replica is away.
     routine = others >= missing or ran_on(source, view)
     if routine and (await _share(fleet, view, source, slots) or 0) > _FEW:
         return view
@@ -86,7 +88,7 @@ async def _compared(fleet: Asker, view: View, source: View, slots: list[int]) ->
 
 
 async def key_counts(fleet: Asker, view: View, slots: Iterable[int]) -> list[int]:
-    """Return the number of keys in each of `slots`. Raises NodeFailed if the node is silent or refuses."""
+    """Return the number of keys in each of `slots`. Raises NodeFailed if the node does not provide them."""
     counts = [*map(_count, slots)]
     keys = [0] * len(counts)
     for database in (database for database, size in view.databases.items() if size):
@@ -104,7 +106,8 @@ async def with_copies(fleet: Asker, views: Views) -> Views:
     """Return the views with `copy_of` set for isolated nodes that have the same keys as another node.
 
     This happens when nodes lose their nodes.conf: every node, even a replica, then claims the slots of its
-    keys. The original is the node that is part of a cluster, or else the node with more keys.
+    keys. The node that is still part of a cluster counts as the original. If neither is, the node with more
+    keys does.
     """
     compared = dict(views)
 
@@ -128,7 +131,7 @@ async def with_copies(fleet: Asker, views: Views) -> Views:
 async def _alike(fleet: Asker, view: View, other: View, slots: Iterable[int]) -> bool | None:
     """Return whether either node has most of the other's keys, based on a sample; None if `view` has none.
 
-    Raises NodeFailed if either node does not answer or refuses.
+    Raises NodeFailed if either node does not answer or rejects a command.
     """
     slots = [*slots]
     share, share_of_other = [await _share(fleet, *pair, slots) for pair in ((view, other), (other, view))]
@@ -138,7 +141,10 @@ async def _alike(fleet: Asker, view: View, other: View, slots: Iterable[int]) ->
 
 
 async def _share(fleet: Asker, view: View, other: View, slots: list[int]) -> float | None:
-    """Return the fraction of `view`'s keys that `other` also has (None: no keys). Raises like `_alike`."""
+    """Return the fraction of `view`'s keys that `other` also has, or None if `view` has none in `slots`.
+
+    Raises NodeFailed if either node does not answer or rejects a command.
+    """
     counted = slots[:: max(1, len(slots) // _MAX_SLOTS)]
     counts = zip(counted, await ask_or_raise(fleet, view.name, *map(_count, counted)), strict=True)
     sample = sorted((keys, slot) for slot, keys in counts if isinstance(keys, int) and keys)[:_SAMPLE]
@@ -166,10 +172,11 @@ def _count(slot: int) -> Command:
 
 
 async def home_shards(fleet: Asker, views: Views) -> dict[str, str]:
-    """Return the ID of the right primary for each replica that follows one shard but has another's keys.
+    """Map each replica whose keys belong to a different shard to the ID of that shard's primary.
 
-    A replica migrates to a primary that has lost its replicas, and keeps its keys while the sync is on hold.
-    Raises NodeFailed if a node does not answer or refuses.
+    This happens when a replica migrates to a primary that has lost its own replicas. As long as the full sync
+    is on hold, the replica keeps its old shard's keys. Raises NodeFailed if a node does not answer or rejects
+    a command.
     """
     homes = {}
     for view in (view for view in views.values() if view.me.replica and view.keys and not view.in_sync):
@@ -182,8 +189,9 @@ async def home_shards(fleet: Asker, views: Views) -> dict[str, str]:
 async def losing(fleet: Asker, members: Views, strangers: Views) -> tuple[str, ...]:
     """Return the nodes that will lose their keys after a CLUSTER MEET has merged two clusters.
 
-    Such a node syncs from a node of the other cluster, or has the same slots as one, and their keys differ.
-    Raises NodeFailed if no such node is found and a node does not answer or refuses.
+    Such a node syncs from a node of the other cluster, or has the same slots as one, and the two have
+    different keys. If a node does not answer or rejects a command, this raises NodeFailed, unless it has
+    already found a node that will lose keys.
     """
     pairs = []
     for side, opposite in ((members, strangers), (strangers, members)):

@@ -1,14 +1,18 @@
 """A lock that lets only one run at a time move slots or restart nodes in a cluster. It writes no data.
 
 Runs detect each other through connection names: each run sets its name with CLIENT SETNAME, and CLIENT LIST
-shows the names of all runs. A run announces that it wants to move slots, checks the list, announces that it
-is moving them, and checks again. It continues only if no other run has priority. If the run that connected
-first sets its second name after the other run's check, it sees that the other run is moving slots. A name
-lasts only as long as its connection, so a killed run leaves nothing behind.
+shows the names of all runs. The name includes the run's state. To take the lock, a run:
+
+1. sets its state to `wants`, and checks that no other run connected earlier or is in state `moves`;
+2. sets its state to `moves`, and checks again that no other run connected earlier.
+
+Suppose that run A connected before run B, but sets its name only after B has finished both checks. A then
+sees in step 1 that B is already in state `moves`, and backs off. A name lasts only as long as its connection,
+so a killed run leaves nothing behind.
 
 A server closes connections that are idle for longer than its `timeout`, and forgets all names on restart. So
-a run keeps checking its name, and sets it again wherever it is missing. Holding the name on a single node
-excludes all other runs.
+a run keeps checking its name, and sets it again wherever it is missing. As long as one node still has the
+name, all other runs are locked out.
 """
 
 from __future__ import annotations
@@ -26,11 +30,13 @@ from clusterboot.wire.ask import Asker, ask_or_raise, text
 from clusterboot.wire.replies import Command, Filtered
 from clusterboot.wording import join_words
 
-# The members with the lowest IDs arbitrate. Several are used, because one may restart or leave mid-run.
+# How many nodes hold the lock. These arbiters are the members with the lowest IDs. One would not be enough,
+# because it may restart or leave the cluster during the run.
 _ARBITERS = 3
-# How many times a run checks while it sees a rival, which may be backing off, and the seconds between checks.
+# A competing run may be about to back off, so check up to _LOOKS times, _PAUSE seconds apart.
 _LOOKS, _PAUSE = 3, 0.1
-# Seconds between checks of the name. Servers count idle time in whole seconds, so `timeout` is at least 1.
+# Seconds between checks of the name. The checks also keep the connection from being closed as idle, because
+# a server's `timeout` is at least one second.
 _BEAT = 0.5
 
 _PREFIX = "clusterboot"
@@ -62,9 +68,11 @@ def parse_clients(reply: str) -> tuple[Client, ...]:
 
 
 def rivals(clients: Sequence[Client], token: str, state: State) -> list[Client]:
-    """Return the clients with priority: those that connected earlier and, in `wants`, any that move slots.
+    """Return the clients that have priority over this run, which has the given `token` and `state`.
 
-    Client IDs increase with every connection, so two runs never yield to each other in the same check.
+    A client has priority if it connected earlier. While this run is still in state `wants`, so does any
+    client in state `moves`. Client IDs increase with every connection, so two runs always agree on which
+    connected first, and never yield to each other in the same check.
     """
     first = min((client.id for client in clients if client.token == token), default=0)
     others = [client for client in clients if client.token != token]
@@ -72,7 +80,7 @@ def rivals(clients: Sequence[Client], token: str, state: State) -> list[Client]:
 
 
 class Lock:
-    """Excludes other runs. `waited` means that it had to wait for another run, which may have moved slots."""
+    """Locks out other runs. `waited` means that this run waited for another, which may have moved slots."""
 
     def __init__(self, fleet: Asker, views: Views, warn: Warn, leaving: Collection[str] = ()) -> None:
         self._fleet = fleet
@@ -86,10 +94,12 @@ class Lock:
         """Take the lock. Raises Refused if another run is active, and NodeFailed if a node is away."""
         for node in self.nodes:
             if not await self._acquire(node):
-                # The earlier nodes have the name, so other runs see this run even if it cannot see them.
+                # This run may not list the connections on this node. Its name is already set on the nodes
+                # before this one, so other runs can see this run even though it cannot see them.
                 self.nodes = self.nodes[: self.nodes.index(node)]
                 break
-        # While the name was being set again on one node, it may have been lost on the other nodes.
+        # Check all nodes once more. While this run was setting its name on one node, it may have lost the
+        # name on the other nodes, and another run may have taken the lock.
         if (running := await _who_moves(self._fleet, self.nodes, self.token)) is not None:
             raise Refused(running)
 
@@ -101,7 +111,7 @@ class Lock:
             if not any(named.values()):
                 await self.acquire()
                 return
-            # A run that started in the meantime is refused because some nodes still have the name.
+            # Some nodes still have the name, so no other run can have taken the lock.
             for node in (node for node, is_named in named.items() if not is_named):
                 with suppress(NodeFailed):  # it may be restarting
                     await self._fleet.ask(node, self._name("moves"))
@@ -142,7 +152,7 @@ class Lock:
         return True
 
     async def _running(self, node: str, rival: Client) -> Problem:
-        """Return the refusal for the run behind `rival`, which is usually connected to all these nodes."""
+        """Return the refusal that describes `rival`'s run, which is usually connected to all arbiters."""
         clients = {node: rival}
         with suppress(NodeFailed):
             for name, client in await _connected(self._fleet, self.nodes):
@@ -206,7 +216,7 @@ async def _beating(lock: Lock) -> AsyncIterator[None]:
     except BaseException as ended:
         # If a signal also arrived, the block was canceled twice.
         if lost and not block.uncancel():
-            # The block may have left settings that it could not restore.
+            # Keep the block's own problems too, such as settings that it could not restore.
             raise Refused(*lost[0].problems, *getattr(ended, "problems", ())) from None
         raise
     finally:
@@ -217,7 +227,8 @@ async def _beating(lock: Lock) -> AsyncIterator[None]:
 async def find_other_run(fleet: Asker, views: Views, own: Lock | None = None) -> Problem | None:
     """Return the refusal if a run other than `own` is moving slots or restarting nodes, otherwise None.
 
-    Such a run's held settings and jobs are not leftovers.
+    While another run is active, its temporary settings and migration jobs are in use. They must not be
+    cleaned up as if a killed run had left them.
     """
     return await _who_moves(fleet, _arbiters(views), "" if own is None else own.token)
 
@@ -239,9 +250,9 @@ async def _connected(fleet: Asker, nodes: Sequence[str]) -> list[tuple[str, Clie
 def _arbiters(views: Views, leaving: Collection[str] = ()) -> list[str]:
     """Return the nodes that hold the lock, in the order in which every run acquires them.
 
-    The lowest IDs may belong to new nodes, which other runs do not know until they have joined, or to
-    retiring nodes, which other runs no longer know once they are forgotten. So the lowest IDs among the
-    members, and among the nodes that stay, are included as well.
+    Two runs can see each other only if they share an arbiter. But other runs may not know the nodes with the
+    lowest IDs: a new node may not have joined yet, and a retiring node may already be forgotten. So the
+    arbiters also include the lowest IDs among the nodes that have joined, and among the nodes that stay.
     """
     nodes = sorted(views, key=lambda name: views[name].id)
     members = [name for name in nodes if len(views[name].peers) > 1]

@@ -23,7 +23,7 @@ from clusterboot.wire.ask import CLUSTER_NODES, GREETING, Asker, ask_all, now, t
 from clusterboot.wire.replies import Rejected, no_permission, slow
 from clusterboot.wording import duration, shortened
 
-# Max full replies in flight. This limits memory use: a reply of 1,000 lines is 110 kB.
+# Max CLUSTER NODES replies in flight. This limits memory use: a reply of 1,000 lines is 110 kB.
 MAX_FULL_REPLIES = 32
 _MAX_FIRST_REPLIES = 512
 # Max seconds to find out which nodes do not answer their peers' pings.
@@ -37,7 +37,7 @@ _WAITING_BECAUSE = {
     Cause.NO_ROUTE: "unreachable",
     Cause.SILENT: "no answer",
     Cause.HUNG_UP: "connection closed",  # a proxy with no server behind it
-    Cause.NO_TLS: "no TLS handshake",  # a suspended process does not answer the handshake either
+    Cause.NO_TLS: "no TLS handshake",  # may be temporary, because a suspended process looks the same
     Cause.TOO_MANY_CLIENTS: "too many clients",
     Cause.BUSY: "running a script",
     Cause.LOADING: "loading data",
@@ -87,10 +87,12 @@ async def look_at(
 
     A node is `away` if it fails, is loading its data, or has not sent all replies by `until` (loop time).
 
-    During the wait, only nodes that are away are retried, independently, so that a slow node does not delay
-    the rest. The wait ends shortly before `until`, or immediately if a problem is not temporary or keys are
-    being lost. `meanwhile` is called with the views of the nodes that answer, and again whenever more nodes
-    answer.
+    During the wait, only the nodes that are away are retried. Each is retried independently, so that a slow
+    node does not delay the rest. The wait ends shortly before `until`, or immediately if a problem is not
+    temporary or keys are being lost.
+
+    `meanwhile` is a callback for work to do during the wait. It receives the views of the nodes that answer,
+    and is called again whenever more nodes answer.
     """
     names, start = tuple(names), now()
     end = end_of_waiting(wait, inf if until is None else until)
@@ -111,7 +113,7 @@ async def look_at(
         away |= {name: why.with_remarks(waited) for name, why in away.items() if why.cause in Cause.MAY_PASS}
     order = [name for name in names if name in away]
     if wait:
-        order.sort(key=lambda name: away[name].cause in Cause.MAY_PASS)  # what ended the waiting comes first
+        order.sort(key=lambda name: away[name].cause in Cause.MAY_PASS)  # persistent problems come first
     return look._replace(away={name: away[name] for name in order})
 
 
@@ -190,9 +192,10 @@ async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) ->
 
 
 async def _without_unanswered(fleet: Asker, views: Views) -> Views:
-    """Return the views without links to nodes that answer neither clusterboot nor their peers' pings.
+    """Return the views with the links to silent nodes marked as disconnected.
 
-    The peers keep listing such a link for up to cluster-node-timeout.
+    A node is silent if it answers neither clusterboot nor its peers' pings. The peers keep listing the link
+    as connected for up to cluster-node-timeout.
     """
 
     async def ask(name: str) -> set[str]:
@@ -207,9 +210,10 @@ async def _without_unanswered(fleet: Asker, views: Views) -> Views:
 
 
 async def _with_default_users(fleet: Asker, views: Views, until: float | None) -> Views:
-    """Return the views with `requirepass` corrected from the ACLs, if a node without masterauth may need it.
+    """Return the views with `requirepass` corrected to show whether the default user needs a password.
 
-    ACL SETUSER may have changed the default user, and the setting does not reflect that.
+    ACL SETUSER may have changed the default user, and `requirepass` does not reflect that. The ACLs are read
+    only if some node seems to require a password while some node has no masterauth.
     """
     settings = [(view.config.get("masterauth"), view.config.get("requirepass")) for view in views.values()]
     if not (any(auth == "" for auth, _ in settings) and any("set" in passwords for passwords in settings)):

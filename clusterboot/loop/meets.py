@@ -25,7 +25,8 @@ class SentMeets:
     def not_recently_sent(self, meets: Iterable[steps.Meet], seconds: float) -> list[steps.Meet]:
         """Return the planned MEETs whose pair has had none in the last `seconds`, and record them as sent.
 
-        During that time the pair's handshake may still be in progress. An extra MEET would also abort it.
+        Within that time, the pair's handshake may still be in progress. An extra MEET would abort it just as
+        a planned one would, so the returned pairs also start their pause between extra MEETs.
         """
         time = now()
         chosen = [meet for meet in meets if time - self._planned.get((meet.node, meet.peer), -inf) >= seconds]
@@ -38,12 +39,12 @@ class SentMeets:
         self._planned = {pair: time for pair, time in self._planned.items() if pair[0] not in names}
 
     def resting(self, seconds: float = PAIR_SECONDS) -> set[Pair]:
-        """Return the pairs that are still pausing after an extra MEET. The pause starts at `seconds`."""
+        """Return the pairs that must still wait before their next extra MEET. `seconds` is the base pause."""
         time = now()
         return {pair for pair, (last, sent) in self._extra.items() if time - last < pause(seconds, sent)}
 
     def let_rest(self, pairs: Iterable[Pair]) -> None:
-        """Start the pause for pairs that planned MEETs are already linking."""
+        """Delay the extra MEETs of `pairs`, because planned MEETs are already linking them."""
         self._extra |= dict.fromkeys(pairs, (now(), 0))
 
     def rested(self, meets: Iterable[steps.Meet], seconds: float = PAIR_SECONDS) -> list[steps.Meet]:

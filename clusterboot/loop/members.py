@@ -33,10 +33,11 @@ async def find_members(
     gone: Collection[str] = (),
     until: float | None = None,
 ) -> tuple[Members, Views]:
-    """Query the topology's `retire` entries, except those known to be `away`; return members and all views.
+    """Query the nodes listed under `retire`; return the members, and `views` with the retiring members added.
 
-    `views` has the nodes in the topology, and `gone` the IDs of nodes that the user declared permanently
-    lost. Changes nothing and never raises.
+    `views` has the nodes listed under `nodes`. The `retire` entries in `away` are known not to answer, and
+    are skipped. `gone` has the IDs of nodes that the user declared permanently lost. Changes nothing and
+    never raises.
     """
     if not topology.retire:
         return Members(topology, topology), views

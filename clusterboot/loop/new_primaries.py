@@ -1,11 +1,12 @@
 """Lets new primaries that will receive slots serve clients one second after joining, instead of five.
 
 Once a previously isolated node learns a primary's slots, it rejects clients for its cluster-node-timeout,
-clamped to between 0.5 s and 5 s (clusterUpdateState). Only the timeout in effect at the end of that period
-matters. The node's first replica also waits for the node's repl-diskless-sync-delay, 5 s since Redis 7.0.
+clamped to between 0.5 s and 5 s (clusterUpdateState). The server keeps comparing the elapsed time with its
+current timeout, so lowering the timeout at the last moment is enough to end the wait. The node's first
+replica also has to wait, for the node's repl-diskless-sync-delay (5 s since Redis 7.0).
 
-So the node's timers are lowered while it joins, and its timeout only for the last 100 ms. This cannot cause a
-failover: the node has no keys or slots, and its vote alone is not a majority among three primaries.
+So the node's other timers are lowered while it joins, but its timeout only for the last 100 ms. This cannot
+cause a failover: the node has no keys or slots, and its vote alone is not a majority among three primaries.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ _MIN_SERVING = 3
 
 
 class Newcomers:
-    """The primaries that join in one stage."""
+    """Shortens the wait for the new primaries that join in one stage of a rebalance."""
 
     def __init__(self, run: Run, goal: Goal) -> None:
-        """Find the new primaries. None are used if too few primaries are live or timers must not change."""
+        """Find the new primaries. Skip them all if too few primaries are live or timers must not change."""
         views = goal.views
         primaries = [
             views[name]
@@ -37,12 +38,12 @@ class Newcomers:
         self._since: dict[str, float] = {}
 
     async def lower(self) -> None:
-        """Lower the timers that only matter to their replicas."""
+        """Lower all timers on the new primaries except the timeout, so that their replicas sync sooner."""
         lowered = await self._boost.lower_newcomers(self._new)
         self._since = dict.fromkeys(lowered, now())
 
     async def after_look(self, watch: Watch) -> bool:
-        """Make one new primary serve clients now, if it is due; return whether there was one."""
+        """Make one new primary serve clients now, if any has waited long enough; return whether one had."""
         if not self._since:
             return False
         views = watch.views
@@ -54,7 +55,8 @@ class Newcomers:
                 self._since[name] = watch.began
             elif now() - since > REJOIN_SECONDS and calm and not watch.verdict.nodes[name].unseen:
                 if not await self._boost.serve_now(name):
-                    self._since.clear()  # two nodes with such a timeout could fail over a slow primary
+                    # This node may still have the low timeout. Two such nodes could fail over a slow primary.
+                    self._since.clear()
                 elif name in self._since:
                     self._since[name] = now()
                 return True

@@ -25,7 +25,7 @@ _Item = TypeVar("_Item")
 
 
 async def databases(fleet: Asker, view: View) -> dict[int, int]:
-    """Return a node's current key count by database, or the counts in `view` if INFO is refused."""
+    """Return a node's current key count by database, or the counts in `view` if the node rejects INFO."""
     [reply] = await fleet.ask(view.name, _KEYSPACE)
     return dict(view.databases) if isinstance(reply, Rejected) else parse_info(text(reply))[1]
 
@@ -42,7 +42,8 @@ async def ask_in(
     """Run commands in one of a node's databases, then select 0 again. For `at_once`, see `Asker.ask`.
 
     With `asking`, the node also answers for keys in slots that it is importing. Raises NodeFailed if it
-    rejects any command but MIGRATE or RESTORE-ASKING. A key that has just left an open slot yields None.
+    rejects any command but MIGRATE or RESTORE-ASKING. If a key has just moved away during a slot move, the
+    reply for that key is None.
     """
     asked = [word for command in commands for word in (ASKING, command)] if asking else commands
     # Database 0 is used without SELECT, which needs an extra permission.
@@ -66,7 +67,7 @@ async def ask_each(
 
 # Keys per pipeline. This limits the size of replies and how long other clients wait.
 _BATCH = 500
-# Keys in larger slots are listed with SCAN, because GETKEYSINSLOT has no cursor.
+# Max keys to list with GETKEYSINSLOT, which has no cursor. A slot with more keys is listed with SCAN.
 _MAX_LISTED = 20_000
 # Max slots per pipeline.
 _MAX_COUNTED = 500
@@ -75,9 +76,9 @@ _MAX_COUNTED = 500
 async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
     """Return the number of keys in each non-empty slot of `slots`, in the databases where `view` has keys.
 
-    If a node hides keys in slots that it does not own, those slots are set to importing while they are
-    counted. So only a run that is allowed to make changes asks about them. Raises NodeFailed if the node does
-    not answer or refuses.
+    Some servers hide the keys in slots that they do not own. To count those keys, this briefly sets the slots
+    to importing, so only a run that is allowed to make changes may ask about such slots. Raises NodeFailed if
+    the node does not answer or rejects a command.
     """
     totals: Counter[int] = Counter()
 
@@ -126,14 +127,15 @@ def listings(slots: Iterable[int], most: int) -> list[Command]:
 
 
 def setslot(slots: Iterable[int], *how: str) -> list[Command]:
-    """Return `CLUSTER SETSLOT n how…` for each of `slots`."""
+    """Return a `CLUSTER SETSLOT` command for each of `slots`, with `how` as the remaining arguments."""
     return [("CLUSTER", "SETSLOT", str(slot), *how) for slot in slots]
 
 
 async def _count_hidden(fleet: Asker, name: str, slots: Iterable[int], other: str) -> list[Reply]:
-    """Open the slots, count their keys and close them in one transaction, so that a crash leaves none open.
+    """Count the keys in slots that a node hides, by setting the slots to importing and back to stable.
 
-    A node with a leftover open slot rejects all its clients as soon as that slot's owner fails over.
+    This is one transaction, so that a crash cannot leave a slot in importing state. A node with such a slot
+    would reject all its clients as soon as the slot's owner failed over.
     """
     marks, clears = setslot(slots, "IMPORTING", other), setslot(slots, "STABLE")
     replies = await together(fleet, name, *marks, *counts(slots), *clears)
@@ -181,7 +183,8 @@ async def restored(
 ) -> frozenset[str]:
     """Restore `keys` on a node without overwriting existing keys, and return those that it accepted.
 
-    `values` are the PTTL and DUMP replies for each key. Raises NodeFailed if the node refuses.
+    `values` alternates between the PTTL and DUMP replies for each key. Raises NodeFailed if the node rejects
+    a key for any reason other than that it already exists.
     """
     restoring = [
         ("RESTORE-ASKING", key, str(max(0, ttl) if isinstance(ttl, int) else 0), text(dump))

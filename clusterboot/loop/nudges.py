@@ -1,10 +1,12 @@
-"""Adapts timers to how fast the nodes answer: a high timeout for busy nodes, and nudges in batches.
+"""Speeds up gossip by nudging nodes in batches, and raises the timeout of nodes that are too busy.
 
-Roles and slots travel only in ping and pong headers, so every pair of nodes has to exchange one after the
-last change. With a high timeout that can take minutes. A nudge makes a node ping all its peers immediately
-(`Boost.nudge`). If all nodes do that together on a host with few cores, the pongs arrive after the low
-timeout, and links are dropped and reconnected, which takes even longer. So the size of each batch depends on
-how fast the nodes answered during the previous one.
+Roles and slots travel only in ping and pong headers, so every pair of nodes has to exchange a ping after the
+last change. With a high cluster-node-timeout, that can take minutes. A nudge lowers a node's timeout for a
+moment, which makes the node ping all its peers immediately (`Boost.nudge`).
+
+If all nodes are nudged together on a host with few cores, the lowered timeout expires before the pongs
+arrive. The nodes then drop and reopen their links, which takes even longer. So the size of each batch depends
+on how fast the nodes answered during the previous batch.
 """
 
 from __future__ import annotations
@@ -17,14 +19,16 @@ from clusterboot.nodes.timeouts import NUDGE_SECONDS
 from clusterboot.settings.boost import Boost
 from clusterboot.wire.ask import now
 
-# Nudging starts once this fraction of all pairs know each other, or when the fraction has not grown for this
-# many seconds. Until then, new links spread the changes.
+# Nudging starts once the fraction _KNOWN_FIRST of all pairs know each other, or when that fraction has not
+# grown for _STALLED seconds. Until then, nudges are not needed, because each new link spreads the changes.
 _KNOWN_FIRST, _STALLED = 0.9, 1.0
 # Pings in the first batch. Two cores can answer them in a fifth of a second.
 _FIRST_PINGS = 2_000
-# How many seconds slower than usual replies may be. "Usual" is the fastest of the last _LOOKS looks.
+# The nodes count as busy if they reply more than _MAX_DELAY seconds slower than usual. "Usual" is the fastest
+# response time in the last _LOOKS looks.
 _MAX_DELAY, _LOOKS = 0.25, 5
-# Min seconds between nudges of one node. Any sooner, and other nodes vouch for the peers it should ping.
+# Min seconds between nudges of one node. A node that is nudged sooner skips the peers that it should ping,
+# because gossip from other nodes has just confirmed that those peers are alive.
 _BETWEEN_NUDGES = 1.5
 
 
@@ -64,7 +68,7 @@ class Nudges:
     def _due(self, watch: Watch) -> list[str]:
         """Return the nodes to nudge, longest wait first, and replicas before primaries.
 
-        The replicas' roles are the most recent change, so nudging the replicas is often enough.
+        Replicas come first because their roles are the most recent change, so nudging them is often enough.
         """
         behind = [name for name, health in watch.verdict.nodes.items() if not health.ready]
         last = {name: self._nudged_at.get(name, -inf) for name in behind}

@@ -25,9 +25,10 @@ _MAX_COUNTED = 1000
 async def missing_permissions(
     fleet: Asker, commands: Iterable[tuple[str, Command]], rights: Iterable[tuple[str, Command]] = ()
 ) -> list[Problem]:
-    """Return a problem for each node whose user may not run all its `commands`, without running them.
+    """Return a problem for each node whose user may not run all its `commands`. They are not actually run.
 
-    The commands in `rights` are harmless and are run as is; a node need not support them. Raises NodeFailed.
+    `rights` has additional commands that test permissions. These are harmless, so they are run as they are,
+    and it is not an error if a node does not support them. Raises NodeFailed.
     """
     probes: dict[str, dict[Command, bool]] = defaultdict(dict)  # True if the node must support the command
     for node, right in rights:
@@ -37,7 +38,8 @@ async def missing_permissions(
     answers = await asyncio.gather(*(fleet.ask(node, *needed) for node, needed in probes.items()))
     missing: list[Problem] = []
     denied: defaultdict[str, list[Rejected]] = defaultdict(list)
-    # Collect rules per user across all nodes: next time, a node may need permissions that another needs now.
+    # Collect each user's missing ACL rules across all nodes, so that every hint lists them all. In a later
+    # run, a node may need the permissions that only another node needs now.
     rules: defaultdict[str, dict[str, None]] = defaultdict(dict)
     for (node, needed), replies in zip(probes.items(), answers, strict=True):
         for must_exist, reply in zip(needed.values(), replies, strict=True):
@@ -55,8 +57,9 @@ async def keys_elsewhere(
 ) -> list[Problem]:
     """Return a problem for each of `holders` that has keys in a slot that another node would get.
 
-    This happens after DELSLOTS on a node with keys. Clients would no longer find those keys. `lost` has the
-    counts of `unserved` keys, because a node may hide which slots they are in.
+    This happens after DELSLOTS on a node with keys. Clients would no longer find those keys. `lost` has each
+    node's number of keys in slots that it does not own (`unserved`). It is needed because some servers hide
+    those keys from COUNTKEYSINSLOT.
     """
     additions = [step for step in steps if isinstance(step, AddSlots)]
 
@@ -106,15 +109,16 @@ async def refuse(run: Run, goal: Goal) -> None:
     except NodeFailed as failed:
         unknown = unchecked_warnings(failed)
     holders = [view for view in views.primaries if view.keys]
-    if run.request.rebalance:  # nodes that are known to have such keys get the slots first
+    if run.request.rebalance:  # it first gives unassigned slots to the nodes known to have their keys
         holders = [view for view in holders if view.name not in lost and not view.me.importing]
     problems = await keys_elsewhere(run.fleet, steps, [view.name for view in holders], lost)
     problems += await run.rebalance.others_at_work(goal)
     single = [(step.node, command(step, views)) for step in steps if not isinstance(step, MoveSlots)]
     lacking = await missing_permissions(run.fleet, single, run.rebalance.rights(goal))
     if run.dry_run and len(single) == len(steps):
-        # A read-only user still gets the plan, unless it has moves, which have to be measured. One warning
-        # per user is enough, because its hint covers all nodes.
+        # In a dry run, missing permissions are only warnings, so that a read-only user still gets the plan.
+        # Plans with moves are the exception, because moves have to be measured. One warning per user is
+        # enough, because its hint covers all nodes.
         by_advice = {problem.advice: problem._replace(exit=Exit.DONE) for problem in reversed(lacking)}
         run.warn(reversed(by_advice.values()))
     else:

@@ -24,11 +24,14 @@ Keep = Callable[[Mapping[str, object]], str]
 class Request:
     """The parameters of an `up` run.
 
-    The run waits up to `wait` seconds, but not past its `deadline`, for nodes that are not usable yet. The
-    `helper` restores settings that a killed run leaves lowered; without a helper, the next run does.
-    `take_over` names nodes that are permanently lost. `warnings` are reported first. `keep` saves conflicting
-    values before they are deleted. A dry run warns about lowered nodes that an earlier version `recorded`
-    (`borrowed.with_marks`). `lock` is set if the caller already holds the cluster's lock.
+    `wait`: max seconds to wait for nodes that are not usable yet. The wait never extends past `deadline`.
+    `helper`: the process that restores settings if this run is killed. Without it, the next run does.
+    `take_over`: the nodes that the user declared permanently lost.
+    `warnings`: warnings to report before anything else.
+    `keep`: saves a key's conflicting value to a file before the value is deleted.
+    `recorded`: the original settings of nodes that an earlier version of clusterboot left lowered
+        (`borrowed.with_marks`). A dry run warns about these nodes.
+    `lock`: the cluster's lock, if the caller already holds it.
     """
 
     topology: Topology

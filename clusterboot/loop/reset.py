@@ -52,8 +52,9 @@ async def reset(
 ) -> tuple[str, ...]:
     """Reset every node in the topology and return their names. If `sure` is false, only run the checks.
 
-    Raises NodeFailed if a node is away. Raises Refused if nodes know unlisted nodes, or hold keys and `flush`
-    is false. In these cases nothing is changed. Raises OutOfTime after `timeout` seconds.
+    Raises NodeFailed if a node is away. Raises Refused if a node has a peer that is not in the topology, or
+    if a node has keys and `flush` is false. In these cases nothing is changed. Raises OutOfTime after
+    `timeout` seconds.
     """
     names = tuple(node.name for node in topology.nodes)
     boost = Boost(fleet, names, helper)
@@ -69,10 +70,10 @@ async def reset(
     try:
         async with borrowing(boost, why_ended), deadline.enforced():
             report(Phase("look", count(len(names), "node")))
-            with deadline.extended(2 * _LATE_SECONDS):  # to name the nodes that did not answer
+            with deadline.extended(2 * _LATE_SECONDS):  # extra time to name the nodes that did not answer
                 look = await look_at(fleet, names, until=deadline.end + _LATE_SECONDS)
                 running = await find_other_run(fleet, look.views)
-            if running is None:  # otherwise that run is still using the lowered settings
+            if running is None:  # if another run is active, it is still using the lowered settings
                 boost.find_lowered(look.views)
             views = look.all
             await _refuse(topology, fleet, views, running, flush=flush)
@@ -98,7 +99,8 @@ async def _refuse(
     # A clone would keep the data that clients wrote to it, and keep looking for its former peers.
     problems += await find_clones(fleet, topology, views)
     if not flush:
-        # Nodes with peers outside the topology may be part of a live cluster.
+        # Suggest resetting the empty nodes only if there is no other problem. For example, nodes with peers
+        # outside the topology may be part of a live cluster.
         groups = [] if problems else connected_groups(views, connected=False)
         empty = [name for names in groups if not any(views[node].keys for node in names) for name in names]
         problems += [_has_keys(name, view.keys, empty) for name, view in views.items() if view.keys]

@@ -16,10 +16,11 @@ from clusterboot.wire.replies import Command, Reply, items
 
 _SAMPLE = CLUSTER_INFO  # PING would need another ACL rule
 _SLOW_LOG: Command = ("SLOWLOG", "GET", "5")
-# Seconds between the first samples of two nodes, unless the reply arrives sooner. If all were sent together,
-# each reply would have to wait while clusterboot handles the rest.
+# Max seconds to wait for one node's first sample before starting on the next node. If all nodes were sampled
+# together, each measurement would include the time that clusterboot spends on the other replies.
 _STAGGER = 0.001
-# Seconds between samples of a suspect node, and seconds without a late reply before it is cleared.
+# A node that seems slow is sampled every _PAUSE seconds. It is no longer a suspect after _CALM seconds
+# without a late reply.
 _PAUSE, _CALM = 0.02, 1.5
 # While waiting for a reply, clusterboot checks at this interval (seconds) that it has not stalled itself.
 _TICK = 0.002
@@ -32,7 +33,7 @@ _RECENT = 3
 async def time_nodes(fleet: Asker, topology: Topology, look: Look, until: float) -> dict[str, Timing]:
     """Return the timing of each node in `look` that still answers by `until` (loop time)."""
     zones = {node.name: node.zone for node in topology.nodes if node.name in look.views}
-    # In a large cluster, a look spends most of its time in clusterboot's own queue.
+    # In a large cluster, ignore how long the look took, because it mostly waited in clusterboot's own queue.
     looks = look.seconds if len(zones) <= SMALL else {}
     timings: dict[str, Timing] = {}
 
@@ -65,7 +66,7 @@ async def time_nodes(fleet: Asker, topology: Topology, look: Look, until: float)
 async def _timed(fleet: Asker, name: str, command: Command) -> tuple[Reply, float]:
     """Return a reply and the seconds it took, excluding any time in which clusterboot itself was stalled.
 
-    On a busy machine, that time would make the node look slow.
+    On a busy machine, such stalls would make the node look slow.
     """
     lost = 0.0
     timer: asyncio.TimerHandle

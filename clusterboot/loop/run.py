@@ -36,21 +36,24 @@ from clusterboot.wire.replies import Command
 
 # Seconds before retrying a node that is away.
 RETRY_SECONDS = 0.2
-# Max seconds to check for other runs when this run stops early; must fit within GRACE.
+# Max seconds to check for other runs when this run stops early. This must fit within `settings.grace.GRACE`.
 _OTHERS_SECONDS = 0.25
 
 
 Work = Callable[[Goal], Awaitable[Goal]]
-"""Moves the cluster closer to the topology, and returns the goal from a new look."""
+"""A piece of work that brings the cluster closer to the topology, and returns the goal from a new look."""
 
 
 class NoRebalance:
-    """The no-op behavior of a run without --rebalance, which only forms the cluster. `Rebalance` extends it.
+    """The rebalancing hooks of a run without --rebalance. Most do nothing, and `Rebalance` overrides them.
 
-    `gone` has the IDs of nodes that the user declared permanently lost, and `taken_over` is the state of the
-    cluster after replicas replaced them. `contents` describes all slots, once known. `transfers` are the most
-    recently measured moves. During a stage, `unfinished` describes the remaining work; `all_moved` means that
-    all that remains is for the members to agree. `new_ids` are the nodes that this run resets and rejoins.
+    `gone`: the IDs of the nodes that the user declared permanently lost.
+    `taken_over`: the state of the cluster after replicas have replaced those nodes.
+    `contents`: what each slot contains, once that is known.
+    `transfers`: the most recently measured moves.
+    `unfinished`: during a stage, the problem that describes the remaining work.
+    `all_moved`: all slots have moved, and the members only have to agree on the new owners.
+    `new_ids`: the nodes that get a new ID because this run resets them and joins them again.
     """
 
     def __init__(self, run: Run) -> None:
@@ -75,7 +78,7 @@ class NoRebalance:
         """Finish interrupted moves even though some members are away."""
 
     async def unserved(self, goal: Goal) -> Mapping[str, int]:
-        """Return the number of keys that clients cannot reach, for each primary where the run needs it."""
+        """Return the number of keys that clients cannot reach, for each primary that may delete such keys."""
         deleting = (view for view in goal.views.primaries if view.deletes_keys and not view.copy_of)
         return await unserved(self._run.fleet, deleting)
 
@@ -208,7 +211,7 @@ async def look_again(run: Run) -> Views:
             if not members.away - away:
                 run.members = members
                 return views
-        # Keep the last views of nodes that are away. Without them, the other nodes would seem incomplete.
+        # Keep the last views of nodes that are away. Without them, the other nodes would seem to lack peers.
         verdict = run.goal.judge.verdict(look.views, look.away)
         run.looked(run.views.updated(look.views), look.away, verdict)
         run.report(events.Looked(verdict, tuple(look.away)))
@@ -216,12 +219,12 @@ async def look_again(run: Run) -> Views:
 
 
 async def next_goal(run: Run, *, stuck: bool = False) -> Goal:
-    """Return the goal from a new look. Raises like `assess`."""
+    """Return the goal from a new look. Raises all problems that prevent the run from continuing."""
     return assess(run, examined(run, await look_again(run)), stuck=stuck)
 
 
 def examined(run: Run, views: Views, before: Collection[Problem] = ()) -> Goal:
-    """Return this run's goal for `views`; `before` has the doubtful refusals from the previous look."""
+    """Return this run's goal for `views`. `before` has the previous look's unconfirmed refusals."""
     rebalance, mesh_only = run.request.rebalance, run.mesh_only
     topology, leaving = run.topology, run.members.leaving
     known = run.rebalance.contents
@@ -237,7 +240,7 @@ def assess(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
     views, leaving, first = goal.views, run.members.leaving, run.goal is None
     if first:
         run.warn((*changed_by_users(views), *leaving.warnings))
-        # Warn only once, because memory use changes from look to look. --rebalance is about to change it.
+        # Warn only once, because memory use fluctuates. Skip it if --rebalance is about to change memory use.
         run.warn(() if run.request.rebalance else uneven_memory(run.topology, views))
     ids = run.goal.judge.ids if run.goal is not None else {}
     ids = {name: node_id for name, node_id in ids.items() if name not in run.rebalance.new_ids}
@@ -248,7 +251,8 @@ def assess(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
     if leaving.leavers and not run.request.rebalance:
         run.warn(leaving.pending())
     if stuck and goal.plan.groups == 1:
-        # All nodes form one group, so the minimal plan has no MEET for pairs where only one knows the other.
+        # All nodes are already connected, directly or indirectly, so the minimal plan has no MEETs. Add MEETs
+        # for the pairs in which only one node knows the other.
         from clusterboot.diagnosis.bus import BusView
 
         unlisted = BusView(run.topology, views).unlisted()
@@ -266,8 +270,8 @@ def assess(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
 async def find_lowered(run: Run, seconds: float | None = _OTHERS_SECONDS) -> None:
     """Record the nodes that a killed run left lowered, so that this run restores them.
 
-    Settings that an active run has lowered or is holding are not leftovers. If the check for active runs does
-    not finish within `seconds`, it is left to the next run.
+    If another run is active, the lowered settings are in use and must not be restored. If the check for
+    active runs takes longer than `seconds`, restoring is left to the next run.
     """
     if lowered_nodes(run.views) and not run.dry_run:
         with suppress(NodeFailed, TimeoutError):

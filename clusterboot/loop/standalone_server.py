@@ -17,7 +17,7 @@ _SETTINGS = ("save", "appendonly", "databases", BUS_MODE, "tls-cluster")
 async def examine_server(topology: Topology, fleet: Asker, *, login: str, ask_pass: bool) -> StandaloneResult:
     """Return the report (`standalone.report`) for the only node in `topology`. Changes nothing.
 
-    Omits anything that the user may not read. Raises NodeFailed if the server refuses INFO or is silent.
+    Omits anything that the user may not read. Raises NodeFailed if the server rejects INFO or is silent.
     """
     name = topology.nodes[0].name
     [info] = await ask_or_raise(fleet, name, ("INFO", "everything"))

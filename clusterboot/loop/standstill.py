@@ -18,8 +18,8 @@ from clusterboot.wire.ask import now
 from clusterboot.wording import duration
 
 _MAX_REFUSALS_SHOWN = 5
-# Seconds without any change before the reasons are investigated, and the backoff factor for repeating that.
-# An investigation takes a second, during which the run does nothing else.
+# Investigate the reasons after _QUIET_SECONDS without any change. Each later wait is _LONGER times as long,
+# because an investigation takes a second, during which the run does nothing else.
 _QUIET_SECONDS, _LONGER = 2.0, 1.5
 _MAX_BETWEEN = 10.0
 
@@ -48,9 +48,10 @@ def out_of_time(run: Run, problems: Sequence[Problem]) -> OutOfTime:
 
 
 def late(run: Run, clients: str = "", *, lasts: bool = False) -> Problem:
-    """Return the headline problem of an unfinished run; `clients` says which slots are served (`answers`).
+    """Return the headline problem of an unfinished run.
 
-    `lasts` means that nothing will change until the user fixes the other problems.
+    `clients` is the phrase from `answers` that says which slots are served. `lasts` means that nothing will
+    change until the user fixes the other problems.
     """
     goal = "a full mesh" if run.mesh_only else "done" if run.rebalance.unfinished else "Ready"
     limit = duration(run.deadline.seconds)
@@ -69,7 +70,10 @@ def late(run: Run, clients: str = "", *, lasts: bool = False) -> Problem:
 
 
 def failed_steps(run: Run) -> list[Problem]:
-    """Return the failures of steps that are still planned. `why` reports nodes that are loading or down."""
+    """Return the failures of steps that are still planned.
+
+    Nodes that are loading or down are omitted, because `investigate.why` reports them.
+    """
     planned = run.goal.plan.steps if run.goal is not None else ()
     refusals = [run.actor.refusals[step] for step in planned if step in run.actor.refusals]
     shown = [problem for problem in refusals if problem.cause is not Cause.LOADING][:_MAX_REFUSALS_SHOWN]

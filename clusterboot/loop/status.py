@@ -57,10 +57,12 @@ async def status(
     """Look at every node and judge the replies. Changes nothing and never raises.
 
     With `wait`, polls for up to that many seconds until the cluster is Ready or a problem is certain to
-    persist. A node that has not sent all replies `within` seconds is away. Finding the reasons takes up to
-    another 1.5 s, and checking a suspected clone another second. `recorded` is an earlier version's record of
-    lowered nodes (`borrowed.with_marks`). With `timed`, it also measures response times, which takes a few
-    more seconds if a node seems slow.
+    persist. A node counts as away if it has not sent all its replies after `within` seconds. Finding the
+    reasons takes up to another 1.5 s, and checking a suspected clone another second.
+
+    `recorded` has the original settings of nodes that an earlier version of clusterboot left lowered
+    (`borrowed.with_marks`). With `timed`, this also measures response times, which takes a few more seconds
+    if a node seems slow.
     """
     until = now() + within
     end = end_of_waiting(wait, until)
@@ -93,7 +95,7 @@ async def _result_of_look(
     views = await with_differences(fleet, views, until)
     urgent = await find_urgent(fleet, topology, views, away_ids, look.away, until=until)
     if any(not problem.passes for problem in urgent):
-        # It may be too late within seconds, and other problems would only distract from this one.
+        # Return now, because keys may be lost within seconds and other problems would only distract.
         judge = Judge(place(topology), views.ids | away_ids, mesh_only=True, gone=topology.gone)
         verdict = judge.verdict(views)
         verdict = verdict._replace(mesh=False, served=served_slots(views, verdict.nodes, deaf))
@@ -156,10 +158,11 @@ async def _with_activity(result: StatusResult, fleet: Asker, look: Look, until: 
 
 
 def _without_attached(refusals: Iterable[Problem], views: Views) -> Iterator[Problem]:
-    """Yield the refusals, except that a replica cannot attach to a primary that it already follows.
+    """Yield the refusals, with special handling of "cannot attach" for a replica that is already attached.
 
-    If that replica is in sync, it will be unable to reattach the next time its link breaks, so the refusal
-    becomes a warning. If it is not in sync, `why` has found a more specific reason.
+    If that replica is in sync, the refusal becomes a warning: the replica works now, but will be unable to
+    reattach the next time its link breaks. If it is not in sync, the refusal is dropped, because
+    `investigate.why` has found a more specific reason.
     """
     for refusal in refusals:
         replica, primary = views.get(refusal.node or ""), views.get(refusal.peer or "")
@@ -208,7 +211,10 @@ async def _moves_under_way(fleet: Asker, views: Views) -> Iterable[Problem]:
 
 
 async def _unserved_keys(fleet: Asker, views: Views) -> Iterable[Problem]:
-    """Return warnings about keys that clients cannot reach and a restart would delete, or a failed check."""
+    """Return warnings about keys that clients cannot reach and that a restart would delete.
+
+    If the nodes cannot be checked for such keys, the warnings say so instead.
+    """
     try:
         keys = await unserved(fleet, (view for view in views.values() if view.deletes_keys))
         return unserved_warnings(views, keys)

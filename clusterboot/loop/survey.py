@@ -24,8 +24,8 @@ from clusterboot.wire.replies import (
 )
 from clusterboot.wording import count
 
-# Max nodes in a small cluster. 64 replies of 64 lines take less than one tick of the servers' 100 ms cron,
-# and the screen can show every link as it is established.
+# Max nodes in a cluster that counts as small. Reading 64 CLUSTER NODES replies of 64 lines takes less than
+# one tick of the servers' 100 ms cron, and the screen can show every link as it is established.
 SMALL = 64
 # Each pattern costs one CONFIG GET per node and look, because only Redis 7.0 and later accept several.
 # The last matches tls-port, tls-cluster and tls-replication; tls-* would also return key file passwords.
@@ -69,7 +69,8 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
     view = replace(view, config=_config(more), misconf=misconf(more[-1]) if ping else "")
     view = await with_links(fleet, with_peers(fleet, view, replies[1], nodes), nodes)
     if created_aof(view):
-        # CONFIG RESETSTAT also resets the MEET counters, but the command itself is counted afterward.
+        # `created_aof` infers a restart from MEET counters at zero, but CONFIG RESETSTAT also resets those.
+        # RESETSTAT is itself counted after the reset, so commandstats shows whether it has been run.
         [stats] = await fleet.ask(name, ("INFO", "commandstats"))
         view = replace(view, info={**view.info, "stats_reset": "1"}) if "|resetstat:" in text(stats) else view
     return replace(view, last_heard=heard) if (heard := parsing.last_heard(text(nodes), view)) else view
@@ -124,7 +125,7 @@ def role_fields(reply: Reply) -> dict[str, str]:
 
 
 def misconf(reply: Reply) -> str:
-    """Return the error reply to PING if it shows that writes are rejected, or hides whether they are."""
+    """Return the reply to PING if it shows that the node rejects writes (MISCONF) or forbids PING."""
     if isinstance(reply, Rejected) and (reply.startswith("MISCONF") or reply.refuses_permission):
         return reply
     return ""
@@ -153,7 +154,7 @@ async def with_links(fleet: Asker, view: View, nodes: Reply) -> View:
     """Return the view without the links that a restarted node wrongly lists as connected."""
     if not view.restarted:
         return view
-    # In a large cluster, these replies would cost more than all the others together.
+    # Skip CLUSTER LINKS in a large cluster, where its replies would cost more than all the others together.
     links = (await fleet.ask(view.name, CLUSTER_LINKS))[0] if len(view.peers) <= SMALL else None
     if isinstance(links, list):
         return replace(view, peers=parsing.mark_unlinked(view.peers, links))

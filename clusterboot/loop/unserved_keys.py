@@ -2,7 +2,7 @@
 
 A failover in the middle of a move leaves such keys, and so does DELSLOTS. Newer servers delete them
 (`View.deletes_keys`). Redis 8.4 and later also hide them from COUNTKEYSINSLOT, GETKEYSINSLOT and SCAN. INFO
-keyspace still counts them, so their number is that total minus the keys in the accessible slots.
+keyspace still counts them, so this module takes that total and subtracts the keys in the accessible slots.
 """
 
 from __future__ import annotations
@@ -22,17 +22,18 @@ from clusterboot.wire.replies import Command, raise_errors
 from clusterboot.wording import count
 
 KEYSPACE: Command = ("INFO", "keyspace")
-# Count twice. Keys that the second look does not find were only a timing effect, because slots may move and
-# replies may be delayed.
+# Count twice and use the lower number. A single count can be too high, because slots may move and replies may
+# be delayed.
 _LOOKS = 2
-# Bytes that the queued commands may need in a transaction that counts the keys in all slots.
+# How many bytes of server memory the queued commands may use in a transaction that counts all slots' keys.
 _TRANSACTION = 5_000_000
 
 
 async def unserved(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
-    """Return the number of such keys by primary, or none while an atomic move is adding or deleting keys.
+    """Return the number of unreachable keys on each primary that has any.
 
-    Changes nothing. Raises NodeFailed if a node does not answer or refuses.
+    A primary is skipped while an atomic move is adding or deleting its keys. Changes nothing. Raises
+    NodeFailed if a node does not answer or rejects a command.
     """
     primaries = [view for view in views if view.keys and not view.me.replica]
     numbers = await asyncio.gather(*(_unserved(fleet, view) for view in primaries))
@@ -42,7 +43,8 @@ async def unserved(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
 async def _unserved(fleet: Asker, view: View) -> int:
     least, (used, limit) = view.keys, memory(view)
     if used and limit and used + _TRANSACTION > limit and not view.hides_keys:
-        # The transaction in `_count` would make the node evict keys. This is slower, but also finds some.
+        # The node is nearly full, so the transaction in `_count` would make it evict keys. First count
+        # without a transaction, which is slower, and run `_count` only if that finds any keys.
         least = sum(await key_counts(fleet, view, ALL - view.accessible))
     for _ in range(_LOOKS):
         if least:
@@ -67,13 +69,13 @@ async def _count(fleet: Asker, view: View) -> int:
 
 
 def _moves(state: Mapping[str, str]) -> bool:
-    """Whether an atomic move on Redis is importing keys ahead of their slot, or still deleting moved keys."""
+    """Whether an atomic move on Redis is importing keys for slots not yet owned, or deleting moved keys."""
     fields = ("active_tasks", "active_trim_running")
     return any(number(state.get(f"cluster_slot_migration_{field}", "")) for field in fields)
 
 
 def unserved_warnings(views: Views, unserved_keys: Mapping[str, int]) -> Iterator[Problem]:
-    """Yield a warning for each node that has such keys."""
+    """Yield a warning for each node that has unreachable keys."""
     hint = f"run '{REBALANCE}' with this topology to recover or save these keys"
     for name, total in unserved_keys.items():
         keys = f"{count(total, 'key')} that clients cannot reach, in slots that it does not own"
@@ -82,7 +84,7 @@ def unserved_warnings(views: Views, unserved_keys: Mapping[str, int]) -> Iterato
 
 
 def unchecked_warnings(failed: NodeFailed) -> Iterator[Problem]:
-    """Yield a warning for each node that could not be checked for such keys."""
+    """Yield a warning for each node that could not be checked for unreachable keys."""
     for problem in failed.problems:
         message = f"{problem.node} may have keys in slots that it does not own: {problem.message}"
         yield warning("keys-unchecked", message, problem.node, **problem.remedy)

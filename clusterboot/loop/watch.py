@@ -1,7 +1,10 @@
 """Polls a cluster repeatedly while it forms.
 
-A small cluster is read in full. In a large cluster, CLUSTER INFO shows which nodes may be complete, a growing
-sample of those is read in full, and one final snapshot confirms the result.
+A node is complete once its view matches the plan and it is otherwise Ready. Checking that requires reading
+the node in full, which includes CLUSTER NODES. In a small cluster, every look reads all nodes in full.
+
+In a large cluster, that is too expensive. CLUSTER INFO shows which nodes may be complete, and only a growing
+sample of nodes is read in full. One final full read of all nodes confirms the result.
 """
 
 from __future__ import annotations
@@ -30,7 +33,8 @@ from clusterboot.wire.ask import (
 )
 from clusterboot.wire.replies import Command, Reply, raise_errors
 
-# A round on a large cluster reads about this many lines of CLUSTER NODES, and at least this many nodes.
+# In a large cluster, each round reads about _LINES_PER_ROUND lines of CLUSTER NODES in total, but always at
+# least _MIN_SAMPLE nodes.
 _LINES_PER_ROUND, _MIN_SAMPLE = 2_500, 4
 # A longer gap (in seconds) between two looks means that a node has just come back or this machine was paused.
 GAP = 5.0
@@ -75,8 +79,8 @@ class Watch:
     async def look(self, *, may_end: bool) -> None:
         """Poll all nodes once, in no more detail than necessary.
 
-        A large cluster can be Ready only with `may_end`. In that case, all nodes are read in full as soon as
-        all of them may be complete.
+        A large cluster can be judged Ready only if `may_end` is true. In that case, all nodes are read in
+        full as soon as all of them may be complete.
         """
         self.began = now()
         self._answered.clear()
@@ -86,7 +90,7 @@ class Watch:
         if ends:
             look = await self._read(self.views)
         verdict = self._judge.verdict(self.views, look.away)
-        # Any other look mixes views from different moments, so it cannot prove that the cluster is Ready.
+        # A sampled look mixes views from different moments, so it cannot prove that the cluster is Ready.
         self.verdict = verdict if self.small or ends else verdict._replace(ready=False)
         self.away = look.away
 
@@ -102,7 +106,11 @@ class Watch:
         return look
 
     def _next_sample(self, views: Mapping[str, View]) -> list[str]:
-        """Return the nodes to read next: half least recently read, half most recent and possibly complete."""
+        """Return the incomplete nodes to read next.
+
+        Half are the nodes that have gone unread the longest. The other half are the most recently read nodes
+        that may be complete by now.
+        """
         names = sorted((name for name in views if name not in self._complete), key=self._read_in.__getitem__)
         if len(names) <= self._sample:
             return names

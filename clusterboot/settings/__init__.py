@@ -1,1 +1,1 @@
-"""Lowers or holds node settings during a run, and restores them however the run ends."""
+"""Changes node settings temporarily during a run, and restores them however the run ends."""

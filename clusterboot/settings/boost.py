@@ -1,8 +1,8 @@
-"""Borrows node settings for the duration of a run, and restores them at the end.
+"""Changes ("borrows") node settings for the duration of a run, and restores them at the end.
 
-Timers are lowered while a cluster forms. On a live cluster, elections or replica migration are held on single
-nodes until a change is complete (`nodes.borrowed`). Each node stores its original values in a mark, so any
-later run can restore them (`restore`). A helper process does so if this process is killed.
+The boost lowers timers while a cluster forms. In a live cluster, a run holds (overrides) settings on single
+nodes instead, for example to turn off elections (`nodes.borrowed`). Each node keeps its original values in a
+number, the mark, so any later run can `restore` them. A helper process does so if this process is killed.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from clusterboot.wording import count, shortened
 
 # Max seconds for restoring settings that an interrupted run left lowered in a live cluster.
 _SKIPPED_SECONDS = 5.0
-# Max seconds for changing a node's timeout again, and for leaving a new primary on its low timeout.
+# Max seconds for one more change to a node's timeout, and (_REJOINS) for a new primary to keep its low one.
 _SET_AGAIN_SECONDS, _REJOINS = 5.0, 0.3
 
 
@@ -41,7 +41,7 @@ class Helper(Protocol):
 
 
 class Boost:
-    """Tracks the settings that a run has lowered or is holding.
+    """Changes settings on nodes, and tracks the changes until they are restored.
 
     `warnings` report settings that were restored on behalf of another run, or could not be held or restored.
     `not_restored` is the problem for settings that could not be restored.
@@ -53,8 +53,8 @@ class Boost:
         self._names = tuple(names)
         self._helper = helper
         self._configure = Configurator(fleet)
-        # Original values by node, for nodes whose timers are lowered, nodes that are held, and nodes that
-        # were lowered and have been restored.
+        # Original values by node. `_lowered` has the nodes with lowered timers, `_held` the live nodes with
+        # overridden settings, and `_given_back` the nodes that were lowered and have been restored.
         self._lowered: dict[str, Settings] = {}
         self._held: dict[str, Settings] = {}
         self._given_back: dict[str, Settings] = {}
@@ -94,8 +94,8 @@ class Boost:
     async def lower(self, views: Mapping[str, View], *, linking: bool = True) -> float:
         """Lower the timers on all nodes; return the node timeout now in effect, in seconds.
 
-        A node that refuses keeps its original values and is named in the report. A high timeout may be needed
-        only if the nodes are `linking` to each other.
+        A node that rejects the change keeps its original values and is named in the report. `linking` means
+        that the nodes are about to open links to each other, the only case that may need a high timeout.
         """
         if why := await self._start_helper():
             self._reason = why
@@ -109,7 +109,7 @@ class Boost:
             return await self._lower(view, self._lowered, timeout), now() - start
 
         in_force, seconds = zip(*await asyncio.gather(*map(lower_node, views.values())), strict=True)
-        # Once nodes have flagged each other as failing, a higher timeout only makes the flags last longer.
+        # Raise the timeout now. Once nodes flag each other as failing, raising it only prolongs the flags.
         await self.keep_up(timeouts.expected_answer_seconds(linked, median(seconds)), ())
         if not any(LOAD in own for own in self._lowered.values()):
             del self._low_values[LOAD]
@@ -142,11 +142,11 @@ class Boost:
     async def _borrow(
         self, owns: dict[str, Settings], name: str, own: Settings, wanted: Settings
     ) -> str | None:
-        """Set `wanted` on a node and record its `own` values in `owns`; return the refusal, or None."""
+        """Set `wanted` on a node and save its original values, `own`, in `owns`; return any error text."""
         # Record the values before sending, because the reply may be lost.
         owns[name] = own
         current, refused = await self._configure.put(name, wanted)
-        # If another client has just changed one of the values, the rest are still borrowed.
+        # If the error only means that another client just changed one value, the rest still need restoring.
         if refused is not None and borrowed.is_restored(own, current):
             del owns[name]
         return refused
@@ -154,7 +154,7 @@ class Boost:
     async def keep_up(self, answer_seconds: float, away: Iterable[str]) -> None:
         """Raise the timeouts if they are too low for nodes that take `answer_seconds` to answer.
 
-        Nodes that missed an earlier raise or the end of a nudge are updated now, unless they are `away`.
+        Also updates nodes that missed an earlier raise or still have a nudge's timeout, unless `away`.
         """
         if not self._lowered:
             return
@@ -164,12 +164,12 @@ class Boost:
         await self._set_timeouts(self._too_low.intersection(self._lowered).difference(away), self.high)
 
     async def nudge(self, names: Collection[str]) -> float | None:
-        """Make nodes with the high timeout ping all their peers; return how long it took (None: no pings).
+        """Make nodes with the high timeout ping all their peers; return the seconds taken (None: no pings).
 
-        Pings carry roles. A node pings every peer that no other node has vouched for within half its timeout
-        (clusterProcessGossipSection renews pong_received). If the timeout is always low, every node vouches
-        for every other, and a view can stay stale for minutes. Lowering the timeout for a fraction of a
-        second makes the node send pings.
+        Pings spread roles. But a node pings a peer only if it has had no sign of life from that peer for half
+        its timeout, and gossip from other nodes counts as one (clusterProcessGossipSection renews
+        pong_received). With a constantly low timeout, all nodes keep vouching for each other this way, and a
+        view can stay stale for minutes. Lowering the timeout for only a moment does make the node send pings.
         """
         names = [name for name in names if name in self._lowered]
         if not (names and self.high):
@@ -182,7 +182,7 @@ class Boost:
         return now() - start
 
     async def ease(self) -> float | None:
-        """Quadruple low timeouts, because nodes that are short of CPU lose their links.
+        """Quadruple the low timeouts, because nodes that are short of CPU lose their links with them.
 
         Returns the resulting node timeout in seconds, or None if no timeout was low.
         """
@@ -205,18 +205,18 @@ class Boost:
     async def lower_newcomers(self, views: Iterable[View]) -> list[str]:
         """Lower all timers but the timeout on a live cluster's new primaries; return those that accepted.
 
-        This prepares for `serve_now`. The settings are restored in the same way as held ones.
+        This prepares for `serve_now`. These nodes are tracked and restored like those passed to `hold`.
         """
         views, reason = tuple(views), self._reason
         if views and await self._start_helper() is None:
             await asyncio.gather(*(self._lower(view, self._held, inf) for view in views))
-        self._reason = reason  # this is not a boost, so keep the reason why there is none
+        self._reason = reason  # the report still has to say why the boost itself was skipped
         return [view.name for view in views if view.name in self._held]
 
     async def serve_now(self, name: str) -> bool:
-        """Make a new primary serve clients now. It checks every 100 ms whether its timeout has elapsed.
+        """Briefly lower a new primary's timeout, so that it serves clients at its next check (every 100 ms).
 
-        Returns whether the node is back on its original timeout.
+        Returns whether the node is back on its original timeout (see `loop/new_primaries`).
         """
         own = number(self._held[name][TIMEOUT])
         lowered = await self._set_again(name, borrowed.REJOIN)
@@ -230,7 +230,7 @@ class Boost:
         return await self._set_again(name, own) == own and lowered != 0
 
     async def _set_again(self, name: str, timeout: int) -> int | None:
-        """Set a new timeout and return it: 0 if it was refused or left unchanged, None if there is no reply.
+        """Set a new timeout and return it: 0 if it was rejected or left unchanged, None if there is no reply.
 
         The timeout is changed only if a run set the current one. Otherwise another run may have restored the
         node, and that must not be undone.
@@ -238,7 +238,7 @@ class Boost:
         own = self._lowered.get(name) or self._held[name]
         wanted = borrowed.to_lower(own, timeout, self.high)
         assert wanted is not None, "it was lowered before"
-        # The delay is already low, or an operator has since put full syncs on hold (`safety/held_copies`).
+        # Skip the delay: it is already low, or the user has put full syncs on hold (`safety/held_copies`).
         wanted.pop(DELAY, None)
         with suppress(NodeFailed, TimeoutError):
             async with asyncio.timeout(_SET_AGAIN_SECONDS):
@@ -279,12 +279,12 @@ class Boost:
         counting: str = "",
         job_log: bool = False,
     ) -> None:
-        """Turn off elections or replica migration on live nodes (`nodes.borrowed` explains why).
+        """Temporarily turn off elections or replica migration on live nodes (`nodes.borrowed` explains why).
 
-        `counting` ("yes" or "cpu") turns on per-slot load statistics, and `job_log` shortens the job log.
+        `counting` ("yes" or "cpu") turns on per-slot CPU statistics. `job_log` shortens the migration log.
 
         `release` or `restore` undoes this. Nodes that lack the setting or already have it off are skipped. If
-        a setting cannot be held, `warnings` says why. Raises NodeFailed if a node does not answer.
+        a setting cannot be changed, `warnings` says why. Raises NodeFailed if a node does not answer.
         """
         names = tuple(names)
         if not names:
@@ -320,7 +320,7 @@ class Boost:
             self.warnings.append(warning("not-held", message, name))
 
     async def release(self, names: Iterable[str]) -> None:
-        """Restore the held nodes among `names`. A node's elections are restored once it is in sync.
+        """Undo `hold` on the nodes in `names`. A node's elections are turned back on once it is in sync.
 
         Raises NodeFailed if a node does not accept its original values.
         """
@@ -330,8 +330,8 @@ class Boost:
     async def restore(self) -> bool:
         """Restore everything, waiting for nodes that do not answer. The caller sets the time limit.
 
-        Returns whether the cluster stayed calm; if not, it may no longer be Ready. Raises NodeFailed if a
-        node refuses and therefore keeps its lowered settings.
+        Returns True if there was no need to wait for a failing, silent or syncing node. Otherwise the cluster
+        may no longer be Ready. Raises NodeFailed if a node rejects its original values and so stays lowered.
         """
         restoring = self.restoring()
         await self._restore(restoring, linger=inf)

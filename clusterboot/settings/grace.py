@@ -1,4 +1,4 @@
-"""The grace period in which a run that stops early restores borrowed settings and reports any it cannot."""
+"""Gives a run that stops early a short grace period to restore node settings, and reports any that remain."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from clusterboot.errors import Exit, Interrupted
 from clusterboot.settings.boost import Boost
 from clusterboot.wire.ask import finish
 
-# Max seconds for restoring settings when a run stops early. After that, the helper takes over.
+# Max seconds for restoring settings when a run stops early. After that, the helper process takes over.
 GRACE = 1.6
 _CALM_IN_GRACE = 1.0
 
@@ -23,8 +23,8 @@ async def borrowing(
 ) -> AsyncIterator[None]:
     """If the block fails or is canceled, restore all settings that `boost` knows of within GRACE seconds.
 
-    `find_lowered` runs first, to tell `boost` which nodes a killed run left lowered. Concurrently,
-    `why_ended` determines what to raise in place of the block's own error.
+    `find_lowered` runs first, to tell `boost` which nodes a killed run left lowered. While the settings are
+    being restored, `why_ended` turns the block's error into the error to raise.
     """
 
     async def restore() -> None:
@@ -46,12 +46,15 @@ async def borrowing(
         try:
             await restoring
         except (asyncio.CancelledError, Interrupted) as signalled:
-            ended = signalled  # by now, everything that could be restored has been
+            ended = signalled  # by now, restoring has done all that it can
         raise to_raise(boost, ended) from error.__cause__
 
 
 async def restore_within_grace(boost: Boost) -> None:
-    """Restore as much as possible within GRACE seconds, even if canceled; `not_restored` reports the rest."""
+    """Restore as much as possible within GRACE seconds, even if canceled.
+
+    Afterward, `boost.not_restored` is the problem for any settings that could not be restored.
+    """
     if boost.not_restored is not None or not boost.must_restore:
         return
     restoring = boost.restoring()
@@ -62,7 +65,7 @@ async def restore_within_grace(boost: Boost) -> None:
 
 
 def to_raise(boost: Boost, ended: BaseException) -> BaseException:
-    """Return the exception to raise for `ended`, making sure that `not_restored` is always reported."""
+    """Return the exception to raise instead of `ended`, so that unrestored settings are always reported."""
     if (problem := boost.not_restored) is None or problem in getattr(ended, "problems", ()):
         return ended
     if isinstance(ended, asyncio.CancelledError):

@@ -1,9 +1,11 @@
 """The helper process, which restores lowered settings if clusterboot dies first.
 
-`helper_client` starts it in a new session before anything is lowered. It acts when its standard input closes,
-or after `seconds` without a BEAT, so a suspended clusterboot counts as dead. The nodes store the original
-values. During its first second the helper imports almost nothing, because it competes with clusterboot for
-CPU. Input: marshaled (sys.path, seconds, pickled (topology, credentials, tap)). Output: one byte when ready.
+`helper_client` starts the helper in a new session before anything is lowered. The helper acts when its
+standard input closes, or after `seconds` without a heartbeat (BEAT), so a suspended clusterboot counts as
+dead. It reads the original values from the nodes themselves. During its first second the helper imports
+almost nothing, because it competes with clusterboot for CPU.
+
+Input: marshaled (sys.path, seconds, pickled (topology, credentials, tap)). Output: one byte when ready.
 """
 
 from __future__ import annotations
@@ -20,8 +22,8 @@ READY = b"r"
 BEAT = b"."
 # Seconds to keep retrying nodes that do not answer.
 _LINGER_SECONDS = 60.0
-# Once a run has lasted this many seconds, the helper imports and reads everything it needs. The installation
-# directory (`uvx`, a temporary directory) and the certificates may be removed when clusterboot exits.
+# Once a run has lasted this many seconds, the helper imports and reads everything it needs. Waiting longer is
+# risky: a temporary installation (as with `uvx`) and the certificates may be removed when clusterboot exits.
 _SHORT_RUN = 1.0
 _MAX_WAIT = 1e8  # a timeout that select accepts on every platform
 # Ctrl-C, a closed terminal and SIGTERM are meant for clusterboot, not for the helper.

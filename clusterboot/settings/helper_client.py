@@ -97,7 +97,7 @@ class HelperClient:
                 os.write(number, BEAT)
 
     def dismiss(self) -> None:
-        """Kill the helper once all is restored; on a busy machine it could take seconds to exit."""
+        """Kill the helper once everything is restored. A normal exit can take seconds on a busy machine."""
         if self._beating is not None:
             self._beating.cancel()
         process, self._process = self._process, None
@@ -111,7 +111,7 @@ def _kill(process: subprocess.Popen[bytes]) -> None:
 
 
 def _popen() -> subprocess.Popen[bytes]:
-    """Start the helper. This uses no thread, because threads cannot start at the process limit."""
+    """Start the helper. This avoids threads, which cannot start once the process limit is reached."""
     words, env = python_command("clusterboot.settings.helper.main")
     pipe = subprocess.PIPE
     # The helper keeps our working directory, because certificate paths may be relative to it.

@@ -1,11 +1,16 @@
-"""Restores lowered settings from the nodes' marks alone, both after a normal run and after a killed one.
+"""Restores the settings that a run changed on nodes, both after a normal run and after a killed one.
 
-With a low timeout, a replica that is allowed to fail over would replace a primary that is merely slow. So the
-restore waits briefly until the cluster is calm (no slots are failing), restores the timeouts, and then
-restores each node's other settings in one step. A replica gets that last step only when no node reports its
-primary as failing. A primary that is still failing after twice its timeout is dead, and should fail over.
+All it needs is each node's mark, the number that stores the node's original values (`nodes.borrowed`).
 
-Held elections (`nodes.borrowed`) also wait for their node to finish its sync, up to the same time limit.
+The order matters: if elections came back on while timeouts are low, a replica would replace a primary that is
+merely slow. So there are three steps:
+
+1. Wait briefly until the cluster is calm, which means that no node reports failing slots.
+2. Restore the timeouts.
+3. Restore each node's other settings in one command. A replica waits until no node reports its primary as
+   failing, but only for twice the timeout. A primary that is still failing then is dead and should fail over.
+
+If a run turned off a live node's elections, step 3 also waits for that node's sync, up to the same limit.
 """
 
 from __future__ import annotations
@@ -42,7 +47,10 @@ class Configurator:
     async def read(
         self, name: str, *more: Command, ahead: Sequence[Command] = ()
     ) -> tuple[dict[str, str], list[Reply]]:
-        """Return the settings and the replies to `ahead` (sent first) and `more`; raises like `Asker.ask`."""
+        """Return a node's settings, and the replies to any extra commands. Raises like `Asker.ask`.
+
+        The commands in `ahead` are sent before the settings are read, and those in `more` afterward.
+        """
         gets: Sequence[Command] = [("CONFIG", "GET", *borrowed.SETTINGS)]
         one_each = name in self._old
         if one_each:
@@ -58,7 +66,7 @@ class Configurator:
     async def put(self, name: str, settings: Mapping[str, str]) -> tuple[dict[str, str], str | None]:
         """Set `settings`; return all current values, and the reason if the change failed (otherwise None).
 
-        A node that has never been read is assumed to run Redis 7.0 or later. Raises like `Asker.ask`.
+        Until `read` shows otherwise, a node is assumed to run Redis 7.0 or later. Raises like `Asker.ask`.
         """
         before: Mapping[str, str] = {}
         sets: Sequence[Command] = [("CONFIG", "SET", *(word for pair in settings.items() for word in pair))]
@@ -69,7 +77,7 @@ class Configurator:
         wrong = next((key for key, value in settings.items() if current.get(key) != value), None)
         if wrong is None:
             return current, None
-        # Leave alone any value that was set by hand at the same moment.
+        # Find the values that this call changed. Leave alone any that a user set at the same moment.
         taken = [
             key for key, value in settings.items() if current.get(key) == value != before.get(key, value)
         ]
@@ -78,7 +86,7 @@ class Configurator:
             changed = {key: before[key] for key in reversed(taken)}
             current, _ = await self.read(name, ahead=_sets(changed))
         refused = next((reply for reply in replies if isinstance(reply, Rejected)), None)
-        return current, f"{name} refused CONFIG SET {wrong}" + (f": {refused}" if refused else "")
+        return current, f"{name} rejected CONFIG SET {wrong}" + (f": {refused}" if refused else "")
 
 
 def _sets(settings: Mapping[str, str]) -> tuple[Command, ...]:
@@ -100,7 +108,8 @@ CALM_SECONDS = 1.5
 _MIN_PAUSE, _MAX_PAUSE = 0.1, 1.0
 # Max seconds to wait for a reply: normally, and from a node that did not answer last time.
 _ANSWER_SECONDS, _SILENT_SECONDS = 1.0, 0.3
-# How many nodes answer per second on a busy machine, and how many add a second to the pause between rounds.
+# The reply timeout and the pause between rounds grow with the cluster. A busy machine gets about
+# _ANSWERS_PER_SECOND replies per second, and the pause is one second for every _NODES_PER_PAUSE nodes.
 _ANSWERS_PER_SECOND, _NODES_PER_PAUSE = 200, 500
 _FAILING = frozenset({"fail", "fail?"})
 
@@ -108,7 +117,8 @@ _FAILING = frozenset({"fail", "fail?"})
 class _State(NamedTuple):
     """A node's reply: its settings, whether it sees no failing slots (`calm`), and its peers if requested.
 
-    `synced` is true if the link to its primary is up, if it is a primary, or if it does not report the link.
+    `synced` is true if the node's link to its primary is up. It is also true for a primary, and for a node
+    that does not report the link.
     """
 
     settings: Settings
@@ -126,17 +136,17 @@ class _State(NamedTuple):
 
 
 class Restoring:
-    """One attempt to restore all marked nodes in a fleet.
+    """One attempt to restore the original settings on all nodes that have a mark.
 
     `restored` lists the nodes that have their original values again, and `not_restored` the rest, with the
-    reason. Both are valid at any time, even after `run` is canceled. `waited` means that the cluster was not
-    calm throughout.
+    reason. Both are valid at any time, even after `run` is canceled. `waited` means that it had to wait for a
+    node, for example because the cluster was not calm.
     """
 
     def __init__(
         self, fleet: Asker, names: Iterable[str], lowered: Mapping[str, Settings] | None = None
     ) -> None:
-        """`lowered` has the original values of the nodes that this run lowered; their marks may be gone."""
+        """`lowered` has the original values of the nodes that this run lowered, in case a mark is lost."""
         self._lowered = dict(lowered or {})
         self._configure = Configurator(fleet)
         self.names = tuple(names)
@@ -160,8 +170,8 @@ class Restoring:
     async def run(self, *, calm: float = CALM_SECONDS, linger: float = 0.0) -> None:
         """Restore all marked nodes; return when none are left or when waiting longer would not help.
 
-        Waits up to `calm` seconds for a calm cluster before restoring timeouts. Failures are retried for
-        twice the longest timeout, and nodes that do not answer for at least `linger` seconds. Never raises.
+        Waits up to `calm` seconds for a calm cluster before restoring timeouts. Keeps retrying for twice the
+        longest timeout. Nodes that do not answer are retried for at least `linger` seconds. Never raises.
         """
         start = now()
         await self._ask(self.names)
@@ -200,7 +210,7 @@ class Restoring:
         return not self._silent and all(state.calm for state in self._states.values())
 
     def _unthreatened(self) -> Collection[str]:
-        """The nodes whose elections can be restored: they have their data, and no failing primary."""
+        """The nodes whose elections can be turned back on: they have their data, and no failing primary."""
         unsynced = self._unsynced()
         if all(state.calm for state in self._states.values()):
             return [name for name in self.names if name not in unsynced]
@@ -214,7 +224,7 @@ class Restoring:
         ]
 
     def _unsynced(self) -> set[str]:
-        """The nodes whose elections are held and that do not have their shard's data yet."""
+        """The nodes whose elections a run has turned off, and that do not have their shard's data yet."""
         return {
             name
             for name, state in self._states.items()
@@ -250,7 +260,7 @@ class Restoring:
 
     def _fell_silent(self, name: str, why: str) -> None:
         self._silent[name] = why
-        # It may have been restarted.
+        # Discard the node's last state, because it may have been restarted.
         self._states.pop(name, None)
 
     async def _restore(self, names: Iterable[str], due: Callable[[Settings], Settings]) -> None:
