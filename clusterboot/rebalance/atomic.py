@@ -1,4 +1,7 @@
-"""Moves windows of slots with the servers' atomic migration jobs, and falls back to copying if they fail."""
+"""Moves slots with the servers' atomic migration jobs, and falls back to copying keys if the jobs fail.
+
+A "window" is a batch of slots that move together (see `move`).
+"""
 
 from __future__ import annotations
 
@@ -27,23 +30,24 @@ from clusterboot.results import Transfer
 from clusterboot.slots import Slots
 from clusterboot.wire.ask import Asker, now, until
 
-# Max slots that are being copied, and are therefore open, at one time.
+# Max slots to copy at a time after their job has failed. Slots are open while they are copied.
 _MAX_COPIED = 50
-# Seconds to pause after each of the three attempts at a job, if it fails.
+# A job gets three attempts. These are the seconds to pause after each failed attempt.
 _PAUSES = (0.25, 0.5, 0.0)
-# Max seconds for a target to end its job with a dead source.
+# Max seconds to wait for a target to end a job whose source has died.
 _LINGERS = 5.0
-# A job that never finds a break in the writes is split if it has more keys than this, because copying them
-# would take longer than waiting for another job.
+# A Valkey job can finish only during a break in the writes to its slots. If it finds no break and has more
+# keys than this, it is split, because copying the keys would take longer than waiting for another job.
 _MAX_COPIED_KEYS = 20_000
-# With more keys than this to move, a full log of finished jobs adds seconds to the move.
+# If a source moves more keys than this, a full log of finished jobs slows the move down by seconds.
 _MANY_KEYS = 200_000
 
 
 def slowed_by_job_logs(transfers: Sequence[Transfer], views: Views) -> list[str]:
     """Return the sources whose job log should be shortened, because their jobs move many keys.
 
-    Targets keep their log, because it shows whether they got the slots of a job that failed on the source.
+    Targets keep their whole log. If a source reports a job as failed, the target's log shows whether the
+    slots arrived anyway.
     """
     keys: Counter[str] = Counter()
     for transfer in transfers:
@@ -56,7 +60,7 @@ def slowed_by_job_logs(transfers: Sequence[Transfer], views: Views) -> list[str]
 class JobMover:
     """Moves windows from one source to one target with jobs. `copying.CopyMover` has the same methods.
 
-    Within `alone_with_target`, the target imports nothing from other sources.
+    `alone_with_target` returns a context manager that keeps other sources from moving slots to the target.
     """
 
     fleet: Asker
@@ -64,15 +68,15 @@ class JobMover:
     report_arriving: ReportArriving
     pace: JobPace
     alone_with_target: Callable[[], AbstractAsyncContextManager[None]]
-    # If one end of a job dies, the other end cleans up on its own.
+    # There are no slot marks to restore: if a job's source or target dies, the other node cleans up.
     marks: ClassVar = False
 
     async def move(self, source: View, target: View, slots: Slots, sent: WindowState) -> None:
         """Move one window from its owner, `source`, and store its key count in `sent`.
 
-        `pace` is updated with how long the move took. Waits while the source is saving its data. The slots
-        are copied instead if their job fails three times, or if it has few keys and never finds a break in
-        the writes. A larger job with that problem is split.
+        `pace` is updated with how long the move took. Waits while the source is saving its data. If the job
+        fails three times, the slots are copied instead. A job that finds no break in the writes to its slots
+        is also replaced by copying if it has few keys, and is split if it has many.
 
         Raises Refused if slots are open (an operator is moving some by hand) or belong to another job. Raises
         NodeFailed if a node rejects the job or does not answer, or if the job fails and the slots cannot be
@@ -102,8 +106,8 @@ class JobMover:
             starts = range(0, len(slots.ranges), most)
             return await one_by_one(*(Slots(slots.ranges[at : at + most]) for at in starts))
         if source.kind == "redis":
-            # The source's functions replace the target's. They were compared earlier, but a client may have
-            # loaded others since.
+            # A Redis job replaces the target's functions with the source's. The two were compared earlier,
+            # but a client may have loaded other functions since.
             asked = libraries(self.fleet, source), libraries(self.fleet, target)
             incoming, present = await asyncio.gather(*asked)
             if problems := list(conflicts(source, incoming, target, present)):
@@ -123,7 +127,7 @@ class JobMover:
         if copies and not forbidden:
             await self._copy(source, target, slots, sent)
         elif divisible:
-            # Fewer slots get fewer writes, so the job has a better chance of a moment with none pending.
+            # Fewer slots get fewer writes, so a smaller job is more likely to find a break in the writes.
             self.pace.starved(len(slots))
             await one_by_one(*slots.take(len(slots) // 2))
         else:
@@ -147,7 +151,7 @@ class JobMover:
 
     async def _copy(self, source: View, target: View, slots: Slots, sent: WindowState) -> None:
         """Copy slots that no job can move."""
-        sent.resumes = False  # this opens slots, which have to be settled before the next job
+        sent.resumes = False  # copying opens slots, which have to be closed before the next job can start
         while slots:
             batch, slots = slots.take(_MAX_COPIED)
             async with self.alone_with_target():  # a job cannot start on a node with open slots
@@ -155,7 +159,7 @@ class JobMover:
                 await copying.move(source, target, batch, sent)
 
     async def lingers(self, source: View, target: View) -> bool:
-        """Return whether a Valkey target fails to end its job with a dead source in time.
+        """Wait for a Valkey target to end its job with a dead source. Returns True if the job still runs.
 
         Until that job ends, the target deletes the keys it has received, and would delete the next job's too.
         """
@@ -167,5 +171,5 @@ class JobMover:
         return target.kind == "valkey" and await until(runs, _LINGERS)
 
     async def arrive(self, members: Successors, source: View, target: View, slots: Slots) -> None:
-        """Wait until a window's move has propagated."""
+        """Wait until all primaries know the slots' new owner, and its replicas have the keys."""
         await members.arrived(target, slots)

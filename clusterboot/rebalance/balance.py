@@ -30,7 +30,8 @@ _Result = TypeVar("_Result")
 async def read(run: Run, goal: Goal) -> Goal:
     """Measure all slots, and return the goal with the resulting moves. Raises Refused or NodeFailed.
 
-    A dry run does not turn on load counting. If it would have to, it warns that the moves are unknown.
+    A dry run does not turn on load counting (CPU time per slot). If counting is needed but off, a dry run
+    only warns that the moves are unknown.
     """
     by = run.topology.balance
     if by == "load" and run.dry_run and (silent := _silent(_owners(goal))):
@@ -73,7 +74,7 @@ def _owners(goal: Goal) -> list[View]:
 
 
 def _served(goal: Goal) -> set[tuple[str, Slots]]:
-    """Return the slots of each server process."""
+    """Return each owner's run ID and slots. A restart or failover changes the result."""
     return {(view.run_id, view.me.slots) for view in _owners(goal)}
 
 
@@ -132,7 +133,7 @@ def _not_counted(silent: Sequence[View]) -> Problem:
 
 
 async def _oversized(run: Run, goal: Goal, contents: Contents) -> list[Problem]:
-    """Warn of slots that on their own exceed any primary's share, which no move can fix."""
+    """Warn about slots that are each larger than any primary's share, because no move can balance them."""
     spots = goal.target.spots
     weights = [node.weight for node in run.topology.staying.nodes if spots[node.name].role == "primary"]
     share, warnings = 100 * max(weights) / sum(weights), []

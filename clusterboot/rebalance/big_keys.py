@@ -12,10 +12,11 @@ from clusterboot.nodes.views import View, number
 from clusterboot.slots import Slots, slot_of
 from clusterboot.wire.ask import Asker, now, text
 
-# MIGRATE blocks both ends until a key has moved, and a node that is silent for the node timeout is failed
-# over. So a key is allowed half that timeout. Measured on Redis 6.2 to 8.10 and Valkey 8.0: 5 ns per byte.
-# Types whose members the target adds one by one also need 0.5 to 1.5 µs per member of a hash, set or sorted
-# set, and 0.2 µs per array element. The time per byte is doubled to allow for slower machines.
+# MIGRATE blocks the source and the target until a key has moved, and a node that is silent for the node
+# timeout is failed over. So one key may take at most half that timeout.
+# Measured on Redis 6.2 to 8.10 and Valkey 8.0: a key takes 5 ns per byte, which is doubled here to allow for
+# slower machines. For some types, the target also adds the members one by one. That takes 0.5 to 1.5 µs per
+# member of a hash, set or sorted set, and 0.2 µs per array element.
 _SECONDS_PER_BYTE = 10e-9
 # By type: the command that counts the members, and the seconds per member.
 _MEMBERS = {
@@ -24,10 +25,12 @@ _MEMBERS = {
     "zset": ("ZCARD", 1e-6),
     "array": ("ARCOUNT", 0.25e-6),  # since Redis 8.10
 }
-# Unless a value is stored as one block, a member uses at least 24 bytes, and an array element at least 8.
+# The worst case, which assumes the smallest possible members. Unless a value is stored as one block, a member
+# uses at least 24 bytes, and an array element at least 8.
 MAX_SECONDS_PER_BYTE = _SECONDS_PER_BYTE + 1e-6 / 24
-# MEMORY USAGE is timed while it samples this many members, which takes up to 0.2 µs each on an idle machine.
-# A source that takes longer, because it is slow or busy, will also take longer for MIGRATE.
+# To find out how slow or busy a source is, we time MEMORY USAGE while it samples _WALKED members, and take
+# the best of _WALKS tries. An idle machine needs up to _SECONDS_PER_STEP per member. A source that takes
+# longer will also take longer for MIGRATE.
 _WALKED, _SECONDS_PER_STEP, _WALKS = 100_000, 0.2e-6, 3
 
 
@@ -38,7 +41,7 @@ class Weight(NamedTuple):
     size: int = 0
     members: int = 0
     per_member: float = 0.0  # seconds
-    slowness: float = 1.0  # of the source
+    slowness: float = 1.0  # how many times slower the source is than an idle machine
 
     @property
     def seconds(self) -> float:
@@ -104,11 +107,11 @@ def blocks_too_long(
 ) -> Problem:
     """Return the refusal to copy a key that blocks too long. `took` is how long a failed MIGRATE ran.
 
-    Leaving the slot on the source is an option only if it has not been `opened`.
+    `opened` means that the slot's move has begun, so the hint does not offer to leave the slot on the source.
     """
     seconds = max(weight.seconds, 2 * took)
     slot = slot_of(weight.key)
-    # The first MIGRATE waits for only a quarter of the node timeout, and a host may get busier.
+    # Leave a margin: the first MIGRATE waits for only a quarter of the node timeout, and hosts get busier.
     enough = 1000 * ceil(4 * seconds + 1)
     hint = f"temporarily set cluster-node-timeout to {enough} on all nodes, or split the key; "
     if opened or slot in source.me.marked:

@@ -1,10 +1,13 @@
 """Works around a bug in some Redis versions that makes a target lose slots it has just received.
 
-An affected node marks a slot when the owner briefly stops claiming it, for example after an earlier move, and
-keeps the mark when the slot changes owners. If the node later receives that slot and then hears from the old
-owner, it gives up the slot and deletes its keys, and the slot is left unserved (fixed in redis/redis#12564).
-These marks are not visible. But a node clears them when another node claims a slot for which it lists a
-different owner. So the workaround makes the target list the wrong owner for one slot.
+An affected node flags a slot internally when the owner briefly stops claiming it, for example after an
+earlier move. The flag stays when the slot changes owners. If the node later receives that slot and then hears
+from the old owner, it gives up the slot and deletes its keys. The slot is left unserved (fixed in
+redis/redis#12564).
+
+No command shows these flags. But a node clears them when another node claims a slot that it lists under a
+different owner. So the workaround makes the target list one of the source's slots under a third primary, and
+then has the source claim that slot.
 """
 
 from __future__ import annotations
@@ -34,11 +37,11 @@ def may_lose_slots(target: View) -> bool:
 
 
 async def hear_claims(fleet: Asker, source: View, target: View, views: Views, idle: Idle) -> None:
-    """Make `target` clear its marks on `source`'s slots before it receives any. Takes up to 0.3 s.
+    """Make `target` clear its flags on `source`'s slots before it receives any slot. Takes up to 0.3 s.
 
-    During that time, `target` redirects clients for one slot to a third primary, which knows the real owner
-    and is kept `idle`. Does nothing if there is no third primary or all slots are open. Raises NodeFailed if
-    `target` does not hear from `source`.
+    During that time, `target` redirects clients for one slot to a third primary, which knows the real owner.
+    `idle` keeps that primary out of other moves. Does nothing if there is no third primary or all slots are
+    open. Raises NodeFailed if `target` does not hear from `source`.
     """
     third = {view.id: view for view in views.values() if view.id not in (source.id, target.id)}
     seen = await listed(fleet, source, source, *third.values())
@@ -53,9 +56,9 @@ async def _hear(fleet: Asker, source: View, target: View, other: View) -> None:
     if not common:
         return
     slot = next(iter(common))
-    # If the target knew a newer epoch for the third primary than the source does, it would tell the source
-    # that this primary owns the slot. The source would then give up the slot and delete its keys
-    # (CLUSTERMSG_TYPE_UPDATE in clusterProcessPacket).
+    # First make sure that the source knows the third primary's current epoch. If the target knew a newer one,
+    # it would tell the source that the third primary owns the slot. The source would then give up the slot
+    # and delete its keys (CLUSTERMSG_TYPE_UPDATE in clusterProcessPacket).
     [other_line] = await listed(fleet, other, other)
 
     async def epoch_known() -> bool:
@@ -78,7 +81,7 @@ async def _hear(fleet: Asker, source: View, target: View, other: View) -> None:
 async def _claims(
     fleet: Asker, senders: Sequence[View], hearer: View, heard: Callable[[], Awaitable[bool]]
 ) -> None:
-    """Have `senders` send their claims to `hearer` until it has `heard` them, or raise NodeFailed."""
+    """Have `senders` send their slot claims to `hearer` until `heard()` is true, or raise NodeFailed."""
     asked = -inf
 
     async def unheard() -> bool:
@@ -111,5 +114,6 @@ async def _common_slots(fleet: Asker, source: View, target: View) -> Slots:
     if source.id not in lines:
         return Slots()
     importing = Slots.from_numbers(slot for slot, _ in lines[target.id].importing)
-    # If another source is doing the same, the target may list one of that source's slots under this one.
+    # The workaround may also be running for another source, with this source as its third primary. In that
+    # case the target lists one of the other source's slots here, so keep only the slots that `source` owns.
     return (lines[source.id].slots & source.me.slots) - importing

@@ -1,8 +1,8 @@
 """Resolves keys that have two values because the source or target of a move died.
 
-The value on the slot's owner is kept, because that is the one that clients see. The other value is saved to a
-file. The exception is a value that the owner has only because it replicated a dead primary. That value is
-outdated, so the other node's value is kept.
+Normally, the value on the slot's owner is kept, because clients see that value. The other value is saved to a
+file. The exception is an owner that took over from a dead primary without learning that the key had moved.
+Its value is outdated, so the other node's value is kept.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from clusterboot.wire.ask import Asker, text
 from clusterboot.wire.replies import Command
 from clusterboot.wording import count
 
-# How much zero to three PINGs to replicas add to the offset. A first write adds more, because of its SELECT.
+# A primary's replication offset also grows by 14 with each PING to its replicas. These are the totals for
+# zero to three PINGs. Even a single write adds more, because a SELECT is sent before it.
 _PINGS = (0, 14, 28, 42)
 # Max keys copied to their owner in one batch.
 _AT_ONCE = 64
@@ -38,9 +39,9 @@ async def outdated_keys(
 ) -> dict[int, list[str]]:
     """Return, by slot, the keys in the open `slots` that `source` still has even though they have moved.
 
-    `source` is a promoted replica whose primary died before it replicated the move. Until `source` gets its
-    first write, the values on `target` are newer. The exception is `copies`, which the target may have
-    received late.
+    `source` is a promoted replica whose primary died before it replicated the move. As long as `source` has
+    had no write, the values on `target` are newer. Keys in `copies` are left out: their MIGRATE got no reply,
+    so the target may have received them late, while the source still served them.
     """
     outdated: defaultdict[int, list[str]] = defaultdict(list)
     if await _unwritten(fleet, source):
@@ -64,9 +65,9 @@ async def _unwritten(fleet: Asker, name: str) -> bool:
 class ConflictingValues:
     """Removes one of a key's two values, saves it to a file, and calls `warn` with the file's name.
 
-    `loaded` are nodes that have just joined with keys of their own. Any of these keys that no other node has
-    will be served from now on. The same does not apply to an existing member's keys, because clients may have
-    deleted them on the owner. `progress` is called whenever a batch of slots is done.
+    `loaded` names the nodes that have just joined with keys of their own. If no other node has such a key, it
+    is copied to the slot's owner, where clients can see it. This is not done for an existing member's keys,
+    because clients may have deleted them on the owner. `progress` is called after each batch of slots.
     """
 
     def __init__(
@@ -124,13 +125,15 @@ class ConflictingValues:
             except NodeFailed as failed:
                 if failed.problems[0].cause is not Cause.OUT_OF_MEMORY:
                     raise
-                # When out of memory, a node queues no commands. It also rejects writes, so none can be lost.
+                # A node that is out of memory rejects commands after MULTI. But it also rejects clients'
+                # writes, so a plain DEL cannot lose one.
                 [done] = await ask_in(*where, ("DEL", key), asking=True)
 
     async def bring(self, view: View, owner: View, database: int, keys: Sequence[str]) -> frozenset[str]:
-        """Copy a loaded node's `keys` to `owner`, which lacks them. Returns the keys that it accepted."""
+        """Copy `keys` that `owner` lacks from a `loaded` node. Returns the keys that `owner` accepted."""
         brought: set[str] = set()
-        # A killed run may have added the node. If it has no epoch, it has not owned a slot since.
+        # If a killed run added the node, it is not in `loaded`. Epoch 0 shows that it has not owned a slot
+        # since it joined.
         loaded = view.name in self.loaded or not view.me.epoch
         for batch in batches(keys if loaded else [], _AT_ONCE):
             sizes = await ask_each(self._fleet, view.name, database, "MEMORY USAGE", batch)
@@ -143,7 +146,7 @@ class ConflictingValues:
         return frozenset(brought)
 
     def report_brought(self) -> None:
-        """Warn about the keys that existed only on a loaded node."""
+        """Warn about the keys that `bring` has copied."""
         for name, keys in (+self._brought).items():
             message = (
                 f"recovered {count(keys, 'key')} that only {name} had. This can include writes that no other "

@@ -1,8 +1,9 @@
-"""Moves windows of slots by copying keys with SETSLOT and MIGRATE, which works on any server.
+"""Moves slots by copying their keys with SETSLOT and MIGRATE, which works on any server.
 
-The slots are opened on both ends, and MIGRATE moves their keys to the target. The new owner is then set on
-the target, which gets a new epoch, and after that on the source. While a slot is open, the source replies ASK
-for keys that it no longer has. See clusterCommand and migrateCommand in cluster.c and cluster_legacy.c.
+Slots move in batches, called "windows" (see `move`). First, SETSLOT opens the slots: it "marks" them as
+importing on the target and as migrating on the source. Next, MIGRATE moves their keys. Finally, the new owner
+is set on the target, which gets a new epoch, and then on the source. While a slot is open, the source replies
+ASK for keys that it no longer has. See clusterCommand and migrateCommand in cluster.c and cluster_legacy.c.
 """
 
 from __future__ import annotations
@@ -32,9 +33,11 @@ from clusterboot.wire.replies import Command, Login, Rejected, Reply, explain, s
 _LISTS = 16
 # Number of pipelined MIGRATEs. Each has its own packet, so that the source serves clients in between.
 _AT_ONCE = 2
-# Max rounds of listing and moving a window's keys, and max attempts to move a key that times out.
+# _ROUNDS: max times to list and move a window's remaining keys.
+# _TRIES: max attempts for a key that times out.
 _ROUNDS, _TRIES = 100, 5
-# A key estimated to need at least 1/_HEAVY of the MIGRATE timeout may really have needed all of it.
+# The estimate of how long a key takes can be too low. So if the key's MIGRATE has timed out, the key counts
+# as too big if its estimate exceeds 1/_HEAVY of the timeout.
 _HEAVY = 4
 # MIGRATE puts this prefix on errors that come from the target.
 _OF_TARGET = "ERR Target instance replied with error: "
@@ -50,10 +53,10 @@ class WindowState:
     """The state of one window, which is kept even if a failover replaces its source or target.
 
     - `copies`: (database, key) pairs whose MIGRATE got no reply, so the target may have received them.
-    - `ours`: keys that the source's value may overwrite on the target, because the target can only have such
-      a copy or the same value.
-    - `before`: slots in which the target already had keys, so a copy cannot be assumed to be `ours`. A killed
-      run moved those keys, and clients may have written to them since.
+    - `ours`: keys that may be overwritten on the target. If the target has such a key, it is either one of
+      these `copies` or equal to the source's value.
+    - `before`: slots in which the target already had keys from a killed run. Clients may have written to
+      those keys since, so `copies` in these slots are not automatically `ours`.
     - `unanswered`: the copies that no later MIGRATE has confirmed, in order.
     - `keys`: the number of keys moved.
     - `stuck`: slots that stay open because a key is too big, or has two values and neither can be removed.
@@ -72,8 +75,8 @@ class WindowState:
 def endpoint(fleet: Asker, source: View, target: View) -> tuple[str, int]:
     """Return the address at which `source` can reach `target` with MIGRATE.
 
-    This is the address that the source lists, unless that one is meant for clients. In that case it is the
-    address that the target announces to other nodes or, failing that, the one that clusterboot connects to.
+    Normally, this is the target's address in the source's CLUSTER NODES. If that address is meant for
+    clients, use the one that the target announces to other nodes, or else the one that clusterboot uses.
     """
     listed = source.knows(target.id)
     host = (listed.ip if listed else "") or target.me.ip or fleet.ip(target.name)
@@ -111,7 +114,7 @@ class Copy:
         """Move the slots, except any that get `stuck`. They may already be open between the two nodes.
 
         Raises NodeFailed if a node rejects a command or does not answer. That leaves the slots open, or the
-        new owner set on only one end. `half_moved_slots.settle` continues from there.
+        new owner set on only one of the two nodes. `half_moved_slots.settle` finishes the move later.
         """
         await self._weigh_open()
         # No client is redirected to the target until the source has marked the slots as migrating.
@@ -132,7 +135,7 @@ class Copy:
         return filled
 
     async def _weigh_open(self) -> None:
-        """Mark open slots as stuck if they have a key that is too big. Their keys were not measured yet."""
+        """Measure the keys of slots that were already open, and add slots with too big a key to `stuck`."""
         if opened := self.slots & (self.source.me.marked | self.target.me.marked):
             keys = await count_keys(self.fleet, self.source, opened)
             for slot in keys:
@@ -184,7 +187,7 @@ class Copy:
         calls, at_once = (_AT_ONCE, None) if database else (len(todo), 1)
         while todo:
             batch = todo[:calls]
-            # Every pipelined MIGRATE may time out, so they share the time available.
+            # Every pipelined MIGRATE may time out, so each gets only a share of the timeout.
             commands = [self._migrate(database, keys, self._patience / _AT_ONCE) for keys in batch]
             start = now()
             try:
@@ -199,11 +202,11 @@ class Copy:
             answers = zip(replies, done, strict=True)
             failed = [(reply, keys) for reply, keys in answers if isinstance(reply, Rejected)]
             self.sent.keys += sum(map(len, done)) - sum(len(keys) for _, keys in failed)
-            # Record the keys that the target may have first, before another error aborts the window.
+            # Handle unanswered MIGRATEs first, so that their keys are recorded before another error raises.
             for reply, keys in sorted(failed, key=lambda answer: not _unanswered(answer[0])):
                 self._accept(reply, database, keys)
             for _, keys in failed:
-                # One of these keys was rejected or is large.
+                # One of these keys was rejected or is large, so retry them one by one.
                 for key in keys:
                     await self._send_one(database, key)
 
@@ -217,7 +220,8 @@ class Copy:
             start = now()
             [reply] = await self._ask(database, self._migrate(database, [key], self._patience, replaces))
             if not isinstance(reply, Rejected):
-                # NOKEY would mean that the source no longer has the key, and the target may have a late copy.
+                # The other possible reply is NOKEY: the source no longer has the key. In that case the key
+                # stays in `unanswered`, because the target may have received it late.
                 if reply == "OK":
                     self.sent.unanswered.pop((database, key), None)
                 self.sent.keys += 1
@@ -236,13 +240,13 @@ class Copy:
                     return
 
     async def _give_up_if_too_big(self, database: int, key: str, took: float) -> bool:
-        """Return whether a key is too big to retry. If so, mark its slot as stuck and delete its copy.
+        """Return whether a key is too big to retry. If so, add its slot to `stuck` and delete its copy.
 
-        This happens if the key has grown since it was measured, or the source has slowed down. `took` is how
-        many seconds a MIGRATE of this key alone went unanswered. If the key is estimated to need a good part
-        of that time, it is taken to be the cause.
+        A key can be too big at this point if it has grown since it was measured, or if the source has slowed
+        down. `took` is how many seconds we waited in vain for a MIGRATE of only this key. If that was the
+        whole timeout, a lower size limit applies (see `_HEAVY`).
         """
-        # By its second reply, the target has processed everything that it had received.
+        # Two PINGs: by its second reply, the target has processed everything that it had received before.
         for _ in range(2):
             await self.fleet.ask(self.target.name, PING, timeout=self._answer_seconds)
         weight = await measure_key(self.fleet, self.source.name, database, key)
@@ -330,7 +334,8 @@ class CopyMover:
     doubles: ConflictingValues
     report_arriving: ReportArriving
     pace: Pace
-    # Slots are open while they move, so if either end dies, its successor needs the same marks.
+    # Slots are open while they move. If the source or target dies, the replica that replaces it needs the
+    # same importing or migrating marks.
     marks: ClassVar = True
 
     async def move(self, source: View, target: View, slots: Slots, sent: WindowState) -> None:
@@ -344,14 +349,15 @@ class CopyMover:
             await Copy(self.fleet, source, target, slots, self.pace, where, sent, self.doubles).move()
 
     async def lingers(self, source: View, target: View) -> bool:
-        """Return whether `target` is still busy with a dead source. Never, as copying leaves only marks."""
+        """Return False: unlike a job, copying leaves nothing running on the target if the source dies."""
         return False
 
     async def arrive(self, members: Successors, source: View, target: View, slots: Slots) -> None:
-        """Wait until a window's move has propagated, and update the pace with how long the replicas took."""
+        """Wait until all primaries know the new owner and its replicas have the keys, and update the pace."""
 
         async def tell(name: str) -> None:
-            # The source already knows. If it has taken slots back since, they may contain keys.
+            # Skip the source, which already knows. It may also have taken some of these slots back since,
+            # and have keys in them.
             if name != source.name:
                 with suppress(NodeFailed):  # the next look shows whether it worked
                     await set_slots(self.fleet, members.current(name), slots, "NODE", target.id)

@@ -1,8 +1,8 @@
 """Takes spare replicas out of their shards, one at a time, and turns them into empty primaries.
 
-This deletes one copy of the keys, so each replica is checked immediately beforehand. Its primary must answer
-and must have everything that the replica has. `plan/steps` chooses the command. A replica that is reset
-rejoins in the next plan, like any new node.
+A replica loses its keys in the process, so it is checked immediately beforehand. Its primary must answer and
+must have everything that the replica has. `plan/steps` chooses the command. If that command is a reset, the
+node rejoins the cluster in the next plan, like any new node.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ async def detach(fleet: Asker, actor: Actor, steps: Iterable[Detach], views: Vie
     for step in steps:
         await _check_spare(fleet, step)
         if step.changes_id:
-            # Forget first. Otherwise a killed run would leave an ID that no later run can recognize.
+            # Forget the old ID before the reset. In the other order, a run that is killed in between would
+            # leave the members with an ID that no later run can match to this node.
             old_id = members.pop(step.node).id
             await actor.send([Forget(name, step.node, old_id) for name in members], views)
             if failures := [actor.failures[name] for name in members if name in actor.failures]:
@@ -38,7 +39,10 @@ async def detach(fleet: Asker, actor: Actor, steps: Iterable[Detach], views: Vie
 
 
 def was_interrupted(step: Detach, views: Views) -> bool:
-    """Return whether members have already forgotten the replica, and so would reject it for a minute."""
+    """Return whether an earlier run made members forget the replica, but stopped before resetting it.
+
+    Those members would reject the replica for a minute.
+    """
     replica = views[step.node]
     members = (views[views.names[peer.id]] for peer in replica.peers if peer.id in views.names)
     return step.changes_id and any(member.knows(replica.id) is None for member in members)

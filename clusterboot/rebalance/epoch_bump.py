@@ -1,7 +1,8 @@
 """Resolves slot disputes (`nodes/disputes`) by running CLUSTER BUMPEPOCH on the owner.
 
-The new epoch applies to every slot that the owner claims, and a node that loses a slot deletes its keys. So
-the epoch is bumped only if nothing is changing, and no other node claims these slots or has keys in them.
+In a dispute, some nodes do not accept a slot's owner because its epoch is too low. The new epoch applies to
+every slot that the owner claims, and a node that loses a slot deletes its keys. So the epoch is bumped only
+if no slots are moving, and no other node claims the owner's slots or has keys in them.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _BETWEEN_LOOKS = 0.3
 
 
 async def end_disputes(fleet: Asker, actor: Actor, names: Collection[str]) -> None:
-    """Give each disputed owner the highest epoch. Raises NodeFailed if another node could lose keys by it."""
+    """Give each disputed owner the highest epoch. Raises NodeFailed if that could cost another node keys."""
     before = (await look_at(fleet, names)).all
     if not disputes(before):
         return

@@ -1,7 +1,8 @@
-"""Copies function libraries to a target before its keys arrive, or FCALL would fail (Redis 7.0, Valkey).
+"""Copies function libraries to a target before its keys arrive, so that FCALL keeps working for those keys.
 
-Only atomic slot migration in Redis copies libraries on its own. A library is just a name and code, so
-FUNCTION LIST WITHCODE and FUNCTION LOAD copy it without loss. Replicas get it from their primary.
+Functions exist in Redis 7.0 and later, and in Valkey. Only atomic slot migration in Redis copies them on its
+own. A library is just a name and code, so FUNCTION LIST WITHCODE and FUNCTION LOAD copy it without loss.
+Replicas get the library from their primary.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from clusterboot.loop.refuse import missing_permissions
 from clusterboot.nodes.views import View
 from clusterboot.wire.ask import Asker, text
 from clusterboot.wire.replies import Command, Rejected, Reply, explain, items, words
-from clusterboot.wording import join_words
+from clusterboot.wording import it_or_them, join_words
 
 _LIST: Command = ("FUNCTION", "LIST", "WITHCODE")
 
@@ -57,7 +58,7 @@ def _fields(reply: Reply) -> dict[str, Reply]:
 
 
 def conflicts(source: View, incoming: Libraries, target: View, present: Libraries) -> Iterable[Problem]:
-    """Yield a refusal for each library that has different code on `target`, or clashes with another there."""
+    """Yield a refusal for each library that differs on `target`, or whose function names are taken there."""
     libraries_by_function = {function: name for name, has in present.items() for function in has.functions}
     for name, library in sorted(incoming.items()):
         what, hint = "", f"load the same code on both, with 'FUNCTION LOAD REPLACE' on {target.name}"
@@ -66,7 +67,8 @@ def conflicts(source: View, incoming: Libraries, target: View, present: Librarie
                 what = f"different code in the library {name} than {target.name} has"
         elif both := sorted(library.functions & libraries_by_function.keys()):
             other = libraries_by_function[both[0]]
-            what = f"{join_words(both)} in the library {name}, but on {target.name} the library is {other}"
+            what = f"{join_words(both)} in the library {name}, but {target.name} has {it_or_them(both)} in "
+            what += f"the library {other}"
             hint = f"if the code is the same, run 'FUNCTION DELETE {other}' on {target.name}, which "
             hint += f"will get {name} instead"
         if what:
@@ -86,7 +88,7 @@ async def copy_functions(fleet: Asker, source: View, target: View) -> int:
         return 0
     load: list[Command] = [("FUNCTION", "LOAD", incoming[name].script) for name in missing]
     for reply in await fleet.ask(target.name, *load):
-        # Another client may have loaded it at the same moment. The check below covers that case.
+        # Another client may have loaded the library at the same moment. The check below compares the code.
         if isinstance(reply, Rejected) and "already exists" not in reply:
             raise NodeFailed(explain(reply, target.name))
     present = await libraries(fleet, target)

@@ -1,8 +1,11 @@
 """Finishes open slots left by a killed run, by redis-cli, or by a failover during a move.
 
+An open slot has a "mark": it is set to migrating on the source, or to importing on the target. A "leftover"
+is a set of keys that clients cannot reach, because the valid keys of their slots are on other nodes.
+
 Slots that another tool is still moving are left alone. Key counts cannot reveal such a tool, because clients
-change them too. The signs are marks that change, MIGRATEs that a node runs, and migration jobs or tasks,
-which CLUSTER NODES does not list.
+change them too. Instead, we watch for marks that change, for MIGRATE commands, and for migration jobs or
+tasks (which CLUSTER NODES does not list).
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ from clusterboot.wire.ask import PAUSE, Asker, now
 from clusterboot.wire.replies import words
 from clusterboot.wording import duration
 
-# Seconds during which no slot may move, and seconds between looks during that time.
+# Seconds to watch for slots that are still moving, and seconds between looks during that time.
 WATCH_SECONDS, _LOOK_SECONDS = 3.0, 0.5
 # Max seconds to wait for marks that change only because gossip is still spreading.
 _MAX_WATCH_SECONDS = 15.0
@@ -50,10 +53,12 @@ async def settle(
 ) -> bool:
     """Finish all open slots, and rescue keys that clients cannot reach. Returns whether there was any work.
 
-    If there was, the caller has to look again. `views` belong to the members in `names`. `holders` are the
-    nodes with `unserved` keys, if known. First waits for migration jobs, then watches for three seconds to
-    see whether slots are still moving. Raises Refused if they are, or if it is unclear which of a slot's keys
-    are the valid ones. Raises NodeFailed if a node does not answer.
+    If there was, the caller has to look at the nodes again. `views` belong to the members in `names`.
+    `holders` has each node's count of unreachable keys (from `unserved`), if known.
+
+    First waits for migration jobs, then watches for three seconds to see whether slots are still moving.
+    Raises Refused if they are, or if it is unclear which of a slot's keys are the valid ones. Raises
+    NodeFailed if a node does not answer.
     """
     waited = await settle_jobs(fleet, views, mover.warn)
     if holders is None and not needs_settling(views):
@@ -74,7 +79,7 @@ async def settle(
     for tell in todo.tells:
         await set_slots(fleet, views[tell.node], tell.slots, "NODE", tell.owner)
     if todo.gives:
-        views = (await look_at(fleet, names)).all  # a node may have hidden the keys of its new slots
+        views = (await look_at(fleet, names)).all  # a node may have hidden keys until it owned their slots
     for move in todo.moves:
         await _mark(fleet, views[move.node], views[move.peer], move.slots, mover.doubles)
     await _drop_all(fleet, views, todo.leftovers, mover)
@@ -87,14 +92,16 @@ async def settle(
 
 
 async def _mark(fleet: Asker, source: View, target: View, slots: Slots, doubles: ConflictingValues) -> None:
-    """Reopen unfinished slots on both ends, and remove the outdated values from `source`."""
+    """Reopen unfinished slots on the source and the target, and remove outdated values from `source`."""
     await until_ok(fleet, target)
     # A replica that has replaced the target has no marks.
     await set_slots(fleet, target, slots, "IMPORTING", source.id)
     unmarked = slots - Slots.from_numbers(slot for slot, _ in source.me.migrating)
     await set_slots(fleet, source, unmarked, "MIGRATING", target.id)
-    # A source that still has its marks was not a replica, so it may have newer values. Valkey 8 is different
-    # because it replicates SETSLOT. Its replicas have the marks, and another SETSLOT would count as a write.
+    # Only a promoted replica has outdated values, and its missing marks give it away. A source that still has
+    # its marks was not a replica, so it may have newer values. Valkey 8 replicates SETSLOT, so its replicas
+    # have the marks and all slots must be checked. Existing marks are not set again above, because SETSLOT
+    # would count as a write, and `outdated_keys` finds nothing after a write.
     promoted = slots if source.kind == "valkey" and source.version.major >= 8 else unmarked
     with suppress(Refused):  # copying will find out again that neither value can be removed
         await doubles.prefer_target(source, target, promoted)
@@ -162,9 +169,9 @@ async def _count(
 ) -> dict[str, dict[int, int]]:
     """Count the keys in open and disputed slots on all primaries, across all databases.
 
-    `holders` says how many keys each node has in slots that it does not own. If the open and disputed slots
-    do not account for them, all of that node's slots are counted. That is only the fallback, because counting
-    hidden keys takes a mark on each slot, and the node saves its configuration for every mark.
+    `holders` says how many keys each node has in slots that it does not own. If some of those keys are not in
+    open or disputed slots, all slots are counted on that node. This is a last resort: a node that hides such
+    keys reveals them only while their slot is marked, and it saves its configuration for every mark.
     """
     slots = open_slots(views) | disputed_slots(views)
 
@@ -194,7 +201,8 @@ async def drop(
     holder, places = views[leftover.node], [views[name] for name in leftover.places]
     outdated = not holder.me.importing and await _outdated(fleet, holder, places)
     stuck: dict[int, Problem] = {}
-    # Import from a primary other than the owner if possible. Otherwise a killed run would look like a move.
+    # The slots have to be marked as importing from some node. Avoid naming the owner, because if this run is
+    # killed, the marks would look like an unfinished move.
     others = (view.id for view in views.primaries if view not in (holder, *places) and holder.knows(view.id))
     other = next(others, places[0].id)
     remaining = leftover.slots
@@ -221,7 +229,7 @@ async def _drop(
 ) -> dict[int, Problem]:
     """Delete the keys of `slots` in one database, after `doubles` has saved values that no other node has.
 
-    Returns the slots in which a key has to stay, with the reason. Indexes are kept.
+    Returns the slots in which a key has to stay, with the reason. RediSearch indexes are kept.
     """
     stuck: dict[int, Problem] = {}
     remaining = [*slots]
@@ -249,8 +257,8 @@ async def _drop(
 async def _outdated(fleet: Asker, holder: View, places: Sequence[View]) -> bool:
     """Return whether `holder` was a replica of one of `places`, and has had no writes since.
 
-    If so, both still have the replication ID that they shared. The holder has it as its secondary ID, valid
-    up to the offset at which it was promoted.
+    If so, the holder's secondary replication ID is that node's current one. The holder's offset is also still
+    the one at which it was promoted.
     """
     own, *others = await asyncio.gather(*(replication(fleet, view.name) for view in (holder, *places)))
     unchanged = number(own.get("master_repl_offset", "")) + 1 == number(own.get("second_repl_offset", ""))
@@ -276,8 +284,8 @@ async def _unlike(
     ]
 
 
-# Seconds after which a stuck job is canceled, and seconds after which a running job must belong to another
-# tool, since a killed run's jobs take only a few seconds.
+# A stuck job is canceled after _STUCK_SECONDS. A job that runs for longer than _LONG_SECONDS must belong to
+# another tool, because a killed run's jobs take only a few seconds.
 _STUCK_SECONDS, _LONG_SECONDS = 3.0, 20.0
 
 
@@ -287,8 +295,8 @@ async def settle_jobs(
     """Wait until no migration job is running. The jobs of a killed run finish on their own.
 
     Returns whether there were any jobs, in which case earlier views may show outdated owners. A stuck job is
-    canceled with a warning. Raises Refused if a job takes too long, or if a new one starts before three quiet
-    seconds have passed, because either means that another tool is moving slots.
+    canceled with a warning. Raises Refused if a job takes too long, or if a new job starts within three
+    seconds of the last one. Either means that another tool is moving slots.
     """
     first_ids = {job.id for job in await running_jobs(fleet, views)}
     if not first_ids:
@@ -301,7 +309,7 @@ async def settle_jobs(
         if jobs and (now() - start > _LONG_SECONDS or not ids <= first_ids):
             raise from_problems(foreign_job_refusals(jobs, views))
         if ids != {job.id for job in jobs if job.stuck}:
-            stuck_since = now()  # a stuck job may be waiting for one that is not
+            stuck_since = now()  # a stuck job may only be waiting for another job that is still working
         elif now() - stuck_since > _STUCK_SECONDS:
             await cancel(fleet, jobs, views)
             for problem in cancelled_job_warnings(jobs, views):

@@ -58,7 +58,8 @@ def _sent(source: View, target: View, how: Method) -> list[tuple[str, Command]]:
     return [(name, command) for name, commands in ends for command in commands]
 
 
-# The ACL permissions of the user that a job's source logs in as on the target, and commands that test them.
+# For a Valkey job, the source logs in to the target. These are the ACL permissions that its user needs, and
+# commands that test them.
 _LOGIN_RULES = ("+cluster|syncslots", "~*", "+select", "+@write")
 _LOGIN_TESTS: tuple[Command, ...] = (("CLUSTER", "SYNCSLOTS", "x"), ("SELECT", "0"), ("SET", "x", "x"))
 
@@ -66,10 +67,10 @@ _LOGIN_TESTS: tuple[Command, ...] = (("CLUSTER", "SYNCSLOTS", "x"), ("SELECT", "
 async def measure(
     fleet: Asker, steps: Sequence[MoveSlots], views: Views, contents: Contents | None = None
 ) -> tuple[Transfer, ...]:
-    """Return what each step would move, and how. Raises with all problems that forbid any of the steps.
+    """Return what each step would move, and how. `contents` has the contents of the slots, if known.
 
-    The exception is Refused, or NodeFailed if a node does not answer or rejects a required command.
-    `contents` has the contents of the slots, if known.
+    Raises Refused with all problems that forbid any of the steps. Raises NodeFailed instead if a node does
+    not answer or rejects a required command.
     """
     names = sorted({(step.node, step.peer) for step in steps})
     pairs = [(views[source], views[target]) for source, target in names]
@@ -121,7 +122,10 @@ def _method(why: str) -> Method:
 
 
 async def _why_copied(fleet: Asker, source: View, target: View, views: Views) -> str:
-    """Return why slots have to be copied: `why_copied`, or a node that does not allow atomic migration."""
+    """Return why slots must be copied rather than migrated atomically, or "" if they need not be.
+
+    Besides the reasons in `why_copied`, a Redis node may forbid or lack a required command.
+    """
     why = why_copied(source, target, views.values())
     if why or source.kind == "valkey":
         return why
@@ -134,8 +138,9 @@ async def _why_copied(fleet: Asker, source: View, target: View, views: Views) ->
 async def _unknown_command(fleet: Asker, source: View, target: View) -> str:
     """Return why a renamed command could make atomic slot migration in Redis lose keys, or "" if none can.
 
-    If a target lacks a command, it only logs that, and the key is lost. Clients' writes are forwarded under
-    the source's command names. A source without DEL crashes if a key expires during the move.
+    If the target lacks a command that the source sends, it only logs an error, and the key is lost. The
+    source forwards clients' writes under its own command names. A source without DEL crashes if a key expires
+    during the move.
     """
     # Ask the server, because each version adds write commands and uses some of them to transfer keys.
     [listed] = await fleet.ask(source.name, ("ACL", "CAT", "write"))
@@ -176,7 +181,7 @@ async def cannot_log_in(fleet: Asker, source: View, target: View, failure: str =
         user = named[1]
     else:
         replies = await fleet.ask(target.name, *(("ACL", "DRYRUN", user, *test) for test in _LOGIN_TESTS))
-        # The reply is OK or names the missing permission. An error means that clusterboot may not ask.
+        # The reply is OK or names the missing permission. An error means that we may not run ACL DRYRUN.
         if all(reply == "OK" or isinstance(reply, Rejected) for reply in replies):
             return None
     what = f"to migrate slots, but {source.name} logs in as that user (primaryuser)"
@@ -187,7 +192,8 @@ async def cannot_log_in(fleet: Asker, source: View, target: View, failure: str =
 async def _too_few_databases(fleet: Asker, pairs: Sequence[tuple[View, View]], views: Views) -> list[Problem]:
     """Return a refusal for each target that lacks a database in which one of its sources has keys."""
     by_last_database = sorted(pairs, key=lambda pair: pair[0].last_database)
-    # For each target, the source with the highest database. A node that has that one has all lower ones too.
+    # For each target, check only the source that uses the highest database. A target that has this database
+    # has all lower ones too.
     sources = {target.name: source for source, target in by_last_database if source.last_database}
     needed = databases_needed(views.values())
     checks = (_databases(fleet, source, views[name], needed) for name, source in sources.items())

@@ -1,4 +1,4 @@
-"""Checks that module keys move only to nodes that have the same modules.
+"""Checks that keys of a module's data type move only to nodes that have the same server modules.
 
 A target rejects a key that it cannot read. Copying then fails on every attempt and leaves the slot open, and
 atomic slot migration in Redis loses the key.
@@ -18,12 +18,13 @@ from clusterboot.slots import Slots, slot_of
 from clusterboot.wire.ask import Asker, text
 from clusterboot.wire.replies import Command
 
-# A module's type name has nine characters (moduleTypeEncodeId in module.c), unlike those of the native types.
-# "vectorset" has nine too, but its module is built into Redis 8.
+# A module's type name always has nine characters (moduleTypeEncodeId in module.c), and no native type's does.
+# "vectorset" is a module type, but it is ignored because its module is built into Redis 8.
 _LENGTH, _BUILT_IN = 9, "vectorset"
 # Keys to list, and then look up with TYPE, per batch. A batch delays other clients by a millisecond.
 _BATCH = 1000
-# Redis 8 counts the keys of its most common types by size: "db0_distrib_sets_items:1=7,2K=3".
+# Redis 8 counts the keys of its most common types by size: "db0_distrib_sets_items:1=7,2K=3". If these counts
+# cover all keys, there are no module keys and no scan is needed.
 _SIZES: Command = ("INFO", "keysizes", "keyspace")
 _COUNTED = re.compile(
     r"^db\d+_distrib_(?:strings_sizes|(?:lists|sets|zsets|hashes)_items):([\d=KMGT,]+)", re.MULTILINE
@@ -33,8 +34,8 @@ _COUNTED = re.compile(
 async def unreadable(fleet: Asker, source: View, target: View, slots: Slots) -> list[Problem]:
     """Return a refusal if `source` has module keys in `slots` and `target` lacks one of its modules.
 
-    Servers do not report which module a key belongs to. Sends no queries unless a module is missing or older
-    on the target. Raises NodeFailed.
+    Servers do not report which module a key belongs to, so any module key counts. Sends no queries unless a
+    module is missing or older on the target. Raises NodeFailed.
     """
     lacks = "" if target.hides_info else missing_modules(target, [source])
     if not lacks or not source.keys:
@@ -42,7 +43,8 @@ async def unreadable(fleet: Asker, source: View, target: View, slots: Slots) -> 
     try:
         kind = await _module_type(fleet, source, slots)
     except NodeFailed as failed:
-        # On Valkey the user needs no key access, because a job with a rejected key fails without losing any.
+        # On Valkey, skip this check if the user may not read keys. If the target rejects a key, the job fails
+        # but loses no keys.
         if source.kind == "valkey" and failed.problems[0].cause is Cause.NO_PERMISSION:
             return []
         raise

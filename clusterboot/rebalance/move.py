@@ -1,10 +1,12 @@
-"""Moves slots and their keys one window at a time, and decides when each source moves slots to each target.
+"""Moves slots and their keys, and decides when each source moves slots to each target.
 
-A source has one window in progress at a time, which `copying.CopyMover` or `atomic.JobMover` moves. The next
-window starts once all primaries agree on the new owner and its replicas have the new keys. When keys are
-copied, a target is also limited to one window. MIGRATE blocks both ends, so two sources would only make each
-other and their clients wait. Progress is not stored. A run that stops early leaves completed windows and, at
-worst, open slots, which `half_moved_slots.settle` finishes.
+Slots move in batches, called "windows". `copying.CopyMover` or `atomic.JobMover` moves each window. A source
+moves one window at a time, and starts the next once all primaries agree on the new owner and the owner's
+replicas have the new keys. When keys are copied, a target also receives only one window at a time. MIGRATE
+blocks both nodes, so two sources would only make each other and their clients wait.
+
+Progress is not stored. A run that stops early leaves completed windows and, at worst, open slots, which
+`half_moved_slots.settle` finishes.
 """
 
 from __future__ import annotations
@@ -39,8 +41,8 @@ from clusterboot.wire.ask import Asker, finish, now
 _GRACE = 5.0
 # Seconds between progress reports.
 _TELL_SECONDS = 1.0
-# Max retries of a window after other primaries have died. The limit is needed because an unserved slot causes
-# the same error.
+# Max retries of a window that fails with CLUSTERDOWN. If another primary has died, the error clears after the
+# failover. But a slot with no owner also causes CLUSTERDOWN, so without a limit we could retry forever.
 _MAX_RETRIES = 5
 
 
@@ -64,9 +66,11 @@ class Mover:
         self.keys = 0
         self.seconds = 0.0
         self.stuck: dict[int, Problem] = {}
-        # Members that joined in this run. They have heard from each slot's owner since the slot last moved.
+        # Members that joined in this run. They learned each slot's owner after the slot last moved, so they
+        # do not need the workaround in `claims`.
         self.joined: frozenset[str] = frozenset()
-        self.failed_over = False  # an end of a window died, so its successor may have copies of moved keys
+        # Whether a primary died during a move. The replica that replaced it may have copies of moved keys.
+        self.failed_over = False
 
     @property
     def moved(self) -> MoveReport:
@@ -105,7 +109,8 @@ class Mover:
     async def _retry_after_failovers(self, work: Callable[[], Awaitable[None]], target: View) -> None:
         """Run `work`. If a primary dies, wait until its replica has taken over, and retry.
 
-        There is no retry if the target dies, because it has to get its replica back first.
+        There is no retry if `target` dies, because the node that replaces it needs a replica of its own
+        before it gets more keys.
         """
         while True:
             primaries = [view for view in self._members.views.values() if not view.me.replica]
@@ -119,7 +124,7 @@ class Mover:
     def count_arrived(self, views: Views) -> None:
         """Count the slots that arrived even though their window failed. `views` must be fresh."""
         for (source, _), slots in self._unconfirmed.items():
-            # A target may have failed over since.
+            # The target may have failed over since, so check every primary outside the source's shard.
             others = (view for name, view in views.items() if not self._members.share_shard(name, source))
             self._moved.update(slots & union(view.me.slots for view in others if not view.me.replica))
 
@@ -159,13 +164,13 @@ class Mover:
         return JobMover(*shared, jobs, partial(self._schedule.alone_with, step.peer))
 
     async def _transfer(self, transfer: Transfer, mover: CopyMover | JobMover) -> bool:
-        """Move slots to one target, highest first. Returns False if the run stops before all have moved."""
+        """Move slots to one target, highest number first. Returns False if the run stops before the end."""
         step, keys, members = transfer.step, transfer.keys_by_slot, self._members
         target = members.current(step.peer)
         remaining: Sequence[int] = sorted(step.slots - self._open, reverse=True)
 
         def turn(source: str) -> AbstractAsyncContextManager[None]:
-            # The schedule uses the names in the plan, which also stand for these nodes' successors.
+            # The schedule keeps using the names in the plan, even after a replica has replaced a node.
             return self._schedule.window(source, step.peer, alone=mover.pace.alone)
 
         async def hear() -> None:
@@ -183,7 +188,8 @@ class Mover:
                 moved = frozenset(window)
                 remaining = [slot for slot in remaining if slot not in moved]
 
-        # Other sources wait until a target has its first slot. Otherwise its replicas would not be promoted.
+        # A target gets its first slot before other sources may send it keys. If it died while it owned no
+        # slots, its replicas could not take over.
         async with self._first_windows[step.peer]:
             if may_lose_slots(target) and step.peer not in self.joined:
                 await self._retry_after_failovers(hear, target)
@@ -197,10 +203,11 @@ class Mover:
         return len(target.me.slots) + self._received[target.id]
 
     async def _window(self, step: MoveSlots, slots: Slots, mover: CopyMover | JobMover) -> None:
-        """Move one window, and wait until the move has propagated.
+        """Move one window, and wait until all primaries and the target's replicas have caught up.
 
-        If either end dies, the window is finished with the primary that replaces it. If the target died,
-        NodeFailed is raised afterward, because no more keys may go there until it has its replica again.
+        If the source or target dies, the window is finished with the primary that replaces it. If the target
+        died, NodeFailed is raised afterward, because the new primary must get no more keys until it has a
+        replica.
         """
         sent, target_lost, remaining, retries = WindowState(), None, slots, 0
         members = self._members
@@ -212,7 +219,7 @@ class Mover:
                 break
             except NodeFailed as failed:
                 lost_writes = (problem for problem in failed.problems if problem.kind is Kind.KEYS_AT_RISK)
-                for problem in lost_writes:  # regardless of what happens to the rest of the window
+                for problem in lost_writes:  # warn even if the rest of the window still succeeds
                     self.warn(problem._replace(exit=Exit.DONE))
                 ends = None
                 if sent.resumes:
@@ -247,7 +254,7 @@ class Mover:
     async def _serves_again(self, source: View, target: View, failed: NodeFailed) -> bool:
         """Return whether a window failed only because a third primary died, and its replica has taken over.
 
-        While any slot is unserved, nodes reject commands for all other slots as well.
+        Until that failover, the dead primary's slots are unserved, so nodes reject commands for all slots.
         """
         if {problem.cause for problem in failed.problems} != {Cause.CLUSTER_DOWN}:
             return False

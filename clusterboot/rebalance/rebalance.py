@@ -52,9 +52,10 @@ from clusterboot.safety import preflight
 from clusterboot.safety.preflight import ids_of_away, know_only_members
 from clusterboot.slots import union
 from clusterboot.wire.replies import Command
-from clusterboot.wording import shortened
+from clusterboot.wording import count, shortened
 
-# Seconds for new nodes to meet the existing ones. After that, a new primary waits for its node timeout.
+# Seconds to let new nodes meet the existing ones before `_find_strays` starts counting keys. After the MEETs,
+# a new primary has to wait for its node timeout anyway.
 _MEETING = 0.35
 # Max stages that may fail because a node was lost partway through.
 _MAX_FAILED = 5
@@ -72,8 +73,8 @@ class Rebalance(NoRebalance):
         self._mover = Mover(run.fleet, self._report, run.request.keep)
         self._mover.doubles.progress = run.deadline.progress
         self._failed = 0
-        # Keys that clients cannot reach, as a count per node. `_unserved` is from the first look, if they
-        # were counted then. `_strays` is the pending result of counting them in the background.
+        # Both have each node's count of keys that clients cannot reach. `_unserved` is set if the keys were
+        # counted at the first look. `_strays` is set while they are counted in the background.
         self._unserved: Mapping[str, int] | None = None
         self._strays: asyncio.Future[Mapping[str, int]] | None = None
 
@@ -107,8 +108,8 @@ class Rebalance(NoRebalance):
     def before_forming(self, goal: Goal) -> Work | None:
         """Return the work to do before the cluster is formed: a takeover, or `begin`.
 
-        Nodes that have keys but are not members yet join before `begin`, so that it can examine their keys.
-        A replica that a killed run left half detached is fully detached before any node joins.
+        Nodes that have keys but are not members yet join before `begin`, so that `begin` can examine their
+        keys. If a killed run was detaching a replica, that step is finished before any node joins.
         """
         if _heirs(goal):
             return self._take_over
@@ -121,7 +122,11 @@ class Rebalance(NoRebalance):
         return None if loaded else self.begin
 
     async def unserved(self, goal: Goal) -> Mapping[str, int]:
-        """Count the keys that clients cannot reach. If nodes only join, `begin` counts in the background."""
+        """Count the keys that clients cannot reach, by node.
+
+        If new nodes are about to join and no slots have to be assigned, a real run skips this, and `begin`
+        counts in the background instead.
+        """
         adding = any(isinstance(step, AddSlots) for step in goal.plan.steps)
         if self._run.dry_run or adding or not goal.plan.meets:
             loaded = (view for view in goal.views.primaries if not view.copy_of)
@@ -162,8 +167,9 @@ class Rebalance(NoRebalance):
     async def finish_half_moved(self) -> None:
         """Finish open slots even though some members are unreachable, if that is possible without them.
 
-        Until this is done, clients cannot reach keys that were moved off a primary that has since died. It is
-        done only if the reachable members form one cluster and know no unlisted nodes.
+        If a source dies during a move, clients cannot reach the keys that have already moved until their
+        slots are finished. Does nothing unless the reachable members form one cluster and know no unlisted
+        nodes.
         """
         run, views, own = self._run, self._run.views, self._run.members.own
         if run.dry_run:
@@ -185,7 +191,8 @@ class Rebalance(NoRebalance):
         """
         run, self._begun = self._run, True
         waited = await run.hold(goal.views)
-        # Another run may have finished since the first look. If nodes join, a new look follows anyway.
+        # Another run may have changed the cluster since the first look, so look again. If nodes have to join
+        # and we did not wait for the lock, the look that follows the join is enough.
         if waited or not goal.plan.steps:
             goal = await next_goal(run)
         goal = await self.measure(goal)
@@ -207,7 +214,8 @@ class Rebalance(NoRebalance):
         """Finish open slots. `lost` has the counts of keys that clients cannot reach, if known."""
         run = self._run
         if slots := half_moved(goal.views):
-            run.report(Note(f"found open slots ({len(slots)}): checking whether another tool is moving them"))
+            opened = count(len(slots), "open slot")
+            run.report(Note(f"found {opened}: checking whether another tool is moving slots"))
         if any(view.moves for view in goal.views.values()):
             run.report(Note("slots are moving: waiting for the move to finish"))
         if lost:
@@ -234,8 +242,9 @@ class Rebalance(NoRebalance):
     async def _do_stage(self, goal: Goal) -> Goal:
         """Run the next stage of `goal`, and return the goal after a new look at all nodes.
 
-        If a node is lost partway through, waits for it and finishes the open slots. Raises NodeFailed if the
-        new look shows no change, and also raises any refusals from that look.
+        If a node is lost partway through, waits for it and finishes the open slots. If a step fails and the
+        new look shows no change that would explain it, raises that step's NodeFailed. Also raises any
+        refusals from the new look.
         """
         run, stage = self._run, goal.stages[0]
         if self._strays is not None:
@@ -255,7 +264,7 @@ class Rebalance(NoRebalance):
                 self.unfinished = _unfinished(goal.stages, moved)
                 self.all_moved = len(goal.stages) == 1 and _slots(stage) == moved > 0
         except Refused as refused:
-            # Another tool has started moving slots.
+            # The cause may be that another tool has started moving slots.
             jobs = foreign_job_refusals(await running_jobs(run.fleet, goal.views), goal.views)
             raise from_problems(jobs or [*self._mover.stuck.values()] or refused.problems) from refused
         except NodeFailed as failed:
@@ -296,23 +305,26 @@ class Rebalance(NoRebalance):
 
     async def _move(self, steps: list[MoveSlots], views: Views) -> None:
         run = self._run
-        # The result of `measure` from just before the first stage is still valid.
+        # Reuse the result of `measure` from just before the first stage, if it has the same steps.
         transfers, self.transfers = self.transfers, ()
         if [transfer.step for transfer in transfers] != steps:
             transfers = await measure(run.fleet, steps, views, self.contents)
         for source, target in dict.fromkeys((step.node, step.peer) for step in steps):
             await copy_functions(run.fleet, views[source], views[target])
-        # A primary that loses its last slot would start replicating the last target, as would its replicas.
+        # A primary that loses its last slot would start replicating the node that got that slot, and so would
+        # its replicas. To prevent that, turn off replica migration on these nodes during the move.
         given = grouped((step.node, step.slots) for step in steps)
         emptied = [name for name, slots in given.items() if not views[name].me.slots - union(slots)]
         ids = {views[name].id for name in emptied}
         held = [*emptied, *(name for name, view in views.items() if view.me.primary in ids)]
         await run.boost.hold(held, migration=True)
         if run.request.boost and run.topology.boost:
-            # Restored only once the cluster is Ready, because a dead source's replica may finish the move.
+            # Shorten the job logs. They are restored only once the cluster is Ready, because a source may die
+            # and its replica finish the move.
             await run.boost.hold(slowed_by_job_logs(transfers, views), job_log=True)
         await self._mover.run(transfers, views)
-        # A replica that heard about the last slot only after its release would still follow that target.
+        # Turn replica migration back on only once these nodes know the new owners. A replica that learned of
+        # the last slot's move afterward would still start replicating the target.
         for step in steps:
             if step.node in emptied:
                 await agreed(run.fleet, held, views[step.peer], step.slots)
@@ -329,13 +341,17 @@ def _heirs(goal: Goal) -> list[TakeOver]:
 
 
 def _describe(stage: Sequence[Step], moved: int = 0) -> str:
-    """Describe what a stage has to do, not counting the slots that have already `moved`."""
+    """Describe what a stage has left to do. `moved` is the number of its slots that have already moved."""
     first = stage[0]
     nodes = (step.peer if isinstance(step, Forget | MoveSlots) else step.node for step in stage)
     names = shortened(list(dict.fromkeys(nodes)))
     if isinstance(first, MoveSlots):
         slots = _slots(stage) - moved
-        return f"{slots:,} slot{'s' if slots > 1 else ''} to {names}" if slots else f"agreement on {names}"
+        return (
+            f"{slots:,} slot{'s' if slots > 1 else ''} to {names}"
+            if slots
+            else f"confirm the move to {names}"
+        )
     if isinstance(first, Failover):
         return f"{first.node} takes over from {first.peer}"
     if isinstance(first, Replicate):
@@ -346,7 +362,7 @@ def _describe(stage: Sequence[Step], moved: int = 0) -> str:
 
 
 def _unfinished(stages: Sequence[Sequence[Step]], moved: int = 0) -> Problem:
-    """Return the problem that lists the remaining work, given that the first stage has `moved` some slots."""
+    """Return the problem that lists the remaining work. The first stage has already moved `moved` slots."""
     stages_left = [
         ("retire " if isinstance(stage[0], Forget | Reset) else "") + _describe(stage, 0 if at else moved)
         for at, stage in enumerate(stages)

@@ -12,8 +12,8 @@ from clusterboot.rebalance.slot_owners import times_run
 from clusterboot.wire.ask import Asker, until
 from clusterboot.wording import count, shortened
 
-# How many polls in a row must show the same number of restored keys, the seconds between polls, and the max
-# seconds in total.
+# The target has finished restoring keys once _SAME_LOOKS polls in a row show the same count. Polls are
+# _LOOK_SECONDS apart, and stop after _SECONDS.
 _SAME_LOOKS, _LOOK_SECONDS, _SECONDS = 3, 0.02, 5.0
 # Max keys in one pipeline.
 _MAX_ASKED = 1000
@@ -23,13 +23,15 @@ _MAX_KEY_SHOWN = 60
 async def warn_of_resurrected(
     fleet: Asker, source: View, target: View, sent: WindowState, warn: Callable[[Problem], None]
 ) -> None:
-    """Warn about any `unanswered` keys that exist only on the target.
+    """Warn about keys whose MIGRATE got no reply (`sent.unanswered`) and that exist only on the target.
 
-    A target that answers too late still restores the keys that it was sent. The source keeps these keys too,
-    and if a client deletes one there, the copy survives. Afterward there is no way to tell whether a key on
-    the target is such a copy, arrived in time (a multi-key MIGRATE deletes the keys that were acknowledged),
-    or was recreated by a client. So the keys are named in a warning rather than deleted. If a node does not
-    answer, all unanswered keys are named. `target` must still be importing their slots.
+    A target that answers too late still restores the keys that it was sent, while the source keeps them as
+    well. If a client then deletes such a key on the source, the target's copy survives.
+
+    But a key that is only on the target may also be valid. It may have arrived in time (a multi-key MIGRATE
+    deletes the keys that were acknowledged), or a client may have recreated it. There is no way to tell, so
+    the keys are named in a warning rather than deleted. If a node does not answer, all unanswered keys are
+    named. `target` must still be importing their slots.
     """
     keys = tuple(sent.unanswered)
     if not keys:
@@ -70,6 +72,6 @@ async def _moved(
             at_source = await ask_each(fleet, source.name, database, "EXISTS", batch, asking=False)
             at_target = await ask_each(fleet, target.name, database, "EXISTS", batch)
             answers = zip(batch, at_source, at_target, strict=True)
-            # Only 0 proves that a key is not there.
+            # Only a reply of 0 proves that the target lacks a key, so any other reply counts as present.
             moved += [(database, key) for key, stays, arrived in answers if stays != 1 and arrived != 0]
     return tuple(moved)

@@ -1,12 +1,13 @@
 """Removes retiring members: all nodes forget them, they are reset, and polling confirms that they are gone.
 
-A forgotten node that is still running rejoins. On Valkey 9.1 that happens within a second, because it meets
-every node that has no link to it (valkey#2788). A node that is reset first stays listed on the nodes that
-knew it. So all nodes forget all retiring IDs together, and the resets follow within the 60 s ban. The resets
-are HARD, which gives each node a new ID.
+The order matters. A node that is only forgotten rejoins as long as it is running. On Valkey 9.1 that happens
+within a second, because it meets every node that has no link to it (valkey#2788). A node that is reset first
+stays listed on the nodes that knew it. So all nodes forget all retiring IDs together. CLUSTER FORGET bans an
+ID for 60 s, and the resets follow within that time. The resets are HARD, which gives each node a new ID.
 
 A single loop does this: look, forget the IDs that are still listed, and reset the nodes that are still in a
-cluster. The same loop finishes a killed run's work, and removes a node that rejoined through a paused one.
+cluster. The same loop finishes a killed run's work, and removes a node that rejoined because another node
+was paused.
 """
 
 from __future__ import annotations
@@ -27,17 +28,18 @@ from clusterboot.wire.ask import PAUSE, Asker, now, text
 from clusterboot.wire.replies import Command, Filtered, Rejected, Reply
 from clusterboot.wording import count, duration, shortened
 
-# Seconds during which no node may list a removed node, if a Valkey node could bring it back (see above).
+# If the cluster has Valkey nodes, a removal is done only after no node has listed the removed nodes for this
+# many seconds, because they could rejoin (see above).
 _QUIET_SECONDS = 1.0
-# Seconds that a retiring node must go without redirecting a client, and the max seconds to wait for that. A
-# redis-py client refreshes its slot map only on every fifth MOVED.
+# A retiring node counts as unused once it has redirected no client for _UNASKED_SECONDS. We wait at most
+# _MAX_ASKED_SECONDS for that. A redis-py client refreshes its slot map only on every fifth MOVED.
 _UNASKED_SECONDS, _MAX_ASKED_SECONDS = 1.0, 10.0
 _ERRORS: Command = ("INFO", "errorstats")  # since 6.2
 _ACTIVE = " idle=0 "
 _CLIENTS = Filtered(("CLIENT", "LIST", "TYPE", "normal"), _ACTIVE)
 # Max seconds for removing all retiring nodes. This fits within the 60 s ban.
 _MAX_SECONDS = 50.0
-# Max seconds to wait for a retiring primary's replicas to be reset before the primary is.
+# A retiring primary's replicas are reset first. The primary's own reset waits at most this many seconds.
 _AHEAD_SECONDS = 0.5
 # Makes a retiring node's remaining clients reconnect elsewhere. After the reset they would get CLUSTERDOWN.
 _SEND_AWAY: Command = ("CLIENT", "KILL", "TYPE", "normal")
@@ -50,16 +52,18 @@ async def retire(
     """Make all members forget `leavers`, reset those nodes, and return the names of the nodes removed.
 
     `staying` has the names of all remaining members. A retiring node whose ID has changed was reset by an
-    earlier run, so its old ID is forgotten and the node itself is left alone. Raises Refused, without
-    changing anything, if a retiring node has slots, keys or replicas that stay, or is in another cluster.
-    Raises NodeFailed if a node does not answer, rejects a command, or keeps rejoining.
+    earlier run, so its old ID is forgotten and the node itself is left alone.
+
+    Raises Refused, without changing anything, if a retiring node still has slots or keys, has replicas that
+    are not retiring, or is in another cluster. Raises NodeFailed if a node does not answer, rejects a
+    command, or keeps rejoining.
     """
     leavers = sorted(leavers, key=lambda leaver: leaver.node is None)
     look = await _look_before(fleet, staying, leavers)
     names = {leaver.id: leaver.name for leaver in leavers}
     ids = {leaver.name: leaver.id for leaver in _running(leavers) if look.views[leaver.name].id == leaver.id}
     if await _until_unused(fleet, ids):
-        # One of them may have been promoted during the wait.
+        # A retiring replica may have been promoted during the wait, so check again.
         look = await _look_before(fleet, staying, leavers)
     quiet_seconds = _QUIET_SECONDS if any(view.kind == "valkey" for view in look.views.values()) else 0.0
     start = quiet_since = now()
@@ -126,7 +130,7 @@ async def _until_unused(fleet: Asker, names: Iterable[str]) -> bool:
 def _shows_clients(reply: Reply) -> bool:
     """Return whether a client may have used a node within the last second.
 
-    Also true without a client list: the user may not be allowed to see it, or it is too long for one reply.
+    Also returns True if there is no client list, because the user may not see it or it is too long.
     """
     if reply is None or isinstance(reply, Rejected):
         return True
@@ -187,12 +191,12 @@ def _trace(
 async def _forget(
     actor: Actor, views: Views, staying: Sequence[str], leaving: Iterable[str], names: Mapping[str, str]
 ) -> None:
-    """Make every node forget the retiring IDs. Raises NodeFailed if a remaining member refuses."""
+    """Make every node forget the retiring IDs. Raises NodeFailed if that fails on a remaining member."""
     steps = [
         Forget(name, peer, node_id)
         for name in (*staying, *leaving)
         for node_id, peer in names.items()
-        # A node cannot forget itself or its own primary, which is being removed along with it.
+        # A node cannot forget itself or its own primary. If its primary is retiring, so is the node.
         if name in views
         and views[name].knows(node_id) is not None
         and node_id not in (views[name].id, views[name].me.primary)
@@ -211,10 +215,11 @@ async def _reset(fleet: Asker, actor: Actor, ids: Mapping[str, str], views: View
     new_ids: dict[str, str] = {}
 
     async def reset(name: str) -> None:
-        # Another process may have taken its address since the look.
+        # Check the ID, because another server may have taken this address since the look.
         if await _ask(fleet, name, _MYID) == ids[name]:
-            # A node that still has old functions would be refused if it rejoined. If the user may not run
-            # these commands, the functions stay, and clients have to notice the reset on their own.
+            # Disconnect the clients, and delete the functions, because clusterboot would refuse to add a node
+            # with old functions to a cluster. If the user may not run these commands, the functions stay, and
+            # clients have to notice the reset on their own.
             await _ask(fleet, name, _SEND_AWAY, FLUSH_FUNCTIONS)
             await actor.send([Reset(name, ids[name])], views)
             new_id = await _ask(fleet, name, _MYID)

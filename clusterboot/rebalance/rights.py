@@ -1,7 +1,8 @@
 """The commands that each member's ACL user needs for a rebalance, checked before the first change.
 
-All members need the same permissions, because a failover can put one in another's place. docs/security.md has
-the ACL rules. The probes are harmless: in any state, a server either rejects them or changes nothing.
+All members need the same permissions, because any member may replace another in a failover. docs/security.md
+has the ACL rules. Each command is tested with a "probe", a harmless form of the command that a server in any
+state either rejects or runs without changing anything.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ def needed_rights(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tuple[str
     kinds = {type(step) for stage in stages for step in stage}
     detaches = [step for stage in stages for step in stage if isinstance(step, Detach)]
     measured = by_contents(run.topology, views)
-    # These keys are copied regardless of how slots move.
+    # Keys in open slots and unreachable keys are always copied, even if the servers can migrate atomically.
     copies = needs_settling(views) or unserved
     # If replicas change primaries in the last stage, slots may have to move afterward.
     replicates_last = bool(stages) and isinstance(stages[-1][0], Replicate)

@@ -2,8 +2,8 @@
 
 Both steps wait for replication. A replica that is in sync takes over within milliseconds, without losing a
 write. A replica that has changed shards keeps the old shard's data until its sync is done, so its elections
-are blocked until then (`Boost.hold`). An OK reply proves nothing, so a step is done only when all nodes
-agree.
+are turned off until then (`Boost.hold`). An OK reply does not mean that the change has happened, so a step is
+done only when all nodes agree.
 """
 
 from __future__ import annotations
@@ -105,9 +105,12 @@ async def _until_electable(fleet: Asker, view: View) -> float:
     """Return the seconds until a replica can be elected again, or 0.
 
     Until then, Redis does not start another election. It either aborts the failover, after blocking clients'
-    writes, or wins with the old votes, which the other nodes do not accept. Redis does not report when its
-    last election was. But winning made the node a primary, so its link to its current primary must be newer
-    than that election. Valkey 8.1 needs no delay, but primaries on 8.0 do not vote again that soon
+    writes, or wins with the old votes, which the other nodes do not accept.
+
+    Redis does not report when a node's last election was, so the age of its replication link is used instead.
+    Winning made the node a primary, so the link to its current primary must be newer than that election.
+
+    Valkey 8.1 needs no delay. Valkey 8.0 does, because its primaries do not vote again that soon
     (clusterSendFailoverAuthIfNeeded).
     """
     if view.kind == "valkey" and view.version >= (8, 1):
@@ -155,7 +158,7 @@ async def _why_not_agreed(fleet: Asker, views: Views, step: Failover) -> str | N
     if look.away:
         return next(iter(look.away.values())).message.removesuffix(".")
     if look.views[step.node].me.replica:
-        # It won with the votes from an old election that `_until_electable` could not detect.
+        # The replica won with the votes from an earlier election, which `_until_electable` could not detect.
         message = f"{step.node} took over from {step.peer} without a new vote, so the other nodes gave the "
         message += "slots back."
         hint = _later(views[step.node], "replica")
@@ -179,9 +182,9 @@ async def attach(
 ) -> None:
     """Move replicas of live shards to other primaries, one primary at a time.
 
-    The next primary's turn comes once all new replicas of the previous one have its data. Until then, their
-    elections are blocked. `progress` is called whenever more data has arrived. Raises NodeFailed if a node
-    rejects the command or a sync makes no progress.
+    Each primary's new replicas must have its data before the next primary gets any. Until a replica has that
+    data, its elections are turned off. `progress` is called whenever more data has arrived. Raises NodeFailed
+    if a node rejects the command or a sync makes no progress.
     """
     for primary, group in grouped((step.primary, step) for step in steps).items():
         names = [step.node for step in group]
@@ -211,7 +214,7 @@ async def send_or_fail(
 
 async def _synced(fleet: Asker, step: Replicate, primary: View, progress: Callable[[], object]) -> None:
     """Wait until a replica has its new primary's data, for as long as the sync makes progress."""
-    # A primary waits this long for more replicas before it starts a full sync.
+    # Allow for repl-diskless-sync-delay, the time that a primary waits for more replicas before a full sync.
     deadline = Deadline(_SYNC_SECONDS + number(primary.config.get(DELAY, "")), bounded=False)
     while True:
         why, numbers = await _sync(fleet, step, primary.id)
@@ -240,6 +243,6 @@ async def _sync(fleet: Asker, step: Replicate, primary_id: str) -> tuple[str | N
     own_lines = (line.split(" ") for line in text(nodes).splitlines() if "myself" in line)
     if fields.get("master_link_status") == "up" and any(line[3:4] == [primary_id] for line in own_lines):
         return None, []
-    # While its primary takes a snapshot, a replica gets no data.
+    # While its primary takes a snapshot, a replica gets no data, so the snapshot counts as progress too.
     progress = {**fields, **parse_fields(text(loading)), **parse_fields(text(saving))}
     return "the replication link is not up", [number(progress.get(key, "")) for key in _GROWS]

@@ -14,8 +14,8 @@ class Schedule:
     A node never does both at the same time:
 
     - When keys are copied, SETSLOT NODE gives the target a new epoch (clusterBumpConfigEpochWithoutConsensus
-      in cluster_legacy.c). It would win back slots that it has just given away but still claims, and their
-      new owner would delete their keys.
+      in cluster_legacy.c). If that node were also exporting, the new epoch would win back slots that it has
+      just given away but still claims. Their new owner would then delete their keys.
     - With migration jobs, Valkey 9.1.2 crashes if an import finishes while writes are paused for an export.
       The assertion in `propagateNow`, called by `propagateSyncSlotsFinish` (cluster_migrateslots.c), does not
       allow for that pause.

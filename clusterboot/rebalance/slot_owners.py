@@ -1,8 +1,10 @@
-"""Sets slot marks and owners on nodes, and waits until all nodes agree.
+"""Sets slots' owners and their marks (importing or migrating) on nodes, and waits until all nodes agree.
 
-An OK reply proves nothing. MIGRATE deletes a key on the source as soon as the target has it, before any of
-the target's replicas do. Also, a target must not claim slots that the source no longer owns. The source's
-replica may have been promoted, and it would delete the keys that clients have written to it since.
+An OK reply does not mean that the keys are safe. MIGRATE deletes a key on the source as soon as the target
+has it, before any of the target's replicas do.
+
+A target must also never claim slots that the source no longer owns. The source's replica may have been
+promoted, and losing the slots would make it delete the keys that clients have written since.
 """
 
 from __future__ import annotations
@@ -32,19 +34,21 @@ from clusterboot.wire.ask import (
 from clusterboot.wire.replies import Command, Rejected
 from clusterboot.wording import duration
 
-# Seconds until members that still disagree are told again, and seconds until the move fails. The new owner
-# itself must agree within the first of these.
+# Members that do not list the new owner are told again every _AGAIN seconds, and the move fails after _AGREE
+# seconds. The new owner must list itself within _AGAIN seconds.
 _AGAIN, _AGREE = 1.0, 30.0
 # The move fails if a replica makes no progress for this many seconds.
 _STALLED = 10.0
-# Max seconds for a node to hear from another, and for Redis to delete the keys of atomically moved slots.
+# HEARS: max seconds for a node to hear from another node.
+# _TRIMS: max seconds for Redis to delete the keys of slots that it has migrated atomically.
 HEARS, _TRIMS = 10.0, 10.0
 _BUMP_EPOCH: Command = ("CLUSTER", "BUMPEPOCH")  # a no-op if the node already has the highest epoch
 # Max SETSLOTs per request (the node serves no clients during one), and that request's timeout in seconds.
 _MAX_SETS, _SETSLOT_SECONDS = 64, 30.0
-# If each SETSLOT waits for the replicas, this many or more are spread over several connections for speed.
+# On servers where each SETSLOT waits for the replicas (see `waits`), use several connections if there are at
+# least this many commands.
 _SPREAD = 12
-# Seconds to wait for a node to serve clients, on top of the part that depends on its node timeout.
+# `until_ok` waits for twice the node timeout, plus this many seconds.
 _OK_SECONDS = 5.0
 _GO_ON = "rerun the same command to resume"
 
@@ -57,18 +61,19 @@ async def agreed(
 ) -> None:
     """Wait until every member in `names` reports that `target` owns all of `slots`.
 
-    `tell` is called for each member that disagrees: immediately (where that is faster than gossip), and then
-    every second. It is called only while `target` itself claims the slots. `target` may have lost the slots
-    and their keys to its replica, and in that case no node must be told that they belong to `target`. Raises
-    NodeFailed if `target` disagrees for a second, if a member does not answer, or if a member still disagrees
-    after half a minute.
+    `tell` is called for each member that disagrees: immediately (on servers where that is faster than
+    gossip), and then every second. It is called only while `target` itself claims the slots. Otherwise
+    `target` may have lost the slots and their keys to its replica, and must not be announced as their owner.
+
+    Raises NodeFailed if `target` disagrees for a second, if a member does not answer, or if a member still
+    disagrees after half a minute.
     """
     disagreeing, start = list(names), now()
     last_told = start if waits(target) else -inf
 
     async def agrees(name: str) -> bool:
         [reply] = await ask_or_raise(fleet, name, CLUSTER_NODES)
-        # The other lines are not needed.
+        # Parse only the target's line and the node's own line.
         lines = [line for line in text(reply).splitlines() if line.startswith(target.id) or "myself" in line]
         try:
             peers = parse_nodes("\n".join(lines), fleet.lines)
@@ -148,7 +153,7 @@ async def caught_up(fleet: Asker, target: View, views: Views) -> float:
 
 
 async def _offset(fleet: Asker, name: str) -> int:
-    """Return a replica's offset, or -1 if it is disconnected, as the offset may be another primary's."""
+    """Return a replica's offset, or -1 if it is disconnected, as the offset may be from another primary."""
     fields = await replication(fleet, name)
     if fields.get("role") != "slave":
         raise _other_role(name, "a replica")
@@ -204,7 +209,7 @@ async def until_ok(fleet: Asker, view: View) -> bool:
         [reply] = await fleet.ask(view.name, CLUSTER_INFO)
         return parse_fields(text(reply)).get("cluster_state") != "ok"
 
-    # For up to twice its node timeout, it may report the cluster as down even though the owner is back.
+    # A node may report the cluster as down for up to twice its node timeout after a slot's owner is back.
     return not await until(down, 2 * view.node_timeout + _OK_SECONDS)
 
 
@@ -224,12 +229,13 @@ async def take(fleet: Asker, source: View, target: View, slots: Slots) -> None:
         source_line = seen.get(source.id)
         if source_line is None or source_line.replica or source_line.flags & TROUBLE:
             return True
-        # If two nodes claim a slot, the higher epoch wins. A target gets the highest epoch that it knows of.
-        # If two nodes have the same epoch, one of them gets a new one within moments.
+        # If two nodes claim a slot, the higher epoch wins. The target's new epoch is based on the highest one
+        # that it knows of, so it must know the source's. If the two have the same epoch, wait as well,
+        # because one of them gets a new epoch within moments.
         return source_line.epoch < sender.epoch or sender.epoch == seen[target.id].epoch
 
     if await until(unheard, HEARS):
-        raise changed(source, f"{target.name} sees it differently than it sees itself")
+        raise changed(source, f"{target.name} disagrees about its role, state or epoch")
     # If the user may not run BUMPEPOCH, the epoch still rises with each importing slot that the target
     # claims.
     [bumped] = await fleet.ask(target.name, _BUMP_EPOCH)
@@ -240,7 +246,8 @@ async def take(fleet: Asker, source: View, target: View, slots: Slots) -> None:
     try:
         await set_slots(fleet, source, slots, "NODE", target.id)
     except NodeFailed as failed:
-        # A source with no slots left may already replicate the target. Valkey 8 disconnects at that moment.
+        # A source with no slots left may already have become the target's replica, which is fine. It then
+        # rejects SETSLOT, or in the case of Valkey 8, disconnects.
         if failed.problems[0].kind is not Kind.SETSLOT_AT_REPLICA:
             [sender] = await listed(fleet, source, source)
             if sender.primary != target.id:
@@ -248,11 +255,11 @@ async def take(fleet: Asker, source: View, target: View, slots: Slots) -> None:
 
 
 def _taking(target: View, slots: Slots) -> list[Command]:
-    """Return the commands that assign `slots` to the target, which has the highest epoch, at the least cost.
+    """Return the cheapest commands that assign `slots` to the target, which already has the highest epoch.
 
     Whenever Redis 7.0 or later claims an importing slot, it broadcasts this to all members, and each of them
-    saves its configuration. So only the last slot is claimed that way, and the other slots' marks are cleared
-    first. All commands go in one packet, so that the target does nothing else in between.
+    saves its configuration. So all slots but the last are set to STABLE before they are claimed, and only the
+    last causes a broadcast. All commands go in one packet, so that the target does nothing else in between.
     """
     *others, last = slots
     own = ("NODE", target.id)
@@ -261,7 +268,7 @@ def _taking(target: View, slots: Slots) -> list[Command]:
 
 
 async def listed(fleet: Asker, asked: View, *nodes: View) -> list[Peer]:
-    """Return the lines for `nodes` from CLUSTER NODES on `asked`, which is one of them."""
+    """Run CLUSTER NODES on `asked`, and return the lines for `nodes`, which must include `asked`."""
     [reply] = await ask_or_raise(fleet, asked.name, CLUSTER_NODES)
     ids = tuple(node.id for node in nodes)
     try:

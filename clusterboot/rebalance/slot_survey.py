@@ -1,9 +1,9 @@
 """Measures the contents of slots for `plan/contents`, without changing anything or delaying clients.
 
 Redis 8.6 and later track memory per slot if configured to. On other servers, a slot's memory is estimated
-from a sample of its keys. GETKEYSINSLOT always lists the same ones. A big key in the sample is not
-extrapolated. A big key outside the sample shows up in the node's total memory, in which case all of that
-node's keys are measured.
+from a sample of its keys. The sample is not random, because GETKEYSINSLOT always lists the same keys. A big
+key in the sample is counted once rather than extrapolated. A big key outside the sample makes the estimate
+fall short of the node's total memory, in which case all of that node's keys are measured.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from clusterboot.topology.model import Balance
 from clusterboot.wire.ask import Asker, text
 from clusterboot.wire.replies import Command, items, words
 
-# Keys sampled per slot. With ten, shares were off by up to 24 points when one of the keys was big.
+# Keys sampled per slot. With only ten, one big key put the shares off by up to 24 percentage points.
 _SAMPLES = 30
 # A key over this many times the sample's median size is counted once, not extrapolated.
 _BIG = 10
@@ -36,7 +36,8 @@ _SLOTS = 500
 _AT_ONCE = 200
 # Max bytes per key that MEMORY USAGE omits: the key's share of the key and expiry tables.
 _MAX_OVERHEAD = 100
-# How much memory may remain unexplained: a fraction of the node's total, plus bytes per key.
+# How far the estimate may differ from a node's total memory before all its keys are measured: this fraction
+# of the total, plus this many bytes per key.
 _UNEXPLAINED, _VARIES = 0.1, 30
 # Max characters of a key name to show, and seconds spent finding the hottest key.
 _MAX_KEY, _HOT_SECONDS = 100, 2
@@ -78,7 +79,7 @@ async def slot_stats(fleet: Asker, view: View) -> dict[int, dict[str, int]]:
 async def count_load(
     fleet: Asker, owners: Sequence[View], minute: Callable[[], Awaitable[None]]
 ) -> dict[int, int]:
-    """Return the CPU time in µs that each slot uses during `minute`. Raises Refused or NodeFailed."""
+    """Return each slot's CPU time in µs while `minute()` is awaited. Raises Refused or NodeFailed."""
 
     async def look() -> list[dict[int, int]]:
         stats = await asyncio.gather(*(slot_stats(fleet, view) for view in owners))
@@ -161,7 +162,7 @@ class _Node:
 
 
 def _overhead(nodes: Sequence[_Node]) -> int:
-    """Return the lowest overhead of any node, because servers free the memory of moved keys gradually."""
+    """Return the lowest overhead of any node. Others may still hold memory of keys that have moved away."""
     return min((node.overhead for node in nodes if node.used), default=0)
 
 

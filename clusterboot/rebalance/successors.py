@@ -1,10 +1,10 @@
 """Continues a move after its source or target has died, using the replica that takes over.
 
-On Valkey that replica has the marks of the open slots, but on Redis it does not. Until a source's successor
-has the marks, it reports moved keys as missing and accepts new values for them. The target, for its part,
-rejects all clients until it learns which node owns the slots.
+That replica is called the "successor". On Valkey it inherits the open slots' marks (importing or migrating),
+but on Redis it does not. Until a source's successor has the marks, it reports moved keys as missing and
+accepts new values for them. As a result, a key can end up with two values (see `conflicting_values`).
 
-As a result, a key can end up with two values (see `conflicting_values`).
+After the source has failed over, the target also rejects all clients until it learns who owns the slots.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ FindOutdated = Callable[[str], Awaitable[Mapping[int, Sequence[str]]]]
 class Successors:
     """Tracks a cluster's members during a move, and which replicas have replaced dead primaries.
 
-    `views` has the surviving members by name, as of the latest windows.
+    `views` has the surviving members by name. It is updated whenever a dead primary is replaced.
     """
 
     def __init__(self, fleet: Asker, views: Views, report: Reporter) -> None:
@@ -80,13 +80,14 @@ class Successors:
     async def follow(
         self, source: View, target: View, slots: Slots, copies: Container[tuple[int, str]], *, marks: bool
     ) -> tuple[View, View] | None:
-        """Return the primaries that currently stand for a move's source and target, with their current slots.
+        """Return current views of a move's source and target, or of their successors if they have died.
 
-        Returns None if neither has died, or if a dead one has no replica. Waits until the dead node is back
-        or one of its replicas takes over, so the caller must set a time limit. With `marks`, `slots` are open
-        between the two nodes and are reopened between the returned ones. `copies` are keys that the target
-        may have received late, while the source still served them. Raises NodeFailed if a node rejects a
-        command, or if a different node answers at its address.
+        Returns None if neither has died, or if a dead node has no replica. Waits until the dead node is back
+        or one of its replicas takes over, so the caller must set a time limit.
+
+        If `marks` is true, `slots` were open between the two nodes, and are reopened between the returned
+        nodes. `copies` are keys that the target may have received late, while the source still served them.
+        Raises NodeFailed if a node rejects a command, or if a different node answers at its address.
         """
         ends = (source, target)
         dead = await self._dead(ends)
@@ -99,7 +100,7 @@ class Successors:
             if ends[1] not in dead:
                 target = await self._loaded(target.name)  # it may own some of the slots by now
                 if marks and source.id != ends[0].id:
-                    # The target rejects this for the remaining slots until it has heard of the new primary.
+                    # Tell the target the new owner. It rejects this until it has heard of the new primary.
                     remaining = slots - target.me.slots
                     await set_slots(self._fleet, target, remaining, "NODE", source.id, insist=True)
         if ends[1] in dead:
@@ -140,7 +141,7 @@ class Successors:
         self._shards[new.id] = self._shards.get(old.id, [])
         self.views.pop(old.name, None)  # another source's window may have removed it already
         self.views[new.name] = new
-        self._successors.pop(new.name, None)  # it may be back in its old place
+        self._successors.pop(new.name, None)  # a replaced node may have become the primary again
         if new.name != old.name:
             self._successors[old.name] = new.name
 
@@ -166,8 +167,8 @@ class Successors:
     async def _successor(self, dead: View, *marks: Command, outdated: FindOutdated | None = None) -> View:
         """Wait until `dead` is back as a primary or one of its replicas is promoted, and return that view.
 
-        The `marks` commands are sent to the new primary. If its clients could be paused for that, its
-        `outdated` keys are also deleted before they write again.
+        The `marks` commands are sent to the new primary while its writes are paused. If the pause succeeded,
+        its `outdated` keys are also deleted before clients can write again.
         """
         shard = self._shards[dead.id]
         waiting = [asyncio.ensure_future(self._promoted(view, marks, outdated)) for view in shard]
@@ -188,7 +189,10 @@ class Successors:
         return look.views[name]
 
     async def _promoted(self, view: View, marks: Sequence[Command], outdated: FindOutdated | None) -> str:
-        """Wait until a node is a primary, and prepare it. Raises NodeFailed if its address is taken over."""
+        """Wait until a node is a primary, then send it the `marks` and delete its `outdated` keys.
+
+        Raises NodeFailed if another node answers at its address.
+        """
         name, pause = view.name, [_PAUSE] if marks else []
         while True:
             with suppress(NodeFailed):  # it may come back
@@ -208,5 +212,5 @@ class Successors:
     async def _delete(self, name: str, outdated: FindOutdated) -> None:
         with suppress(NodeFailed):  # the target may have died too
             for keys in (await outdated(name)).values():
-                # The pause also blocks our own writes.
+                # The pause also blocks our own writes, so lift it for the DEL.
                 await self._fleet.ask(name, _UNPAUSE, ("DEL", *keys), _PAUSE)

@@ -2,8 +2,9 @@
 
 The operator has to confirm that these primaries are down, because clusterboot cannot rule out a network
 partition. All nodes are polled again right before each step, and a node is not treated as dead if it answers
-or a member sees it. Replicas take over without a vote only until a majority of the primaries is up. The
-remaining replicas need that majority's votes, because a vote cannot split a cluster.
+or a member sees it. The replica that replaces a lost primary is called its "heir". Heirs take over without a
+vote only until a majority of the primaries is up. The remaining heirs are elected by that majority, because
+an election cannot split a cluster.
 """
 
 from __future__ import annotations
@@ -101,7 +102,7 @@ class TakingOver:
             ids = ids_of_away(self._own, self._latest.views, away, run.fleet.ip)
             raise NodeFailed(*with_way_out(away, ids, self._members()).values())
         entered = {node_id for entry in self._own.retire for node_id in self._find(entry.name)}
-        entered |= self._latest.views.names.keys()  # it is back
+        entered |= self._latest.views.names.keys()  # do not retire a lost node that is back
         entries = (Retire(node_id, node_id) for node_id in self._gone if node_id not in entered)
         own = self._own._replace(retire=(*self._own.retire, *entries))
         run.members = Members(own, own)
@@ -160,7 +161,7 @@ class TakingOver:
             if known & given_places or given in (node_id, *(str(Endpoint(*place)) for place in known))
         ]
         if nodes and not matching:
-            # Its address has changed, and the members list the old one.
+            # The node's address has changed, and the members still list the old one.
             ids = ids_of_away(self._own, views, self._latest.away, run.fleet.ip)
             matching = [node_id for node_id in places if node_id == ids.get(nodes[0].name)]
         gone = [node_id for node_id in matching if node_id not in views.names]
@@ -184,7 +185,10 @@ class TakingOver:
         return steps
 
     async def _why_alive(self) -> Refused | None:
-        """Look, and return a refusal if members still see a lost node. Raises it if the node answers."""
+        """Look again, and return a refusal if members still see a lost node.
+
+        If the node itself is still running, the refusal is raised instead.
+        """
         await self._look()
         # A node that comes back after it was replaced becomes a replica of its heir.
         replaced = {done.step.peer for done in self._run.actor.done if isinstance(done.step, TakeOver)}
@@ -195,7 +199,7 @@ class TakingOver:
                 raise _alive(name, "still answers")
             lines = self._members().lines_about(node_id)
             away = self._latest.away.get(name)
-            # If members list it without an address, another server has taken that address.
+            # If members list the node without an address, another server has taken its address.
             moved = any("noaddr" in line.flags for line in lines.values())
             if away is not None and away.cause not in Cause.MAYBE_DEAD and not moved:
                 raise Refused(*_alive(name, "is still running").problems, away._replace(exit=Exit.REFUSED))
@@ -207,7 +211,7 @@ class TakingOver:
     async def take(self, planned: Sequence[TakeOver]) -> None:
         """Run the planned takeovers, wait until all members agree, and continue without the lost nodes."""
         run, steps, members = self._run, planned, self._members()
-        run.follow(None)  # there is no verdict until all agree
+        run.follow(None)  # there is no verdict on the cluster until all members agree
         commands = [(step.node, command(step, members)) for step in planned]
         if lacking := await missing_permissions(run.fleet, commands):
             raise NodeFailed(*lacking)
@@ -223,7 +227,8 @@ class TakingOver:
             try:
                 await self._introduce(step.node)
                 await run.actor.send([step], members)
-                # It broadcasts its new role immediately. A member that does not know it misses the message.
+                # The replica broadcasts its new role immediately. A member that did not know the replica
+                # would miss that message, which is why `_introduce` comes first.
                 await until(partial(self._why_not_agreed, step.node), _ELECTION_SECONDS, _PAUSE)
             except NodeFailed as failed:
                 refused = failed  # ignored below if the replica has just been elected
@@ -249,15 +254,16 @@ class TakingOver:
         self._leave_out()
 
     async def _introduce(self, heir: str) -> None:
-        """Have a replica meet the members that have forgotten it, which they do before it is detached."""
+        """Have a replica meet any members that have forgotten it, as happens in an interrupted `detach`."""
         members = self._members()
         for member in forgotten_by(members[heir], members):
             await greet(self._run.fleet, members[heir], member)
 
     def _spares(self) -> list[str]:
-        """Return the replicas that have no keys in their lost primary's slots, and so must not be elected.
+        """Return the "spares": replicas with no keys in their lost primary's slots.
 
-        The rest of the shard, and the primary if it comes back, would sync from them and lose the keys.
+        A spare must not be elected. The rest of the shard, and the primary if it comes back, would sync from
+        it and lose their keys.
         """
         return [
             name
@@ -268,9 +274,10 @@ class TakingOver:
         ]
 
     def _way_home(self, spares: Sequence[str]) -> list[Replicate]:
-        """Return steps that send spares back to their old shard, if their new primary is lost with no heir.
+        """Return steps that move spares back to the shard whose data they still have.
 
-        With the majority restored, they would otherwise be elected and serve its slots without the keys.
+        This applies to spares that had just been moved to a primary that is lost and has no heir. With the
+        majority restored, they would otherwise be elected and serve that primary's slots without the keys.
         """
         members, gone = self._members(), {primary.id for primary in self._lost_primaries()}
         homes = {
@@ -286,10 +293,11 @@ class TakingOver:
         ]
 
     async def _why_not_agreed(self, heir: str = "", *, serving: bool = False) -> str | None:
-        """Return why the members do not yet agree on roles and slots. `heir` must have become a primary.
+        """Return why the members do not yet agree on roles and slots, or None if they do.
 
-        With `serving`, all members must also serve clients and flag the lost nodes as failed, because only
-        then can those nodes be removed. A lone primary never flags them as failed.
+        If `heir` is given, that node must have become a primary. With `serving`, all members must also serve
+        clients and flag the lost nodes as failed, because only then can those nodes be removed. The flags are
+        not required if only one primary is left, because it never sets them.
         """
         await self._look()
         members = self._members()

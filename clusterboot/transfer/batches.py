@@ -21,7 +21,8 @@ from clusterboot.wire.ask import Asker
 from clusterboot.wire.raw import RawConnection, RawReply, any_rejected, for_each_key, packed
 from clusterboot.wire.replies import Rejected, raise_errors
 
-# A server reads a batch in pieces, and serves its other clients in between.
+# Max keys per batch, and the bounds of `Origin.batch_bytes`. A large batch does not block a server, which
+# reads it in pieces and serves its other clients in between.
 _MAX_KEYS, _MAX_BYTES, _MIN_BYTES = 2000, 2**20, 2**15
 # Batches in flight at one time, enough to keep the source, this process and the target all busy.
 _AT_ONCE = 6
@@ -41,14 +42,15 @@ class Values(NamedTuple):
     expiry: list[int]
 
     def only(self, wanted: list[bool]) -> Values:
-        """Return the values that are `wanted`."""
+        """Return the values whose entry in `wanted` is true."""
         return Values._make([*compress(column, wanted)] for column in cast("Iterable[list[object]]", self))
 
 
 class Origin(NamedTuple):
-    """A server that holds the keys of some `slots` of a `source`. Its errors pass through `explained`.
+    """One server of a `source`, which holds the keys of some `slots`.
 
-    `ahead` is how many seconds its clock is ahead of this machine's.
+    `explained` is a context manager that rewords errors to name the source. `ahead` is how many seconds the
+    server's clock is ahead of this machine's.
     """
 
     source: str
@@ -75,7 +77,7 @@ class Origin(NamedTuple):
 
 
 class Batch(NamedTuple):
-    """A batch of `keys` from one database, with their `slots` and its own connections to both sides."""
+    """A batch of `keys` from one database, with their `slots` and connections to the source and target."""
 
     scan: Scan
     database: int
@@ -85,7 +87,7 @@ class Batch(NamedTuple):
     target: Router
 
     def only(self, wanted: list[bool]) -> Batch:
-        """Return the batch with the keys that are `wanted`."""
+        """Return a batch with only the keys whose entry in `wanted` is true."""
         return self._replace(keys=[*compress(self.keys, wanted)], slots=[*compress(self.slots, wanted)])
 
     async def sizes(self) -> list[int]:
@@ -117,7 +119,7 @@ Work = Callable[[Batch], Awaitable[None]]
 
 
 class Scan:
-    """One pass over a server's keys. `keys` counts those in its `slots`, and `others` counts the rest."""
+    """One pass over a server's keys. `keys` counts the keys in `slots`, and `others` counts the rest."""
 
     def __init__(self, origin: Origin) -> None:
         self.origin = origin
@@ -156,7 +158,7 @@ class Scan:
         view = self.origin.view
         with self.origin.explained():
             source = await connections.enter_async_context(self.origin.fleet.raw(view.name))
-            # The connections share a cursor, which is valid only within one server process.
+            # All connections share one SCAN cursor, so they must all reach the same server process.
             [info] = strings(source, await source.ask("INFO", packed(b"INFO", b"server"), 1))
             if parse_fields(info.decode(errors="replace")).get("run_id", "") != view.run_id:
                 raise NodeFailed(another_process(view.name))
@@ -190,7 +192,8 @@ class Scan:
     async def parts(self, batch: Batch) -> list[Batch]:
         """Split a batch into parts that are small enough to read in one request.
 
-        SCAN returns keys in random order, so a batch rarely has several big ones.
+        The default is not to split. SCAN returns keys in random order, so a batch rarely has several big
+        keys.
         """
         return [batch]
 

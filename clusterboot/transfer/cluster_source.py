@@ -26,7 +26,7 @@ _PAUSE = 0.2
 
 
 class ClusterSource:
-    """A cluster's primaries. Members missing from its topology are reached at their announced addresses."""
+    """A live cluster as a source. Members that are not in its topology are reached at announced addresses."""
 
     def __init__(self, session: LiveSession) -> None:
         self.name = session.name
@@ -79,8 +79,8 @@ class ClusterSource:
         scan = NodeScan(session.origin(view, slots), reading)
         try:
             with session.explained():
-                # Read INFO before the slots, because its list of databases is valid only for slots that the
-                # node still owns afterward.
+                # Read INFO before the slots. INFO lists the databases that have keys, and that list holds
+                # only for slots that the node still owns afterward.
                 view = await session.with_info(view)
                 view = with_peers(session.fleet, view, "", *await session.fleet.ask(view.name, CLUSTER_NODES))
             scan = NodeScan(session.origin(view, slots & settled(view)), reading)
@@ -88,7 +88,8 @@ class ClusterSource:
         except NodeFailed as failed:
             if not failed.problems[0].source:
                 raise
-            # A node that has handed over its slots may be stopped or restarted immediately.
+            # The failure is harmless if the node has handed over these slots. It may have been stopped or
+            # restarted right afterward.
             later = (await self._look()).get(view.name)
             if later and later.me.slots & slots:
                 raise
@@ -114,7 +115,8 @@ class ClusterSource:
         if (reached.keys() | failures.keys()) - away.keys():
             self._session.lists_all_members = False
         views = views.updated({view.name: view for _, view in reached.values()})
-        # A member that was just reached may also be in the topology, under an address that does not work.
+        # A member that was just reached at its announced address may also be in the topology, under an
+        # address that does not work. Drop such entries.
         unknown = away.keys() - views.outside.keys() if reached and views.served == ALL else ()
         dropped = {away.pop(id_).node for id_ in unknown if away[id_].cause in Cause.MAY_PASS}
         nodes = [node for node in session.topology.nodes if node.name not in dropped]

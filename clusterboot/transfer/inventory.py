@@ -30,15 +30,15 @@ _PER_KEY = 16
 _PER_COMMAND = 64
 # Allows for hash tables that grow in steps and for clients that keep writing.
 _RESERVE = 1.1
-# Smaller keys are never refused and never block a server.
+# Keys up to this size are not checked, because they are never too big to restore and never block a server.
 _BIG = 2**20
 
 
 class Inventory:
     """The totals of all sources added so far.
 
-    `existing` is how many of their `keys` the target already has, and `needed` is the extra bytes per
-    primary. Both are known only if the keys were measured.
+    `existing` is how many of the sources' `keys` the target already has. `needed` is how many extra bytes
+    each primary needs. Both are known only if the keys were measured.
     """
 
     def __init__(
@@ -84,7 +84,7 @@ class Inventory:
         if isinstance(source, FileSource):
             blocks_at = min(view.node_timeout for view in targets) / 2 / MAX_SECONDS_PER_BYTE
             return self._measures_keys or size > min(blocks_at, self._max_value)
-        # Spare a live source the second pass if all its keys would easily fit on any single primary.
+        # Measuring means reading a live source twice, so skip it if all keys would easily fit on any primary.
         return self._dry_run or any(free_memory(view) - backlog_growth(view) < 2 * size for view in targets)
 
     async def _add_keys(
@@ -121,7 +121,7 @@ class Inventory:
 
     async def _add_libraries(self, origin: Origin) -> None:
         if not number(origin.view.info.get("number_of_libraries", "1")):
-            return  # so that the user does not need FUNCTION permissions
+            return  # no libraries: skip the query, so that the user does not need FUNCTION permissions
         with origin.explained():
             incoming = await libraries(origin.fleet, origin.view)
         if not incoming and "number_of_libraries" in origin.view.info:
@@ -141,7 +141,7 @@ class Inventory:
                 self.libraries[name] = library
 
     def _refuse_overlap(self, source: Source, batch: Batch) -> None:
-        # Hashes need less memory than the keys themselves.
+        # Store hashes of the key names, which need less memory than the names themselves.
         hashes = {hash((batch.database, key)): key for key in batch.keys}
         for other, seen in self._seen.items():
             if other is not source and (both := seen.intersection(hashes)):

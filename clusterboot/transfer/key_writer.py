@@ -24,7 +24,8 @@ from clusterboot.wire.replies import Rejected, explain
 
 _NOT_OK = Rejected("its reply is not OK", command="RESTORE")
 _PROGRESS_SECONDS = 0.1
-# A command's size in bytes apart from the value, and the most that one command adds to a backlog.
+# _OVERHEAD: the size of a RESTORE command in bytes, not counting its value.
+# _MAX_BACKLOG_SHARE: the most bytes that one command adds to the replication backlog.
 _OVERHEAD, _MAX_BACKLOG_SHARE = 150, 2**20
 
 
@@ -40,10 +41,11 @@ def _restore_commands(values: Values, *options: bytes) -> list[bytes]:
 
 
 class KeyWriter:
-    """Writes keys, and counts the `keys` written, their `size` in bytes, and how many `replaced` a key.
+    """Writes keys, and keeps count.
 
-    It skips keys that are `expired` or `outdated`, and those whose existing value is `kept`. `receivers` are
-    the nodes that it has written to.
+    `keys` and `size` are the keys and bytes written, and `replaced` is how many existing keys were
+    overwritten. Skipped keys are counted as `expired`, as `outdated` (in a file whose shard did not own the
+    slot), or as `kept` (the target keeps its existing value). `receivers` are the nodes written to.
     """
 
     def __init__(self, session: Session, views: Views, policy: Existing | None, inventory: Inventory) -> None:

@@ -15,7 +15,10 @@ from clusterboot.wire.replies import Command
 
 
 def obstacle(name: str, library: Library, present: Libraries) -> str | None:
-    """Return the conflicting library: one that shares a function name, or this one with different code."""
+    """Return the name of the library in `present` that conflicts with `library`, or None.
+
+    That is either another library that shares a function name, or a library `name` with different code.
+    """
     sharing = (other for other in present if other != name and present[other].functions & library.functions)
     return next(sharing, name if present.get(name, library) != library else None)
 
@@ -41,7 +44,8 @@ async def plan_libraries(
     if policy != "keep":
         refuse(_refusal(name, other, nodes) for (name, other), nodes in blocked.items())
     for (name, other), nodes in blocked.items():
-        message = f"the source's library {name} is not restored, because {nodes[0]} keeps its own {other}."
+        message = f"the source's library {name} is not restored, because {nodes[0]} keeps its own library "
+        message += f"{other}."
         hint = "check that its functions work with the restored keys"
         session.warn([warning("functions-differ", message, nodes[0], hint=hint)])
     return commands

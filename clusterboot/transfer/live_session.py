@@ -31,7 +31,10 @@ _HINTS = {
 
 
 class LiveSession(Session):
-    """The session of one source within a `run`. Its `name` is the source's topology file or address."""
+    """The session for one live source. `run` is the session of the whole restore.
+
+    `name` is the source's topology file or address.
+    """
 
     def __init__(self, run: Session, name: str, topology: Topology, fleet: Asker, *, has_file: bool) -> None:
         super().__init__(topology, fleet, run.report, run.deadline, run.warnings)
@@ -60,7 +63,7 @@ class LiveSession(Session):
         if not self._has_file and problem.cause is Cause.WRONG_LOGIN:
             problem = problem._replace(message=f"{problem.node} requires a password.")
             return self._needs_file(problem, "put", "auth: {password_env: OLD_PASSWORD}")
-        # A TLS port closes the first connection, or sends something that is not a valid reply.
+        # If the very first connection is closed or gets an invalid reply, the port may require TLS.
         if not (self._has_file or self._run_ids) and problem.cause in Cause.NO_SERVER | Cause.HUNG_UP:
             tls = "tls: {ca: ca.pem}  # add 'cert' and 'key' if it requires a client certificate"
             return self._needs_file(problem, "check the port; if it uses TLS, put", tls)
@@ -85,7 +88,10 @@ class LiveSession(Session):
         super().warn(map(self.explain, problems))
 
     async def away(self) -> list[Problem]:
-        """Return only problems that may be temporary, because a standalone server rejects CLUSTER INFO."""
+        """Return the problems of nodes that do not answer, but only those that may be temporary.
+
+        The other problems are left out because a standalone server always rejects CLUSTER INFO.
+        """
         return [problem for problem in await super().away() if problem.cause in Cause.MAY_PASS]
 
     async def with_info(self, view: View) -> View:

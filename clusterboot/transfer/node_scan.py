@@ -1,7 +1,7 @@
 """Scans one primary of a live cluster, and detects which of its slots move during the scan.
 
-SCAN misses keys that arrive behind its cursor or leave ahead of it. So a slot counts as complete only if, at
-every SCAN call, the node owned it and it was not open.
+SCAN can miss keys that move to or from the node during the scan. So a slot counts as completely read only if,
+at every SCAN call, the node owned the slot and the slot was not open.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _CLUSTER_NODES = packed(b"CLUSTER", b"NODES")
 
 
 class Reading:
-    """One pass over the cluster, with the `hashes` of the keys that were read before their slots moved."""
+    """One pass over the cluster. `hashes` identifies the keys that were read before their slots moved."""
 
     def __init__(self) -> None:
         self.hashes: defaultdict[tuple[int, int], set[int]] = defaultdict(set)  # by database and slot
@@ -37,7 +37,7 @@ def settled(view: View) -> Slots:
 
 
 class NodeScan(Scan):
-    """One scan of a primary. It drops `slots` that move, and skips keys that an earlier scan has handled."""
+    """One scan of a primary. It removes slots that move from `slots`, and skips keys already read."""
 
     def __init__(self, origin: Origin, reading: Reading) -> None:
         super().__init__(origin)
@@ -73,7 +73,10 @@ class NodeScan(Scan):
         await super()._handle(batch, remembering)
 
     async def parts(self, batch: Batch) -> list[Batch]:
-        """Split a batch with hash tags by size. Keys are listed slot by slot, so they may all be big."""
+        """Split a batch by size if its keys have hash tags.
+
+        A cluster node lists keys slot by slot, so such a batch may consist entirely of big keys.
+        """
         if b"{" not in b"".join(batch.keys):
             return [batch]
         with self.origin.explained():
@@ -85,7 +88,8 @@ class NodeScan(Scan):
         return [batch.only([number == part for number in numbers]) for part in dict.fromkeys(numbers)]
 
     def _progress(self, session: Session) -> None:
-        # Slots that keep moving back and forth must not keep the run going forever.
+        # Count only keys beyond what earlier scans of the same slots reached. Otherwise slots that keep
+        # moving back and forth would keep the run from ever timing out.
         this_pass = (self._reading, self.origin.view.name, self.origin.slots)
         session.deadline.progress(self.keys + self.others, of=this_pass)
 
@@ -99,7 +103,7 @@ class NodeScan(Scan):
                 raise_errors(batch.source.node, reply)
 
     def remember(self) -> None:
-        """Record which keys in the dropped slots are done, so that the next scan skips them."""
+        """Record which keys were already read in the slots that moved, so that the next scan skips them."""
         self.keys -= len(self._redirected)
         if dropped := {*self.origin.slots} - self.slots:
             for database, (slots, hashes) in self._done.items():

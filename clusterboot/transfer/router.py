@@ -52,7 +52,10 @@ class Router:
                 self.owners[low : high + 1] = [view.name] * (high + 1 - low)
 
     async def ask(self, name: str, slots: Sequence[int], commands: Sequence[bytes]) -> list[RawReply]:
-        """Send each of the `name` commands to its slot's owner, and return the replies in order."""
+        """Send each command to its slot's owner, and return the replies in order.
+
+        `name` is the name that all of `commands` share, such as RESTORE.
+        """
         replies = await self._ask_owners(name, slots, commands)
         while any_rejected(replies) and (places := [*compress(count(), map(_not_now, replies))]):
             waiting = [slots[place] for place in places]

@@ -55,7 +55,7 @@ class Session:
                 self.report(Warned(problem))
 
     def explain(self, problem: Problem) -> Problem:
-        """Return the problem, with safe advice if it is about a node that has stopped."""
+        """Return the problem, without any advice to start a stopped node if that could lose keys."""
         return problem if problem.source else look_before_start(problem, self.views, writes_keys=True)
 
     async def away(self) -> list[Problem]:
@@ -65,7 +65,7 @@ class Session:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Raise OutOfTime at the deadline, and add safe advice about stopped nodes to the block's errors."""
+        """Raise OutOfTime at the deadline, and pass the problems of a NodeFailed through `explain`."""
         try:
             with after_pauses(self.deadline.skip):
                 async with self.deadline.enforced():

@@ -41,8 +41,8 @@ def replicas_of(primary: View, views: Views) -> list[View]:
 async def look_at_shards(session: Session, look: _Look | None = None) -> Views:
     """Return the views of the nodes that answer. Raises unless each slot has exactly one owner among them.
 
-    Other nodes that are unreachable only cause a warning, because a dead replica must not stop the nightly
-    backup. `look` defaults to `look_at_nodes`.
+    An unreachable node that owns no slots only causes a warning, because a dead replica must not stop the
+    nightly backup. `look` defaults to `look_at_nodes`.
     """
     fleet = session.fleet
     for _ in range(_LOOKS):
@@ -53,7 +53,8 @@ async def look_at_shards(session: Session, look: _Look | None = None) -> Views:
         # While slots are moving, nodes that are queried a moment apart may disagree about the owners.
         await asyncio.sleep(PAUSE)
     refuse(problems)
-    # A primary that came back empty would make a backup without keys look complete.
+    # Refuse if keys are in danger. If a primary has restarted empty, a backup without its keys would look
+    # complete.
     urgent = [
         problem._replace(exit=Exit.REFUSED) for problem in urgent_problems(views, {}) if not problem.passes
     ]
@@ -104,7 +105,7 @@ def _unserved(views: Views, away: Mapping[str, Problem]) -> Iterator[Problem]:
 
 def _disputed(views: Views) -> Iterator[Problem]:
     """Yield a refusal for each primary with slots that another node also claims or has taken over."""
-    # Gossip lags behind moves, so use other nodes' lines about a node only if it has not answered itself.
+    # Gossip lags behind moves, so rely on what others say about a node only if it did not answer.
     lines = (line for line in views.lines if line.slots and (line.myself or line.id not in views.names))
     claims = {
         (line.id, line.epoch, line.slots): line._replace(slots=line.slots - line.marked) for line in lines

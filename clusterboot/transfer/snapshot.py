@@ -35,7 +35,10 @@ _ATTEMPTS = 3
 
 
 class Snapshot:
-    """The transfer of a `primary`'s keys from `sender` to `file`. `keys` estimates how many have arrived."""
+    """The transfer of one shard's RDB file from `sender` (the primary or a replica) to `file`.
+
+    `keys` estimates how many keys have arrived.
+    """
 
     def __init__(self, session: Session, primary: View, replicas: Sequence[View], file: PartialFile) -> None:
         self._session = session
@@ -73,7 +76,7 @@ class Snapshot:
                 try:
                     return await self._receive_from(replica)
                 except NodeFailed as failed:
-                    # The replica may have just lost its primary (NOMASTERLINK).
+                    # The replica may have just lost its primary (NOMASTERLINK), so try the next node.
                     if self.forked.is_set() or failed.problems[0].cause in Cause.FORBIDDEN:
                         raise
         _check_backlog(self._session, self._primary)
@@ -86,8 +89,8 @@ class Snapshot:
                 await _introduce(connection, sender)
                 if await connection.psync(self._waiting) >= number(self._primary.info["master_repl_offset"]):
                     return await self._save(connection)
-            # Without repl-diskless-sync, a node offers a file that it is already writing for another
-            # reader. That file lacks the latest writes.
+            # The offered file lacks the latest writes. Without repl-diskless-sync, a node offers a file that
+            # it is already writing for another reader, so wait for that save to finish and try again.
             await until(self._is_saving, pause=_PROGRESS_SECONDS)
         message = f"{sender.name} offers only data from before the backup started. It may have restarted."
         raise NodeFailed.of(
@@ -100,8 +103,9 @@ class Snapshot:
         return parse_fields(text(reply)).get("rdb_bgsave_in_progress") == "1"
 
     def _waiting(self) -> None:
-        # A node may need minutes for another save, or to write this file to disk, so waiting counts as
-        # progress. A delay longer than the timeout does not: operators set an hour to put full syncs on hold.
+        # Waiting counts as progress, because a node may need minutes for another save or to write this file
+        # to disk. The exception is a repl-diskless-sync-delay longer than the run's timeout. Operators set
+        # that delay to an hour to put full syncs on hold.
         if self.forked.is_set() or self.delay < self._session.deadline.seconds:
             self._session.deadline.progress()
 
@@ -167,7 +171,7 @@ def _check_backlog(session: Session, primary: View) -> None:
     message += f"That does not fit in its maxmemory, so it may {'evict keys' if evicts else 'reject writes'}."
     hint = "raise its maxmemory or lower its repl-backlog-size"
     problem = warning("backlog-too-big", message, primary.name, hint=hint)
-    # A cache that evicts keys anyway can still be backed up.
+    # Refuse only if the node has never evicted keys. A cache that evicts keys anyway can be backed up.
     if evicts and not number(primary.info.get("evicted_keys", "")):
         raise Refused(problem._replace(exit=Exit.REFUSED))
     session.warn([problem])

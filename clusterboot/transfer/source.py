@@ -12,7 +12,11 @@ from clusterboot.transfer.session import Session
 
 
 class Totals(NamedTuple):
-    """The number of `keys` in a source's slots (including expired ones), and of its `outdated` keys."""
+    """A source's key counts.
+
+    `keys` counts the keys in the source's slots, including expired ones. `outdated` counts the keys in a file
+    that are outside its shard's slots.
+    """
 
     keys: int
     outdated: int = 0

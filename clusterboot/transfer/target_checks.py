@@ -68,7 +68,7 @@ def choose_server(binaries: Iterable[Binary], files: Sequence[RdbFile], views: V
     oldest = min(receivers(views), key=lambda view: format_of(view) or 0)
     reasons = []
     for binary in binaries:
-        # Build the view that this binary would give if it had answered INFO.
+        # `format_of` needs a view, so build one with only the binary's version.
         own = format_of(View("", "", (), {f"{binary.kind.lower()}_version": binary.version}))
         if unread := next((file for file in files if not reads(file.format, own)), None):
             reasons.append(f"{binary.title} cannot load {unread.path}")
@@ -111,7 +111,7 @@ async def lacks_databases(
 ) -> list[Problem]:
     """Return a refusal if a source has keys in a database that a node does not have.
 
-    The hint also covers the `later` sources, which are read only if there is a refusal.
+    The hint also covers the databases of the `later` sources, which are queried only if there is a refusal.
     """
     last = max(origin.view.last_database for origin in origins)
     if not last:
@@ -138,7 +138,7 @@ def lacking_modules(views: Views, origins: Sequence[Origin]) -> dict[str, str]:
 
 
 def module_missing(source: str, kind: str, name: str, lacks: str) -> Problem:
-    """Return the refusal for a source with module keys when a node `lacks` modules."""
+    """Return the refusal for a source with keys of module type `kind`. Node `name` lacks the modules."""
     message = f"{source} has keys of type {kind}, but {name} lacks the {lacks}."
     hint = "load the same modules on all nodes (loadmodule in their config files), and restart them"
     return refusal("module-missing", message, name, hint=hint).as_server_step()
