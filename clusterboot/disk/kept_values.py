@@ -1,6 +1,8 @@
 """Save the conflicting values that `up --rebalance` removes from the cluster.
 
-They go to `kept/TIME-PROCESS.jsonl` (0600) in the state directory, one JSON object per line.
+These are values that clients cannot see, because the key has another value elsewhere or is on a node that
+does not own its slot. They go to `kept/TIME-PROCESS.jsonl` (0600) in the state directory, one JSON object per
+line.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ class KeptValues:
         with suppress(OSError, Refused):
             path = private_folder("kept", create=False)
             if files := [*path.iterdir()]:
-                message = f"{path} has {count(len(files), 'file')} with values that earlier runs displaced."
+                message = f"{path} has {count(len(files), 'file')} with values that earlier runs removed."
                 hint = "check whether your application needs any of these values, then delete the files"
                 return (warning("values-kept", message, hint=hint),)
         return ()

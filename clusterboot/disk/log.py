@@ -25,7 +25,8 @@ from clusterboot.wording import beginning, defused
 if TYPE_CHECKING:
     from clusterboot.wire.traffic import Exchange
 
-# Characters to log per reply. Fits all of INFO, and CLUSTER NODES for 90 nodes (2,000 nodes need 250,000).
+# The maximum number of characters logged per reply. This is enough for all of INFO, and for CLUSTER NODES
+# with 90 nodes. With 2,000 nodes, CLUSTER NODES has 250,000 characters.
 MAX_REPLY = 10_000
 
 
@@ -90,7 +91,7 @@ class LogFile:
 
     def _cut_short(self) -> bool:
         """Return whether the file ends in the middle of a line, because an earlier run ran out of space."""
-        if self._path.is_file():  # opening a pipe would give it a reader
+        if self._path.is_file():  # do not open a pipe, because this process would become one of its readers
             with suppress(OSError), self._path.open("rb") as file:
                 file.seek(-1, os.SEEK_END)  # fails if the file is empty
                 return file.read(1) != b"\n"

@@ -49,10 +49,11 @@ class PartialFile:
 
 
 class NewBackup:
-    """A context manager that claims a new or empty directory, and removes its files unless `finish` succeeds.
+    """A context manager that writes a backup to a new or empty directory.
 
-    It deletes partial files left by a killed run. Raises Refused if the directory has any other files, and
-    UsageError if it is not writable.
+    On entry, it locks the directory and deletes any partial files left by a killed run. It raises Refused if
+    the directory has other files, and UsageError if the directory is not writable. On exit, it removes the
+    files that it wrote, unless `finish` has succeeded.
     """
 
     def __init__(self, folder: Path) -> None:

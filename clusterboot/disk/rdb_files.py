@@ -88,13 +88,13 @@ def _backup(folder: Path) -> list[RdbFile]:
 
 
 def with_other_files(problem: Problem, files: Sequence[RdbFile]) -> Problem:
-    """Add a remark to a file's problem that explains how to restore the other `files` without it."""
+    """Add a remark to the problem about one file, explaining how to restore only the other `files`."""
     paths = shlex.join(str(file.path) for file in files)
     return problem.with_remarks(paths and f"to restore only the other shards, pass their files: {paths}")
 
 
 def _entry(path: Path) -> Shard | None:
-    """Return a single file's entry in the manifest next to it, if there is one."""
+    """Return the manifest entry for a file that was passed on its own, if a manifest next to it lists it."""
     beside = path.parent / manifest.NAME
     shards = _shards(beside) if os.path.isfile(beside) else []  # noqa: PTH113 - pathlib raises on long names
     return next((shard for shard in shards if shard.file == path.name), None)
@@ -128,7 +128,8 @@ def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
             raise Refused(damaged(path, "it has no RDB header"))
         raise _unreadable(path, "it is not a backup directory, an RDB file or a topology (.yaml)")
     if not (shard or complete):
-        # A server would load only the first part of an AOF, without its later commands.
+        # An AOF can also start with an RDB header. A server would load only that part, and miss the commands
+        # that follow it.
         raise Refused(damaged(path, "it is truncated, or it is an AOF and not an RDB file"))
     return RdbFile(path, max(number, shard.rdb if shard else 0), status.st_size, status.st_mtime_ns, shard)
 
@@ -139,7 +140,7 @@ def verify(file: RdbFile) -> Iterator[int]:
     Raises Refused if they differ.
     """
     if file.shard is None:
-        return  # the server that loads it checks the file's own checksum
+        return  # without a manifest, rely on the server, which checks the checksum inside the file
     sha256 = hashlib.sha256()
     with _opened(file.path) as stream:
         while piece := stream.read(_PIECE):

@@ -6,11 +6,12 @@ its subdirectories have mode 0700 and must belong to the user. Symlinks inside i
     spawned/NAME.json   one record per cluster, as a JSON object (0600)
     spawned/NAME.lock   the record's lock, while a process is working on it
     servers/NAME/       the data directories of the spawned servers
-    borrowed/NAME.json  settings left lowered by a killed run of an early version:
+    borrowed/NAME.json  settings that an early version of clusterboot left lowered when it was killed:
                         {node address: {setting: original value, run_id: the server's run ID}}
 
 A record is replaced atomically, so a crash leaves either the old or the new one. Only writers need the lock.
-Current versions store the original values of lowered settings on the nodes (`nodes.borrowed`).
+Current versions do not create records in borrowed/. They store the original values of lowered settings on
+the nodes (see `nodes.borrowed`).
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ _SCHEMA = 1
 MAX_BYTES = 16 << 20  # 2,000 nodes need about 1 MiB
 _RETRY_LOCK_SECONDS = 0.02
 _LOWERED = "borrowed"
-# Seconds to wait for an earlier version to finish writing the same record.
+# Seconds to wait for the lock on a record in borrowed/, which an earlier clusterboot version may be writing.
 _LOCK_SECONDS = 2.0
 
 
@@ -59,7 +60,7 @@ def folder() -> Path:
 
 
 def private_folder(*names: str, create: bool) -> Path:
-    """Return the state directory's subdirectory `names` after checking it. With `create`, create it first.
+    """Check and return the state directory's subdirectory at the path `names`. With `create`, create it.
 
     Raises Refused if it is not safe to use. Also raises OSError, which callers can convert with `explained`.
     """
@@ -88,7 +89,8 @@ def _check_root(root: Path) -> None:
     if info.st_uid != os.geteuid():
         raise _unsafe(f"it belongs to another user (uid {info.st_uid})")
     if info.st_mode & 0o077:
-        # Probably created for clusterboot with 'mkdir'. Never lock others out of a home directory or /tmp.
+        # Other users have access. If the directory has only our files, the user probably created it for
+        # clusterboot with 'mkdir', so make it private. Never do that to a home directory or /tmp.
         if not {entry.name for entry in root.iterdir()} <= _OWN_NAMES:
             raise _unsafe("other users can access it, and it contains unrelated files")
         root.chmod(0o700)
@@ -145,7 +147,7 @@ def _name(key: str) -> str:
 
 
 class Record(NamedTuple):
-    """A record whose lock is held. It is created by `locked`, and raises the same errors."""
+    """A record whose lock is held. `locked` creates it, and lists the errors that its methods raise."""
 
     key: str
     kind: str = "spawned"
@@ -195,14 +197,15 @@ def locked(key: str, kind: str = "spawned", *, wait: float) -> Iterator[Record]:
     try:
         yield Record(key, kind)
     finally:
-        # Remove the file while holding the lock, so that a process that just opened it sees that it is stale.
+        # Remove the lock file before unlocking it. A process that has already opened it will then see that it
+        # is stale (see `_try_lock`).
         with suppress(OSError):
             file.unlink()
         os.close(lock)
 
 
 def read(key: str, kind: str = "spawned") -> Data | None:
-    """Return the record for `key`, or None if there is none. Read-only. Raises the errors of `locked`."""
+    """Return the record for `key`, or None if there is none. Takes no lock. For errors, see `locked`."""
     with explained(), suppress(FileNotFoundError):
         private_folder(kind, create=False)
         return _parse(path(key, kind))[1]
@@ -278,7 +281,7 @@ def _holder(file: Path) -> str:
 
 
 def lowered_settings(topology: Topology) -> dict[str, Mapping[str, str]]:
-    """Return the recorded settings by node name, or nothing if the state directory is unusable."""
+    """Return the settings in borrowed/ by node name. Empty if the state directory is unusable."""
     lowered: dict[str, Mapping[str, str]] = {}
     with suppress(ClusterbootError):
         for record in read_all(_LOWERED)[0].values():
@@ -289,10 +292,11 @@ def lowered_settings(topology: Topology) -> dict[str, Mapping[str, str]]:
 
 
 def forget_lowered_settings(topology: Topology, names: Iterable[str]) -> None:
-    """Remove the nodes in `names` from all records, and delete any records that become empty."""
+    """Remove the nodes in `names` from the records in borrowed/, and delete any records that become empty."""
     restored = set(names)
     addresses = {node.address for node in topology.reached if node.name in restored}
-    with suppress(ClusterbootError):  # for example on a read-only disk; the next run finds nothing to do
+    # Ignore errors such as a read-only disk. The next run finds that the settings are already restored.
+    with suppress(ClusterbootError):
         for key, record in read_all(_LOWERED)[0].items():
             if not addresses.isdisjoint(record):
                 with locked(key, _LOWERED, wait=_LOCK_SECONDS) as file:

@@ -1,4 +1,4 @@
-"""Read and write topology files, and read the passwords that they refer to, which no message ever shows."""
+"""Read and write topology files, and read the passwords that they refer to. No message shows a password."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from clusterboot.errors import Exit, OutOfTime, Problem, TopologyError, UsageErr
 from clusterboot.topology import Auth, Credential, Tls, Topology
 from clusterboot.topology.excerpts import system_reason
 
-STDIN = "-"  # as an argument
+STDIN = "-"  # the argument that stands for stdin
 # One byte more than `topology.document` accepts, so that it can detect a longer file.
 MAX_BYTES = 1024 * 1024 + 1
 _MAX_PASSWORD_BYTES = 64 * 1024
@@ -134,8 +134,9 @@ def read_passwords(
 ) -> Mapping[str, Credential]:
     """Return the username and password by node name. Both are None for a node without `auth`.
 
-    `typed` is the password from the prompt, used for all nodes that have no other source. Raises UsageError
-    with every password that is unset or unreadable, and OutOfTime if a read outlasts the seconds `left`.
+    `typed` is the password from the prompt, used for all nodes that have no other source. `left` returns the
+    seconds until the deadline. Raises UsageError with a problem for each password that is unset or
+    unreadable, and OutOfTime if reading a file takes too long.
     """
     auths = {node.name: node.auth or Auth() for node in topology.reached}
     credentials: dict[Auth, Credential] = {}
@@ -149,7 +150,8 @@ def read_passwords(
         raise UsageError(*dict.fromkeys(problems))
     tls = topology.tls or Tls()
     for path in filter(None, (tls.ca, tls.cert, tls.key)):
-        # `wire.tls` reads these files in the event loop, which a hanging file system would block.
+        # Read these files here first, with a timeout. `wire.tls` reads them in the event loop, which would
+        # block if the file system hangs.
         _in_time(left(), f"the file {path}", partial(_read_any, path))
     return {name: credentials[auth] for name, auth in auths.items()}
 
@@ -195,8 +197,8 @@ def _read_password(path: Path) -> bytes:
     with path.open("rb") as stream:
         data = stream.read(_MAX_PASSWORD_BYTES)
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        # PowerShell's > writes UTF-16. A UTF-8 byte-order mark is kept, because the server may also get its
-        # password from this file.
+        # PowerShell's > writes UTF-16, so convert that. A UTF-8 byte-order mark stays part of the password,
+        # because the server may also get its password from this file.
         with suppress(UnicodeDecodeError):
             data = data.decode("utf-16").encode()
     return data.removesuffix(b"\n").removesuffix(b"\r")
@@ -229,7 +231,7 @@ def _password(auth: Auth, typed: str | None, left: Callable[[], float | None]) -
         return typed
     try:
         return data.decode()
-    except UnicodeDecodeError:  # the exception contains the password
+    except UnicodeDecodeError:  # do not chain the exception, because it contains the password
         raise _missing(f"{source} is not UTF-8 text", "store the password as UTF-8 text") from None
 
 

@@ -1,7 +1,8 @@
 """Start and stop spawned clusters: the servers that 'up --spawn' starts and records, until 'down' stops them.
 
-The record is written before anything starts, and again with each PID before that process becomes a server
-(see `launch`). As a result, every running server is on record, even if clusterboot is killed.
+Each cluster has a record, which is a file in the state directory (see `spawned`). The record is written
+before anything starts, and again with each PID before that process becomes a server (see `launch`). As a
+result, every running server is on record, even if clusterboot is killed.
 """
 
 from __future__ import annotations
@@ -26,11 +27,12 @@ from clusterboot.topology import Topology
 
 
 class Spawned(NamedTuple):
-    """The result of `spawn`. `names` are the nodes that it started, and `server` is their version.
+    """The result of `spawn`.
 
-    `server` looks like "Valkey 9.1.2". Both are empty if all servers were already running. `loaded` means
-    that all local servers have their saved keys. `kept` means that only a plain 'down' deletes their keys.
-    `warnings` are about running servers that differ from the topology.
+    `names` are the nodes that it started, and `server` is their version, such as "Valkey 9.1.2". Both are
+    empty if all servers were already running. `loaded` means that all local servers were restarted with their
+    saved keys. `kept` means that the keys stay on disk until 'down' runs without --keep-data. `warnings` are
+    about running servers that differ from the topology.
     """
 
     names: tuple[str, ...] = ()
@@ -50,15 +52,17 @@ def spawn(
 ) -> Spawned:
     """Start and record a local server for each loopback node that does not answer.
 
-    `topology` was read from `file`, and `passwords` are by node name. If other servers in the cluster are
-    still running, or the cluster is kept, a stopped server restarts from its directory as the same node.
-    Otherwise all servers start empty. `check` receives the servers that will start empty and the names of
-    those among them that are `restarted`, and can refuse them. On any error, the servers that this call
-    started are stopped, and removed if they were new. After a signal, any that still run remain on record.
+    `topology` was read from `file`, and `passwords` maps node names to passwords. A stopped server restarts
+    from its directory as the same node if other servers in the cluster are still running, or if the cluster's
+    data is kept (`SpawnedCluster.kept`). Otherwise all servers start empty.
+
+    `check` can refuse the start by raising an error. It receives the servers that will start empty, and the
+    names of those among them that are not new nodes. On any error, the servers that this call started are
+    stopped, and removed if they were new. After a signal, any that still run remain on record.
 
     Raises UsageError if a node cannot be spawned or there is no server binary. Raises NodeFailed if a port is
     taken, a server dies, or a previously spawned server does not answer. Raises OutOfTime after `timeout`
-    seconds. Raises Refused for another machine's servers, and as `clusterboot.disk.records.locked` does.
+    seconds. Raises Refused for another machine's servers, and if `records.locked` cannot lock the record.
     """
     end = time.monotonic() + timeout
     spawned.sweep()
@@ -147,18 +151,19 @@ def _start(
         record.write(spawned.encode(cluster._replace(nodes=(*others.values(), *nodes))))
 
     for server, keys in plan.items():
-        # `decode` may read this file after a crash, and must only ever find the new server's PID in it.
+        # Delete the old PID file, or `spawned.decode` could read a stale PID from it after a crash.
         (server.folder / PIDFILE).unlink(missing_ok=True)
         spawn_plan.load_saved(binary, server, killed=keys != "saved")
-    # Until the new processes exist, the record must still show which servers were killed.
+    # Keep the old PIDs on record until the new ones exist. They show which servers were killed, not saved.
     write(node and node.process for node in former)
     start(binary, list(plan), timeout=end - time.monotonic(), record=write)
 
 
 def _undo(plan: Iterable[Server], record: Record, former: SpawnedCluster) -> None:
-    """Restore the record of the `former` cluster, unless the plan's servers are running.
+    """Undo a failed start by restoring the `former` cluster's record, unless the plan's servers are running.
 
-    They are running if a signal arrived after all of them had answered. In that case they stay on record.
+    The servers are still running if a signal arrived after all of them had answered. In that case they stay
+    on record.
     """
     endpoints = {server.endpoint for server in plan}
     cluster = spawned.read_cluster(record.key)
@@ -176,15 +181,15 @@ def stop(
 ) -> tuple[tuple[str, ...], tuple[str, ...]] | None:
     """Stop the spawned cluster with this key, and remove its data directories and its record.
 
-    With `save`, the servers first get that many seconds to write their keys to disk. In that case nothing is
-    removed, and `spawn` restarts the servers with those keys.
+    If `save` is set, the servers get that many seconds to write their keys to disk and exit. In that case
+    nothing is removed, and a later `spawn` restarts the servers with those keys.
 
     Returns the names of the nodes that it stopped and of those that had already exited, or None if there is
     no such cluster. Waits up to `wait` seconds if another clusterboot process is using the cluster. Raises
-    NodeFailed if a server does not stop (it stays on record), and Refused as `records.locked` and
-    `shutdown.in_order` do.
+    NodeFailed if a server does not stop, in which case it stays on record. Raises Refused for the same
+    reasons as `records.locked` and `shutdown.in_order`.
     """
-    # Without a record, the lock would create the state folder.
+    # Return before taking the lock, which would needlessly create the state directory.
     if key is None or records.read(key) is None:
         return None
     with records.locked(key, wait=wait) as record:

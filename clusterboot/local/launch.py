@@ -1,4 +1,4 @@
-"""Start cluster-enabled servers on loopback in parallel, and wait until they answer or report why not."""
+"""Start cluster-enabled servers on loopback in parallel, wait until they answer, and explain any failure."""
 
 from __future__ import annotations
 
@@ -28,22 +28,26 @@ _MAX_LINES = 3
 _MAX_CHARACTERS = 600
 _ALMOST_FULL = 1 << 20
 
-# "4711:M 21 Nov 2026 01:16:00.123 # Server initialized": the level, which some errors lack, and the text
+# Splits "4711:M 21 Nov 2026 01:16:00.123 # Server initialized" into the log level (#) and the text. Some
+# errors have only the text.
 _LINE = re.compile(r"(?:\d+:\w \d+ \w+ \d{4} [\d:.]+ (\S) )?\s*(.*)")
 # Lines that never explain an exit: log levels below warning, advice on tuning the system, and a heading.
 _LOW_LEVELS = ("*", "-", ".")
 _ASIDES = ("WARNING", "***")
 # 6.2: "Could not create server TCP listening socket 127.0.0.1:7001: bind: Address already in use"
-# 7.0 and later: the same after "Warning:", for the bus port too
+# 7.0 and later: the same text after "Warning:", and also for the bus port
 _IN_USE = re.compile(r":(\d+): bind: Address already in use")
 
-# A process that becomes the server once it reads a line, and exits if clusterboot dies first. Its PID and
-# start time survive the exec, so they can be recorded before the server exists.
+# A shell that waits for a line on stdin and then execs the server. If clusterboot dies first, the shell
+# exits. Its PID and start time survive the exec, so they can be recorded before the server exists.
 _WHEN_RECORDED = ("/bin/sh", "-c", 'read -r line && exec "$0" "$@" </dev/null')
 
 
 def exited(server: Server, status: int, offset: int = 0) -> Problem:
-    """Explain an exit with a port conflict or the end of the log. A negative `status` is a signal number."""
+    """Return the problem for a server that has exited: either a port conflict, or the last lines of its log.
+
+    A negative `status` is the signal that killed it. The log is read from byte `offset`.
+    """
     log = _log(server, offset)
     if (taken := _IN_USE.search(log)) is not None:
         return in_use(server, int(taken[1]))
@@ -60,9 +64,9 @@ def exited(server: Server, status: int, offset: int = 0) -> Problem:
 def with_open_bus(server: Server, offset: int = 0) -> Server | None:
     """If `server` exited because it needs the `BUS_MODE` setting, return it with that setting, or else None.
 
-    Redis 8.12 refuses to start without TLS on its bus, unless this setting allows it
-    (clusterBusPortProtectionUnmet in config.c). Other versions refuse to start with the setting, so a server
-    only gets it after asking for it.
+    Redis 8.12 does not start without TLS on its bus, unless this setting allows it
+    (clusterBusPortProtectionUnmet in config.c). Other versions do not start if the setting is present, so it
+    is added only after a server has logged that it needs it.
     """
     own = {name.lower() for name, _ in server.settings}
     if BUS_MODE in own or f"{BUS_MODE} is enabled but" not in _log(server, offset):
@@ -80,7 +84,7 @@ def not_answering(server: Server, timeout: float) -> Problem:
 
 
 def _log(server: Server, offset: int) -> str:
-    """Return the log from byte `offset`, masking passwords, since a server prints any line it rejects."""
+    """Return the log from byte `offset`. Passwords are masked, since servers log rejected config lines."""
     text = ""
     with suppress(FileNotFoundError), (server.folder / LOG).open("rb") as file:
         file.seek(offset)
@@ -93,7 +97,7 @@ def _log(server: Server, offset: int) -> str:
 def last_lines(log: str) -> str:
     """Return the last lines of a log as a single line, without control characters or a final period.
 
-    If there are errors, only they are returned. The lines before them are progress notes or tuning advice.
+    If the log has errors, only those are returned, because the other lines are progress or tuning advice.
     """
     lines = [line.groups() for line in map(_LINE.fullmatch, log.splitlines()) if line and line[2]]
     errors = [text for level, text in lines if level not in _LOW_LEVELS and not text.startswith(_ASIDES)]
@@ -109,7 +113,7 @@ OnStart = Callable[[Sequence[process.Process | None]], None]
 class _Started(NamedTuple):
     server: Server
     child: subprocess.Popen[bytes]
-    gate: IO[bytes]
+    gate: IO[bytes]  # the child's stdin; writing a line to it starts the server
     process: process.Process | None
     log_offset: int  # the length of its log before the start
 
@@ -118,8 +122,8 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
     """Start `servers` together and wait until every one answers.
 
     The servers outlive this process. `record` is called with their processes, in order, before any process
-    becomes a server. If this process is killed before that, they exit. On any error, all servers are stopped
-    and the directories created here are removed.
+    becomes a server. If clusterboot is killed before that, those processes exit. On any error, all servers
+    are stopped and the directories created here are removed.
 
     Raises NodeFailed if a port is taken or a server dies, UsageError if the server does not support a
     setting, and OutOfTime if a server does not answer within `timeout` seconds.
@@ -138,7 +142,7 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
                 started[server.endpoint] = _launch(binary, server)
             record([child.process for child in started.values()])
             for server in batch:
-                # If it has died, `_wait` reports why.
+                # If the child has already died, `_wait` reports why.
                 with suppress(BrokenPipeError), started[server.endpoint].gate as gate:
                     gate.write(b"\n")
 
@@ -154,7 +158,7 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
 
 
 def _launch(binary: Binary, server: Server) -> _Started:
-    """Start a process that becomes the server once a line is written to its gate."""
+    """Start a process that becomes the server once a line is written to its stdin (see `_WHEN_RECORDED`)."""
     log = os.open(server.folder / LOG, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
     try:
         offset = os.fstat(log).st_size
@@ -162,8 +166,8 @@ def _launch(binary: Binary, server: Server) -> _Started:
             # The port is also in the config file. Here it distinguishes the servers in the process list.
             [*_WHEN_RECORDED, binary.path, CONFIG, "--port", str(server.port)],
             cwd=server.folder,
-            # Keep the password out of the environment. The server outlives this shell, and reads it from the
-            # config file.
+            # Keep the password out of the environment, because the server outlives the user's shell. The
+            # server reads the password from its config file.
             env={name: value for name, value in os.environ.items() if value != server.password},
             stdin=subprocess.PIPE,
             stdout=log,
@@ -186,7 +190,7 @@ def _launch(binary: Binary, server: Server) -> _Started:
 def _wait(
     started: dict[Endpoint, _Started], end: float, timeout: float, launch: Callable[[Sequence[Server]], None]
 ) -> None:
-    """Wait until all servers answer. `launch` restarts a server with a setting that it has asked for."""
+    """Wait until all servers answer. If a server needs `BUS_MODE`, call `launch` to restart it with that."""
     silent = list(started)
     while silent:
         dead: list[Problem] = []

@@ -35,9 +35,10 @@ class Process(NamedTuple):
 
 @contextlib.contextmanager
 def uninterrupted() -> Iterator[None]:
-    """Defer terminating signals until the block exits, so that no child is lost. Main thread only.
+    """Defer terminating signals until the block exits, so that they cannot leave a child process untracked.
 
-    This uses handlers instead of a signal mask, because child processes would inherit a mask.
+    This has no effect outside the main thread. It uses handlers instead of a signal mask, because child
+    processes would inherit a mask.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -56,7 +57,10 @@ def uninterrupted() -> Iterator[None]:
 
 
 def identify(pid: int, folder: Path) -> Process | None:
-    """Return the process with this PID, or None if it is gone or a zombie. `runs` expects it in `folder`."""
+    """Return the process with this PID, or None if it is gone or a zombie.
+
+    `folder` is the working directory that the process should have, which `runs` checks later.
+    """
     started = _started_linux(pid) if sys.platform == "linux" else _started_ps(pid)
     return None if started is None else Process(pid, started, boot(), folder)
 
@@ -64,7 +68,8 @@ def identify(pid: int, folder: Path) -> Process | None:
 def runs(process: Process) -> bool:
     """Return whether this exact process is still running. On Linux, this also checks its working directory.
 
-    Containers that share a state directory can have the same boot ID, but they do not share PIDs.
+    The PID alone could match an unrelated process, because containers that share a state directory can have
+    the same boot ID but separate PIDs.
     """
     if not _exists(process):
         return False
@@ -74,7 +79,7 @@ def runs(process: Process) -> bool:
     try:
         return cwd.samefile(process.folder)
     except (FileNotFoundError, PermissionError):
-        # Its directory may have been removed. Nothing can be read about another user's process.
+        # Either its directory was removed, or the process belongs to another user and cannot be inspected.
         with contextlib.suppress(OSError):
             return str(cwd.readlink()) == f"{process.folder} (deleted)"
         return False
@@ -85,7 +90,7 @@ def _exists(process: Process) -> bool:
 
 
 def end(processes: Collection[Process]) -> list[Process]:
-    """Stop the processes that still match (see `runs`) with SIGTERM, then SIGKILL. Return the survivors.
+    """Stop the processes with SIGTERM, then SIGKILL, and return the survivors. Reused PIDs are skipped.
 
     The signals go to each process's whole group, because the server may be the child of a script.
     """

@@ -108,12 +108,12 @@ def prepare(server: Server) -> None:
 
 
 def folder_name(host: str, port: int) -> str:
-    """Return the name of a server's data directory, which can never be a path to anywhere else."""
+    """Return the name of a server's data directory. The host is sanitized to prevent path traversal."""
     return f"{re.sub('[^0-9A-Za-z.]', '_', host)}-{port}"
 
 
 def check_able(binary: Binary, servers: Sequence[Server]) -> None:
-    """Raise UsageError for settings that a config file cannot hold, and bus ports `binary` cannot use."""
+    """Raise UsageError if a setting cannot go in a config file, or if `binary` cannot use a bus port."""
     problems: list[Problem] = []
     for server in servers:
         for name, value in server.settings:
@@ -173,7 +173,7 @@ def in_use(server: Server, port: int) -> Problem:
     message = f"its {what} {port} is in use on {server.host}."
     hint = "stop the process that is listening on it, or choose another port"
     if not _listens(server.host, port):
-        # A socket without SO_REUSEADDR is in TIME-WAIT, or this is the local end of an outgoing connection.
+        # The port is held by a socket in TIME-WAIT that had no SO_REUSEADDR, or by an outgoing connection.
         message = f"nothing is listening on its {what} {port} on {server.host}, but the system is still "
         message += "holding the port for a recent or outgoing connection."
         hint = "retry in a minute, or choose another port"
@@ -195,7 +195,7 @@ def _listens(host: str, port: int) -> bool:
 
 
 def answers(server: Server) -> bool:
-    """Return whether this server answers, even with an error. Raises NodeFailed if another server does."""
+    """Return whether this server answers, even with an error. Raises NodeFailed if another has its port."""
     reply = ""
     with suppress(OSError):
         reply = read_reply(send(server.endpoint, server.folder, "INFO server", 1.0))
@@ -225,7 +225,7 @@ def read_reply(connection: socket.socket) -> str:
     """Return the server's text reply, an error that starts with "-", or "" if there is no reply."""
     with suppress(OSError, ValueError), connection, connection.makefile("rb") as replies:
         for line in replies:
-            # A different server on this port may have no password, but it still answers the command.
+            # Ignore "-ERR AUTH". A different server on this port may have no password, and still answer.
             if line.startswith(b"-") and not line.startswith(b"-ERR AUTH"):
                 return line.decode(errors="replace").strip()
             if line.startswith(b"$"):

@@ -12,7 +12,7 @@ from clusterboot.errors import Exit, Problem, from_problems, node_problem
 from clusterboot.local.server import LOG, PIDFILE, is_of, read_reply, send, unsaved
 from clusterboot.local.spawned import SpawnedNode
 
-# Seconds to wait for a reply, before any server is stopped.
+# Seconds that each server gets to answer INFO. This check runs before any server is stopped.
 _ANSWER = 3.0
 _POLL = 0.01
 
@@ -26,9 +26,11 @@ def stuck(node: SpawnedNode, hint: str) -> Problem:
 def in_order(running: Sequence[SpawnedNode], *, ended: bool) -> tuple[list[SpawnedNode], list[SpawnedNode]]:
     """Split the running servers into replicas and primaries. Stopping them in that order loses no keys.
 
-    Replicas stop first, so that none can be elected and no primary waits for a replica. `ended` means that
-    other servers in the cluster have died. A dead primary would come back empty, and its replica may have the
-    only copy of its keys. Raises NodeFailed or Refused with every reason not to stop the servers.
+    Replicas stop first, so that none can be elected and no primary waits for a replica. Raises NodeFailed or
+    Refused with every reason not to stop the servers.
+
+    `ended` means that other servers in the cluster have died. In that case, a replica whose link is down must
+    keep running. It may have the only copy of the keys, because its dead primary would come back empty.
     """
     replicas: list[SpawnedNode] = []
     primaries: list[SpawnedNode] = []
@@ -47,7 +49,8 @@ def in_order(running: Sequence[SpawnedNode], *, ended: bool) -> tuple[list[Spawn
             problems.append(unsaved(node.name, "it is still loading them", "retry in a moment"))
         elif reply.startswith("-BUSY"):
             # Do not quote the reply, because it suggests SHUTDOWN NOSAVE.
-            hint = "wait for it to finish, or stop it with SCRIPT KILL or FUNCTION KILL, then retry"
+            hint = "wait for the script to finish, or stop it with SCRIPT KILL or FUNCTION KILL, then rerun "
+            hint += "the same command"
             problems.append(unsaved(node.name, "it is busy with a script or a function", hint))
         elif reply.startswith("-"):
             hint = "restore the password that the server was started with, then rerun the same command"

@@ -18,9 +18,12 @@ from clusterboot.local.spawned import SpawnedCluster, SpawnedNode
 from clusterboot.topology import Node, Topology
 from clusterboot.wording import agree, count, shortened
 
-# How to start a server that did not answer. It is either a "new" node, or the same node restarted from its
-# directory. A restarted node is "empty", has the keys it had "written" to disk before it was killed, or has
-# the keys that 'down --keep-data' "saved". "running" means that another clusterboot has just started it.
+# How to start a server that did not answer:
+#   running   do not start it, because another clusterboot process has just done so
+#   new       start it as a new node
+#   empty     restart it from its directory as the same node, without keys
+#   written   restart it with the keys that it wrote to disk before it was killed
+#   saved     restart it with the keys that 'down --keep-data' saved
 Start = Literal["running", "new", "empty", "written", "saved"]
 
 # Where servers store their keys by default.
@@ -56,15 +59,19 @@ def check_spawnable(topology: Topology, nodes: Sequence[Node], passwords: Mappin
 def server_for(
     topology: Topology, node: Node, root: Path, password: str | None, optional: Container[str]
 ) -> Server:
-    """Return the server for a node from `spawned.local_nodes`, with the defaults listed in `optional`."""
+    """Return the server for a node from `spawned.local_nodes`.
+
+    Each of the default settings below is applied only if its name is in `optional`.
+    """
     defaults = {
-        # Otherwise the other nodes use the source address of its packets. That is 127.0.0.1 for all of
-        # 127.0.0.0/8, and has the wrong address family if some nodes use IPv6.
+        # Without this, other nodes take the node's address from its packets. Their source address is
+        # 127.0.0.1 for all of 127.0.0.0/8, and has the wrong address family if some nodes use IPv6.
         "cluster-announce-ip": node.host,
         # CI runners find a job's leftover processes by their environment, which the process title would
         # overwrite (spt_init in setproctitle.c).
         "set-proc-title": "no",
-        # No version gets this initially. `launch.with_open_bus` adds it if a server asks for it.
+        # `launch.with_open_bus` adds this only if a server needs it. It is listed here so that `differences`
+        # does not report it as a change.
         BUS_MODE: "no",
     }
     settings = {name: value for name, value in defaults.items() if name in optional}
@@ -105,7 +112,8 @@ def differences(
 ) -> tuple[Problem, ...]:
     """Return a warning for each way in which the running servers of `nodes` differ from the topology.
 
-    The `recorded` servers keep the settings that they were started with. `passwords` are by node name.
+    A running server keeps the settings that it was started with, even if the topology has changed since.
+    `recorded` has the servers in the cluster's record, and `passwords` maps node names to passwords.
     """
     running = {server.endpoint: server for server in recorded if server.running}
     path = command = topology.servers.command
@@ -144,7 +152,7 @@ def _settings(server: Server) -> dict[str, str]:
 
 
 def check_logs(servers: Iterable[Server]) -> None:
-    """Raise NodeFailed for killed servers that would start without loading the file that has their keys."""
+    """Raise NodeFailed if a killed server has its keys in an AOF, but would restart with appendonly off."""
     hint = "set appendonly back to yes in servers.config, then rerun the same command; to turn it off "
     hint += f"without losing keys, run '{DOWN} --keep-data' after that"
     problems = []
@@ -161,8 +169,10 @@ def check_logs(servers: Iterable[Server]) -> None:
 def load_saved(binary: Binary, server: Server, *, killed: bool) -> None:
     """Make a server load its saved keys, even if its version or its file settings have changed.
 
-    With appendonly, a server loads only its append-only file, which may be missing or stale. If the server
-    was killed, that file may have its latest keys. The saved file is kept, in case the server fails to start.
+    With appendonly on, a server ignores its RDB file and loads only its AOF, which may be missing or stale.
+    So the RDB file is hard-linked to the name that the server will load. It also keeps its old name, in case
+    the server fails to start. An existing AOF is used as is if it may have the latest keys, that is, if the
+    server was killed or already had appendonly on.
     """
     with suppress(FileNotFoundError):
         old = _FILES | _read_settings(server.folder)

@@ -1,6 +1,7 @@
 """The records of spawned clusters: their servers, their topology file, and their directories.
 
-A record identifies each server's process. Whether that process is still running is checked on every use.
+A record is a JSON file in the state directory (see `disk.records`) that identifies each server's process.
+Whether that process is still running is checked on every use.
 """
 
 from __future__ import annotations
@@ -21,8 +22,8 @@ from clusterboot.local import process
 from clusterboot.local.server import LOG, PIDFILE, folder_name
 from clusterboot.topology.model import Node
 
-_READ_SECONDS = 1.0  # timeout for reading another topology file
-# The fields that a record stores for the cluster, and for each node in addition to its process.
+_READ_SECONDS = 1.0  # timeout for reading the topology file that a record points to
+# The fields that a record stores for the cluster and for each node. `encode` also stores each node's process.
 _CLUSTER_FIELDS = ("name", "file", "machine", "boot")
 _NODE_FIELDS = {"name": str, "host": str, "port": int, "binary": str, "version": str}
 
@@ -66,8 +67,8 @@ class SpawnedNode(NamedTuple):
 class SpawnedCluster(NamedTuple):
     """All servers that were spawned for one topology file.
 
-    If `kept` is set, only a plain 'down' deletes their directories. It is set once 'down --keep-data' has
-    stopped them, or if their settings make them write to disk.
+    `kept` means that their data directories stay until 'down' runs without --keep-data. It is set once
+    'down --keep-data' has stopped the servers, or if their settings make them write to disk.
     """
 
     name: str
@@ -79,7 +80,7 @@ class SpawnedCluster(NamedTuple):
 
     @property
     def in_use(self) -> bool:
-        """Whether it is running or kept. Otherwise, only directories remain after a crash or a reboot."""
+        """Whether it is running or kept. If not, it is only directories left after a crash or a reboot."""
         return self.kept or any(node.running for node in self.nodes)
 
     @property
@@ -91,7 +92,7 @@ class SpawnedCluster(NamedTuple):
         root = shlex.quote(str(folder.parent))
         if folder.parent.is_relative_to(home):
             root = f"~/{shlex.quote(str(folder.parent.relative_to(home)))}"
-        # The digest at the end of the name is unique. A star does not match a leading dot.
+        # The digest at the end of the name is unique, so * can replace the rest, except for a leading dot.
         dot, digest = "." if folder.name.startswith(".") else "", folder.name.rpartition("-")[2]
         return f"{root}/{dot}*-{digest}/*/{LOG}"
 
@@ -122,8 +123,9 @@ def local_nodes(nodes: Iterable[Node]) -> list[Node]:
 def key_of(file: Path, nodes: Iterable[Node]) -> str:
     """Return the key of the cluster that was or will be spawned for a topology file.
 
-    The key is the file's real path, and it does not change if the file is moved. If a new file at that path
-    lists none of the cluster's servers, its key also includes its addresses, as for a topology from stdin.
+    The key is normally the real path that the file had when the cluster was spawned, so it does not change if
+    the file is moved. If a new file at that path lists none of the cluster's servers, it needs a different
+    key, which is the path plus its node addresses. The key for stdin also includes the addresses.
     """
     nodes = tuple(nodes)
     path = STDIN if str(file) == STDIN else str(file.resolve())
@@ -146,7 +148,7 @@ def _lists(nodes: Iterable[Node], cluster: SpawnedCluster) -> set[Endpoint]:
 
 
 def _has_moved(cluster: SpawnedCluster, nodes: Iterable[Node]) -> bool:
-    """Return whether `nodes` lists the whole cluster, and the file at its old path lists none of it."""
+    """Return whether `nodes` lists all of the cluster's servers, and its recorded file lists none of them."""
     with suppress(ClusterbootError):
         if len(_lists(nodes, cluster)) == len(cluster.nodes):
             return not (cluster.file.exists() and _lists(read(cluster.file, _READ_SECONDS).reached, cluster))
@@ -167,7 +169,7 @@ def key_named(name: str) -> str | None:
 
 
 def check_machine(key: str, cluster: SpawnedCluster | None) -> None:
-    """Raise Refused if the servers are on another machine, which shares the state directory but not PIDs."""
+    """Raise Refused if the servers were spawned on another machine that shares this state directory."""
     if cluster is None or cluster.boot == process.boot() or cluster.machine == machine():
         return
     message = f"the servers of {cluster.file} were spawned on another machine, {cluster.machine}."
@@ -184,11 +186,11 @@ def read_cluster(key: str) -> SpawnedCluster | None:
 
 
 def sweep() -> None:
-    """Remove clusters spawned before this machine's last boot, unless they are kept. None can be running."""
+    """Remove the clusters that a reboot of this machine has stopped, unless their data is kept."""
     for key, cluster in _readable()[0].items():
         if cluster.kept or cluster.machine != machine() or cluster.boot == process.boot():
             continue
-        # If it is locked or corrupt, the command that needs it reports that.
+        # Skip a locked or corrupt record. Any command that needs the record reports the problem.
         with suppress(ClusterbootError), records.locked(key, wait=0) as record:
             if read_cluster(key) == cluster:
                 remove(key)
@@ -251,9 +253,11 @@ def _typed(data: Any, name: str, kind: type) -> Any:
 
 
 def _from_pidfile(folder: Path, ended: int | None) -> process.Process | None:
-    """Find a server whose PID is not on record, after a manual restart or a killed run of an early version.
+    """Find a running server through its PID file, in case its PID is not on record.
 
-    The PID `ended` is ignored, because it may have been reused by any other process.
+    That happens if the server was restarted manually, or if an early version of clusterboot was killed.
+    `ended` is the recorded PID of the server that has exited. It is ignored, because any other process may
+    have reused it.
     """
     try:
         pid = int((folder / PIDFILE).read_text())

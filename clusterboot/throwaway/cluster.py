@@ -5,12 +5,13 @@
         await cluster.form(timeout=60)                        # they form a cluster that is Ready
         print(cluster.url)
 
-The servers start before the slow imports. A node reports cluster_state:fail for its first two seconds
-(CLUSTER_WRITABLE_DELAY), and the imports overlap with that delay.
+The servers are started before the slow Python imports, which saves time. A node reports cluster_state:fail
+for its first two seconds (CLUSTER_WRITABLE_DELAY), and the imports run during that delay.
 
 The cluster's shape comes from a number of primaries and replicas, or from a topology file. A file provides
-names, roles, slots, replicas, zones and `servers`, placed as 'clusterboot plan' shows. Its addresses are
-replaced with free loopback ports, and `bus_port`, `announce`, `auth` and `tls` are dropped.
+names, roles, slots, replicas, zones and `servers`, and the layout is the one that 'clusterboot plan' shows.
+The file's addresses are replaced with free loopback ports. Its `bus_port`, `announce`, `auth` and `tls` keys
+are dropped.
 """
 
 from __future__ import annotations
@@ -39,10 +40,11 @@ if TYPE_CHECKING:
     from clusterboot.wire.traffic import OnExchange
 
 HOST = "127.0.0.1"
-# Client ports. Each bus port is the client port + 10000. Services use ports below 10000, and outgoing
-# connections use ports from 32768 up.
+# Client ports. Each bus port is the client port + 10000. Both stay clear of other services, which use ports
+# below 10000, and of outgoing connections, which use ports from 32768 up.
 PORTS = range(10000, 22001)
-# Not allowed, because every client would need the password. The servers listen only on loopback.
+# These settings are not allowed, because every client would need the password. The servers listen only on
+# loopback anyway.
 _PASSWORDS = ("requirepass", "masterauth", "masteruser", "user", "aclfile")
 # Retries per server, because a port can be taken between our check and the server's bind.
 _MAX_RETRIES = 5
@@ -61,7 +63,10 @@ def new_topology(primaries: int, replicas: int) -> Topology:
 
 
 def on_ports(topology: Topology, ports: Sequence[int]) -> Topology:
-    """Place the topology and move its nodes to `ports`, in order. Nodes named by address are renamed."""
+    """Return the topology with roles and slots assigned, and with its nodes on `ports`, in order.
+
+    A node that is named after its address gets its new address as its name.
+    """
     from clusterboot.plan.placement import place
 
     pairs = list(zip(topology.nodes, ports, strict=True))
@@ -128,7 +133,7 @@ class Throwaway:
     Entering it raises UsageError for unusable settings, and NodeFailed if there are no free ports.
     """
 
-    topology: Topology  # its shape
+    topology: Topology  # provides the cluster's shape, not its addresses
     binary: Binary
     settings: tuple[tuple[str, str], ...] = ()  # for all servers
     _: KW_ONLY
@@ -199,7 +204,7 @@ class Throwaway:
                 time.sleep(_POLL)
 
     def _answers(self, index: int) -> bool:
-        """Return whether a server answers. If it exited to ask for a setting, restart it with that one."""
+        """Return whether a server answers. If it exited because it needs `BUS_MODE`, restart it with that."""
         server = self._servers[index]
         if server.port not in self.keeper.ended:
             return answers(server)
@@ -211,7 +216,8 @@ class Throwaway:
     async def form(self, timeout: float, tap: OnExchange | None = None) -> UpResult:
         """Form the cluster and return once it is Ready. Call `wait` first.
 
-        `timeout` counts from when the servers started. `tap` is called for each command. Raises as `up` does.
+        `timeout` counts from when the servers started. `tap` is called for each command sent to a node.
+        Raises the same errors as `bootstrap.up`.
         """
         from clusterboot.bootstrap import Request, up
         from clusterboot.wire.client import Fleet
@@ -219,7 +225,8 @@ class Throwaway:
         topology = on_ports(self.topology, [server.port for server in self._servers])
         fleet = Fleet(topology, lambda node: (None, None), tap=tap)
         try:
-            # No helper process is needed. The guardian stops the servers, so no setting can stay lowered.
+            # `up` needs no helper process to restore lowered settings. If this process is killed, the
+            # guardian stops the servers anyway.
             self._deadline.seconds = timeout
             asked = Request(topology, fleet, lambda _: None, self._deadline, boost=topology.boost)
             self.result = await up(asked)
@@ -232,7 +239,7 @@ class Throwaway:
         folder.mkdir(parents=True, exist_ok=True)
         for node, server in zip(self.topology.nodes, self._servers, strict=True):
             named = node.name != node.address
-            # CI artifact names cannot contain ":", and node names never contain "+".
+            # CI artifact names cannot contain ":". Using "+" is safe, because no node name contains it.
             name = node.name.replace(":", "+") if named else folder_name(server.host, server.port)
             with contextlib.suppress(FileNotFoundError):
                 shutil.copyfile(server.folder / LOG, folder / f"{name}.log")

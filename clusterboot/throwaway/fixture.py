@@ -33,7 +33,7 @@ T = TypeVar("T")
 ClusterAddress = tuple[tuple[str, ...], str, Mapping[str, Any], "Turns | None"]
 
 _LOOK_SECONDS = 20.0
-# Seconds before the user is told what a test is waiting for. Another test may be paused in a debugger.
+# Seconds before a waiting test tells the user why. The wait can be long if another test is in a debugger.
 _PATIENCE = 3.0
 
 
@@ -41,7 +41,10 @@ _PATIENCE = 3.0
 def cluster(
     primaries: str | None, replicas: str | None, server: str | None, topology: str | None
 ) -> Iterator[ClusterAddress]:
-    """Yield a Ready cluster, either from the `topology` file or a throwaway. Raises ClusterbootError."""
+    """Yield a Ready cluster: the running cluster in the `topology` file, or else a new throwaway cluster.
+
+    Raises ClusterbootError.
+    """
     if topology is not None:
         if primaries or replicas or server:
             hint = "remove the primaries, replicas and server options"
@@ -103,9 +106,9 @@ async def _look(
 
 
 def _tls(tls: Tls, context: SSLContext | None) -> dict[str, Any]:
-    # redis-py verifies certificates only against the address, and its cluster client ignores the TLS version.
-    # Since Python 3.13, its context also rejects certificates that `up` accepts, such as a CA without
-    # keyUsage.
+    # Pass our own SSL context, because redis-py's options fall short. It verifies certificates only against
+    # the address, and its cluster client ignores the TLS version. Since Python 3.13, its context also rejects
+    # certificates that `up` accepts, such as a CA without keyUsage.
     options: dict[str, Any] = {"tls": (context, tls.server_name)}
     if tls.server_name is None and tls.min_version is None:
         # For clients that need different TLS options, such as another user's certificate.
@@ -134,7 +137,7 @@ def _number(name: str, text: str) -> int:
 
 
 class Turns:
-    """Lets this process take turns with others on one cluster. If it is killed, the system ends its turn."""
+    """A lock that lets test processes take turns on a cluster. The system releases it if the process dies."""
 
     def __init__(self, cluster_id: str) -> None:
         """Open the lock files that this user's processes share: one for the cluster, one for its queue."""
@@ -148,13 +151,16 @@ class Turns:
         self._lock: int | None = None
 
     def begin(self, *, alone: bool, tell: Callable[[str], None] | None = None) -> None:
-        """Wait until this process may use the cluster, `alone` or shared. Call `tell` if the wait is long."""
+        """Wait until this process may use the cluster. With `alone`, wait for exclusive access.
+
+        If the wait is long, `tell` is called with a note for the user.
+        """
         lock = fcntl.LOCK_EX if alone else fcntl.LOCK_SH
         if self._lock in (lock, fcntl.LOCK_EX):
             return
-        self.end()  # the first process in the queue may be waiting for our lock
+        self.end()  # avoid a deadlock, since the first process in the queue may be waiting for our lock
         with _after_a_while(tell) if tell else nullcontext():
-            # Without a queue, a steady stream of shared users could starve a process that needs to be alone.
+            # Without a queue, a steady stream of shared locks could starve a request for an exclusive lock.
             fcntl.flock(self._queue, fcntl.LOCK_EX)
             try:
                 fcntl.flock(self._cluster, lock)
@@ -186,4 +192,4 @@ def _after_a_while(tell: Callable[[str], None]) -> Iterator[None]:
         yield
     finally:
         notice.cancel()
-        notice.join()  # tests may fork
+        notice.join()  # leave no thread running, because tests may fork

@@ -2,16 +2,24 @@
 
 It is the parent of the servers and of the user's command, and adopts any processes that the command leaves
 behind. Its socket (see `guardian_client`) closes when clusterboot finishes or is killed. The guardian then
-stops the command and its descendants, stops the servers, and removes their directory. If the guardian is
-killed, its parent, a second process, does the same. If both are killed, Linux kills the servers.
-It imports almost nothing (`-I -S`), because no part of the cluster can start before it does.
+stops the command and its descendants, stops the servers, and removes their directory.
 
-Lines that it reads, each with one number:      Lines that it writes back, each with two:
-    start PORT      start SERVER in FOLDER/PORT     started PORT PID
-    stop PORT       kill that server                ended PORT STATUS   (negative: the signal that killed it)
-    command LENGTH  LENGTH bytes follow             began PID GROUP
-                    (see `Keeper.run`)              failed ERRNO 0      the command cannot be executed
-    signal NUMBER   send it to the command          over PID STATUS     (as for servers)
+The guardian's parent is a second process that does the same cleanup if the guardian is killed (see `main`).
+If both are killed, Linux kills the servers. The guardian imports almost nothing (python -I -S), because no
+part of the cluster can start before it does.
+
+It reads these lines from the socket:
+    start PORT          start a server in the subdirectory PORT
+    stop PORT           kill that server
+    command LENGTH      run the user's command, described by the next LENGTH bytes (see `Keeper.run`)
+    signal NUMBER       send that signal to the command
+
+It writes these lines back, each with two numbers. A negative STATUS is the signal that killed the process.
+    started PORT PID    a server has started
+    ended PORT STATUS   a server has exited
+    began PID GROUP     the command has started
+    failed ERRNO 0      the command cannot be executed
+    over PID STATUS     the command has exited
 """
 
 from __future__ import annotations
@@ -40,7 +48,8 @@ _STREAMS = (0, 1, 2)
 def main(folder: str, server: str, control: int, inherited: Sequence[int]) -> None:
     """Run the guardian in a child process, and shut down the cluster if that child is killed.
 
-    `control` is the socket. `inherited` are descriptors for the user's command besides its standard streams.
+    `folder` is the cluster's directory, `server` is the server binary, and `control` is the socket.
+    `inherited` are the descriptors that the user's command gets in addition to its standard streams.
     """
     for ignored in _IGNORED:
         signal.signal(ignored, signal.SIG_IGN)
@@ -69,10 +78,10 @@ def main(folder: str, server: str, control: int, inherited: Sequence[int]) -> No
 
 
 class Guardian:
-    """Manages the servers, by port, and the user's command."""
+    """Starts and stops the servers, which it identifies by port, and the user's command."""
 
     def __init__(self, folder: str, server: str, control: int, handed: Sequence[int]) -> None:
-        """`handed` has the command's standard streams, then its other descriptors. See also `main`."""
+        """`handed` has the command's standard streams, then its other descriptors. `main` has the rest."""
         self._folder = folder
         self._server = server
         self._control = control
@@ -144,13 +153,13 @@ class Guardian:
                 yield word, int(number)
 
     def _tell(self, line: str) -> None:
-        # If clusterboot is gone, reading the socket ends the loop.
+        # Ignore errors. If clusterboot is gone, the next read from the socket ends the loop in `guard`.
         with suppress(OSError):
             os.write(self._control, f"{line}\n".encode())
 
     def _start_server(self, port: int) -> None:
         if not self._servers:
-            # This lock is released when the process exits.
+            # Keep other guardians from removing the directory. The lock is released when this process exits.
             remains.lock_folder(self._folder)
         parent = os.getpid()
         pid = os.fork()
@@ -197,8 +206,8 @@ class Guardian:
                 os._exit(127)
         if group == 0:
             _lead(pid)
-        # Leave the command's session. A parent in the same session but another group would count as a shell
-        # that can resume the command after Ctrl-Z.
+        # Leave the command's session. The system treats a parent in the same session but in another process
+        # group as a shell that can resume the command after Ctrl-Z, and the guardian never resumes it.
         os.setsid()
         os.close(fail)
         for number in self._handed:
@@ -241,12 +250,12 @@ class SocketReader(io.RawIOBase):
 
 def _reset_signals(ignore: Sequence[int], mask: Collection[int] = ()) -> None:
     """Reset signal handling in a new process before exec, so that it ignores only the `ignore` signals."""
-    # SIGPIPE and SIGXFSZ are ignored by Python.
+    # Python itself ignores SIGPIPE and SIGXFSZ, and the new program would inherit that.
     for number in (*_IGNORED, signal.SIGXFSZ, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCHLD):
         signal.signal(number, signal.SIG_IGN if number in ignore else signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 def _lead(pid: int) -> None:
-    """Make a child a process group leader. The child does the same, so that the group exists in time."""
+    """Make a child a process group leader. The child does this too, because either process may run first."""
     remains.send(os.setpgid, pid, pid)

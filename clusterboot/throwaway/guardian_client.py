@@ -1,9 +1,9 @@
-"""The client for the guardian (`clusterboot.throwaway.guardian`), which also runs the user's command.
+"""Controls the guardian (`clusterboot.throwaway.guardian`), and runs the user's command through it.
 
 The command inherits our standard streams, and the signals that we receive are forwarded to it. With a
-terminal, it joins our process group, so that Ctrl-C and Ctrl-Z reach it and it can be part of a pipeline.
-Without a terminal (CI, cron, a container), it gets its own group, so that a signal sent to us reaches each of
-its processes exactly once.
+terminal, the command joins our process group, so that Ctrl-C and Ctrl-Z reach it and it can be part of a
+pipeline. Without a terminal (CI, cron, a container), it gets its own group, so that a signal sent to us
+reaches each of the command's processes exactly once.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from clusterboot.background import python_command
 from clusterboot.errors import ClusterbootError, Exit
 from clusterboot.throwaway import remains
 
-# As in env(1) and timeout(1) (POSIX, "Exit Status" of env).
+# The same exit statuses as env(1) and timeout(1). See "Exit Status" in the POSIX page for env.
 FAILED, NOT_EXECUTABLE, NOT_FOUND = 125, 126, 127
 _FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 _FROM_TERMINAL = {signal.SIGINT, signal.SIGQUIT}
-# Long enough for the command's grace period, even on a busy machine.
+# How long `Keeper.close` waits for the guardian. This covers `guardian.GRACE` even on a busy machine.
 _END_SECONDS = 10.0
 
 
@@ -50,14 +50,16 @@ class NotFound(NotStarted):
 class Keeper:
     """Owns a throwaway cluster's directory and its guardian, which stops everything when this process exits.
 
-    `pids` has the running servers by port, and `ended` has the exit statuses of the other servers (negative
-    for a signal). `command` is the PID of the user's command once it has started, `exit_status` is its exit
-    status, and `exec_errno` is the error number if it could not be executed.
+    `pids` maps the port of each running server to its PID. `ended` maps the port of each server that has
+    exited to its exit status, which is negative for a signal. `command` is the PID of the user's command once
+    it has started, `exit_status` is its exit status, and `exec_errno` is the error number if it could not be
+    executed.
     """
 
     def __init__(self, server: str, *, command: bool = False) -> None:
         """Start a guardian for the binary `server`. With `command`, it can also run the user's command."""
-        # The name is random, so that no other user can create it first. The guardian starts before it exists.
+        # The name is random, so that no other user can create the directory first. That matters because the
+        # guardian starts before the directory exists.
         name = f"{remains.PREFIX}{os.urandom(8).hex()}"
         self.folder = Path(os.path.realpath(tempfile.gettempdir()), name)
         self.pids: dict[int, int] = {}

@@ -52,17 +52,18 @@ _MAX_PATH = 103
 _PAUSE, _MAX_PAUSE = 0.01, 0.5
 # Seconds to wait for the guardian to report that a server has exited.
 _EXIT_SECONDS = 1.0
-# "… keys loaded: 7, keys expired: 2, all fields expired hashes: 1." INFO lacks some of these numbers.
+# Matches the counts in log lines such as "… keys loaded: 7, keys expired: 2, all fields expired hashes: 1."
+# They are read from the log because INFO lacks some of them.
 _COUNTS = re.compile(r"(?:keys loaded|keys expired|keys skipped|expired hashes): (\d+)")
 _LOADED = "DB loaded from disk"
 _DAMAGE = re.compile(r"(?i)short read|checksum|CRC error|corrupt|RDB (reading|error)|unknown RDB|signature")
 _NO_MODULE = re.compile(r"(?i)The RDB file contains .*module.*")
-# Loaded keys need at least this many times their file's size in memory.
+# Once loaded, the keys use at least this many times the size of the RDB file in memory.
 _GROWTH = 1.5
 
 
 class Loaded(NamedTuple):
-    """A loaded `file`, with its server's `view` and `fleet`. `keys` counts expired keys too."""
+    """A loaded RDB file. `fleet` queries its server. `keys` counts all keys in the file, even if expired."""
 
     file: RdbFile
     fleet: Asker
@@ -78,7 +79,7 @@ class RdbServer:
         self._keeper = keeper
         self._tap = tap
         self._stack = stack
-        self._starts = 0
+        self._starts = 0  # also identifies the current server to the guardian, in place of a port
         self._loaded: Loaded | None = None
         self._fleet: Fleet | None = None
         self._path = Path()
@@ -178,7 +179,7 @@ class RdbServer:
 
 
 def _first_to_be_killed(pid: int) -> None:
-    """If this machine runs out of memory, make Linux kill this process rather than a node running on it."""
+    """Make Linux kill this process first if memory runs out, rather than a cluster node on this machine."""
     with suppress(OSError):
         Path(f"/proc/{pid}/oom_score_adj").write_text("1000")
 
@@ -189,7 +190,7 @@ def _no_login(_: Node) -> tuple[None, None]:
 
 @asynccontextmanager
 async def rdb_server(binary: Binary, tap: OnExchange | None) -> AsyncIterator[RdbServer]:
-    """Yield a server with no file loaded. If the block fails because the server exited, report why it did."""
+    """Yield a server with no file loaded. If the block fails because the server exited, explain the exit."""
     with ExitStack() as stack:
         with _temporary_files():
             keeper = Keeper(binary.path)

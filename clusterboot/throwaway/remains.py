@@ -1,12 +1,12 @@
 """Find and remove what a throwaway cluster leaves behind: the guardian's descendants, and its directory.
 
 On Linux, the guardian is a subreaper (prctl(2), PR_SET_CHILD_SUBREAPER), so it becomes the parent of orphans,
-even after a double fork and setsid. Other systems can only find processes whose parents are still running,
-and the members of one process group.
+even after a double fork and setsid. On other systems, the guardian can only find processes whose parents are
+still running, and the members of one process group.
 
-Processes lock the directory while they use it, and each guardian removes its own. If a guardian is killed
-along with everything around it (a CI job, a container, out of memory), the same user's next guardian removes
-the directory.
+Processes lock the cluster's directory while they use it, and each guardian removes its own directory.
+Sometimes a guardian is killed along with everything around it, for example with a CI job or a container, or
+when memory runs out. In that case, the same user's next guardian removes the directory.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Family:
     """The descendants of this process, and the members of the process group `group`."""
 
     def __init__(self, adopts: bool, excluded: Callable[[], Collection[int]] = tuple, group: int = 0) -> None:
-        """`adopts` is the result of `adopt_orphans`. `excluded` PIDs and their descendants are ignored."""
+        """`adopts` is the result of `adopt_orphans`. `excluded` returns PIDs to skip, with descendants."""
         self._adopts = adopts
         self._excluded = excluded
         # If orphans are adopted, `descendants` already finds all members of the group.
@@ -145,7 +145,7 @@ def send(how: Callable[[int, int], None], pid: int, number: int) -> bool:
 
 
 def wakened_by_signals() -> tuple[int, select.poll]:
-    """Return a descriptor that yields the numbers of received signals, and a `poll` that signals wake up."""
+    """Return a descriptor from which received signal numbers can be read, and a `poll` that watches it."""
     woken, wake = os.pipe()
     for end in (woken, wake):
         os.set_blocking(end, False)
@@ -159,7 +159,7 @@ def make_folder(folder: str) -> int:
     """Create and lock a private directory. Return the descriptor that holds the lock. Raises OSError."""
     while True:
         os.mkdir(folder, 0o700)  # noqa: PTH102 (pathlib would double the startup time)
-        with suppress(FileNotFoundError):  # another run swept it before it was locked
+        with suppress(FileNotFoundError):  # another run's `sweep_folders` removed it before we locked it
             lock = lock_folder(folder)
             if os.path.samestat(os.fstat(lock), os.lstat(folder)):
                 return lock
@@ -168,20 +168,24 @@ def make_folder(folder: str) -> int:
 def lock_folder(folder: str) -> int:
     """Take a shared lock on a directory, and return the descriptor that holds it."""
     lock = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-    # Some network file systems have no locks. On those, `sweep_folders` cannot lock or remove it either.
+    # Some network file systems have no locks. That is safe, because `sweep_folders` removes a directory only
+    # after it has locked it.
     with suppress(OSError):
         fcntl.flock(lock, fcntl.LOCK_SH)
     return lock
 
 
 def sweep_folders(place: str) -> None:
-    """Remove this user's unlocked directories in `place`. Symlinks are skipped, as anyone can write there."""
+    """Remove this user's abandoned cluster directories in `place`, which are those that are not locked.
+
+    Symlinks are skipped, because any user can write to `place`.
+    """
     try:
         names = [name for name in os.listdir(place) if name.startswith(PREFIX)]  # noqa: PTH208
     except OSError:
         return
     for name in names:
-        with suppress(OSError):  # it is in use
+        with suppress(OSError):  # the lock fails if the directory is in use
             lock = os.open(f"{place}/{name}", os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
             try:
                 if os.fstat(lock).st_uid == os.getuid():

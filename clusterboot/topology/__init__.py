@@ -2,7 +2,8 @@
 
     bytes ─ document ─▶ values + spans ─ reader ─▶ entries ─ node_list ─▶ drafts ─ rules ─▶ Topology
 
-`loader` runs these stages in order, and `writer` generates the text of new files.
+`loader` runs these stages in order. A span is a position in the file, and a draft is a node that is still
+being validated. `writer` generates the text of new files.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from clusterboot.topology.model import Topology as Topology
 
 
 def load(text: str, file: str) -> Topology:
-    """Call `loader.load`. It is imported here so that importing only the types does not import yaml."""
+    """Call `loader.load`. The import is deferred, so that code that needs only the types avoids yaml."""
     from clusterboot.topology.loader import load
 
     return load(text, file)

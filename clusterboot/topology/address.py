@@ -61,7 +61,8 @@ class AddressError(ValueError):
 class Pattern:
     """A parsed short form: every host combined with every port, and each port paired with its bus port.
 
-    `host` has a {} for each entry of `numbers`. An entry is a range and the width to pad to (0: no padding).
+    `host` has a {} placeholder for each entry in `numbers`. Each entry is a range of numbers and the width to
+    zero-pad them to, or 0 for no padding.
     """
 
     host: str
@@ -131,7 +132,8 @@ def split_list(text: str) -> list[str]:
     If any entries contain credentials, return only those entries, which `parse` then rejects.
     """
     entries = [entry.strip() for entry in _without_hostnames(text).split(",") if entry.strip()]
-    # In user:pass,word@host:port, the first piece is part of a password, and its error would reveal it.
+    # A comma in a password (user:pass,word@host:port) splits it. Drop the first piece, because the error for
+    # that piece would print it.
     return [entry for entry in entries if may_hold_secret(entry.rpartition(":")[0])] or entries
 
 
@@ -143,8 +145,8 @@ def client_address(text: str) -> str:
 def _without_hostnames(text: str) -> str:
     """Replace each CLUSTER NODES address column in `text` with host:port@bus.
 
-    Servers print IPv6 addresses without brackets. That is unambiguous only here, where a port must come
-    before the '@'.
+    Servers print IPv6 addresses without brackets. That is unambiguous only in this column, where the number
+    before the '@' is always the port.
     """
 
     def short_form(column: re.Match[str]) -> str:

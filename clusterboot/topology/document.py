@@ -1,8 +1,8 @@
 """Decode a file and parse its YAML into plain values, recording the position of every key and value.
 
 This module reads the parser's events, because `yaml.compose` loses the position of aliases and crashes the
-interpreter on deep nesting (the C loader recurses without a limit). It limits the depth and the number of
-values, and counts each alias at its expanded size ("billion laughs").
+interpreter on deep nesting (the C loader recurses without a limit). The depth and the number of values are
+limited. Each alias counts at its expanded size, which stops the "billion laughs" attack.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ _ENCODINGS = {
     **dict.fromkeys((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
     **dict.fromkeys((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
 }
-# Unquoted scalars follow YAML 1.2, except that yes/no/on/off are booleans, as in YAML 1.1. Numbers on which
-# the two versions disagree (octal, 7_001, 12:30) remain text, so that a port never turns into another port.
+# Unquoted scalars follow YAML 1.2, except that yes/no/on/off are booleans, as in YAML 1.1. Numbers that the
+# two versions read differently (octal, 7_001, 12:30) remain text, so that a port is never misread.
 _INT = re.compile(r"[-+]?(?:0|[1-9][0-9]{0,17})")
 _FLOAT = re.compile(r"[-+]?(?:\.[0-9]+|(?:0|[1-9][0-9]*)(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]{1,4})?")
 _WORDS: dict[str, object] = {
@@ -160,7 +160,7 @@ class _Parser:
             elif key == "<<" and key_spot.plain:
                 merged += self._merged(value, value_spot)
             elif key in values:
-                # Do not quote the key. Under auth it may be a password, as in {hunter2, hunter2}.
+                # Do not show the key. Under auth it may be a password, as in {hunter2, hunter2}.
                 message = f"this key appears twice, first on line {span.keys[key].line}"
                 hint = "remove one of them"
                 self._problems.add("topology-duplicate-key", message, key_spot, hint=hint, secret=True)
@@ -190,7 +190,7 @@ class _Parser:
         self._add_to_count(size + 1, span)
         if size:
             return anchored
-        # Do not quote the name, because it may be a password that starts with *.
+        # Do not show the name, because it may be a password that starts with *.
         message = "'*' starts a YAML alias, but no anchor ('&') with that name comes before it"
         if name in self._anchors:
             message = "this alias refers to a value that contains the alias itself"
@@ -199,7 +199,7 @@ class _Parser:
         return BROKEN, span
 
     def _tag(self, span: Span) -> None:
-        # Do not quote the tag, because it may be a password that starts with !.
+        # Do not show the tag, because it may be a password that starts with !.
         message = "'!' starts a YAML tag, and topology files do not support tags"
         hint = "if the '!' is part of the value, put the value in quotes"
         self._problems.add("topology-tag", message, span, hint=hint, secret=True)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 _MAX_QUOTED = 40
-# The bound keeps the search linear.
+# The upper bounds on the repetitions keep the search linear.
 _PASSWORD = re.compile(r"(pass\w{0,20}[\s=:]{1,20}|\s-a\s{1,20}|[?&]auth=)\S.*", re.IGNORECASE | re.DOTALL)
 
 

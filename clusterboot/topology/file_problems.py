@@ -40,7 +40,8 @@ class Problems:
     ) -> None:
         """Add a problem at a position in the file, or for the whole file if `at` is None.
 
-        A typo at that position is reported instead. `secret` means that the text there may be a password.
+        If there is a typo at that position, the typo is reported instead. `secret` means that the text at
+        that position may be a password.
         """
         if at and (typo := typo_in_value(at, message, secret)):
             message, at, hint = typo

@@ -23,11 +23,14 @@ Schema = dict[str, Any]
 
 
 class Must(NamedTuple):
-    """The requirement on a value. In messages, `says` follows "must be".
+    """The requirement on a value.
 
-    `schema` is its JSON Schema. `make` checks anything that the schema cannot express, and returns the value
-    to store. It raises ValueError, with a message if `says` is not enough. A mapping has the keys of
-    `section`. List entries, and the values of free-form keys, must satisfy `entry`.
+    `says` describes it for messages, where it follows "must be". `schema` is its JSON Schema. `make` checks
+    anything that the schema cannot express, and returns the value to store. For an invalid value, `make`
+    raises ValueError, with a message if `says` is not enough.
+
+    If the value can be a mapping with fixed keys, `section` names its entry in `SECTIONS`. If it can be a
+    list or a mapping with free-form keys, `entry` is the requirement on each value in it.
     """
 
     says: str
@@ -38,7 +41,7 @@ class Must(NamedTuple):
 
 
 class Key(NamedTuple):
-    """A key's requirement and description. `default` is for the schema, and must match `model`."""
+    """A key's requirement and description. `default` only appears in the schema, and must match model.py."""
 
     must: Must
     description: str = ""
@@ -246,7 +249,9 @@ _PLAN_KEYS = {
     ),
     "hub": Key(HUB, "Name or address of the node at the center of the star. Default: chosen automatically."),
     "boost": Key(SWITCH, "Lower the timers on fresh nodes while they meet, then restore them.", True),
-    "extra_meets": Key(SWITCH, "Repeat MEET from joining nodes to nodes with a stale view.", True),
+    "extra_meets": Key(
+        SWITCH, "Send extra MEETs, so that a live cluster learns about new or moved nodes sooner.", True
+    ),
 }
 _TLS_KEYS = {
     "ca": Key(FILE, "CA certificates. Default: the system's CA certificates."),

@@ -18,8 +18,8 @@ def load(data: bytes | str, file: str) -> Topology:
     """Return the validated topology that a file describes, with ranges expanded and defaults filled in.
 
     `file` is the name shown in problems, and the base for relative paths (`tls.*`, `password_file`). No file
-    is read. Raises TopologyError with all structural problems, or if there are none, with all semantic
-    problems, in file order.
+    is read. Raises TopologyError with the problems in file order. Problems with the structure are reported
+    first, and problems with the meaning only once the structure is valid.
     """
     problems = Problems(file)
     text = data if isinstance(data, str) else decode(data, problems)
@@ -30,7 +30,8 @@ def load(data: bytes | str, file: str) -> Topology:
 
         lines = [problem.line for problem in error.problems if problem.line]
         if foreign := syntax.find_foreign(text, lines, parsed=problems.is_yaml):
-            Problems(file).fail("topology-syntax", *foreign)  # replaces all the problems that it caused
+            # Report only the line from another format, not all the problems that it caused.
+            Problems(file).fail("topology-syntax", *foreign)
         if not problems.is_yaml and (clearer := syntax.with_keys(text)) != text:
             return load(clearer, file)
         raise

@@ -1,4 +1,4 @@
-"""The topology as other rooms see it: frozen, expanded, validated, and with defaults filled in.
+"""The topology as other subpackages see it: frozen, expanded, validated, and with defaults filled in.
 
 A topology from `clusterboot.topology.load` is always valid. Passwords remain references (a variable or a
 file) until a connection needs them. A literal password is hidden from repr.
@@ -123,9 +123,11 @@ class Topology(NamedTuple):
     `primaries` is the number of primaries with slots, if the file sets it. `slots` is "none" if the nodes are
     only joined. `balance` is what --rebalance balances across the primaries.
 
-    `hub` is a node name. `retire` lists the members to remove, whose names differ from those in `nodes`. A
-    run adds the retiring members that it finds running to `nodes` and puts their names in `leaving`. The IDs
-    of the remaining ones go in `gone`. `warnings` are non-fatal problems.
+    `hub` is a node name. `retire` lists the members to remove, whose names differ from those in `nodes`.
+    `warnings` are non-fatal problems in the file.
+
+    `leaving` and `gone` are filled in during a run. A retiring member that is still running is added to
+    `nodes`, and its name goes in `leaving`. The IDs of the other retiring members go in `gone`.
     """
 
     nodes: tuple[Node, ...]
@@ -159,5 +161,5 @@ class Topology(NamedTuple):
         return (*self.nodes, *(member.node for member in self.retire if member.node is not None))
 
     def with_strategy(self, strategy: Strategy | None) -> Topology:
-        """Return the topology with this strategy, dropping the hub if that is a change. None keeps it."""
+        """Return the topology with this strategy, or unchanged for None. A new strategy drops the hub."""
         return self if strategy in (None, self.strategy) else self._replace(strategy=strategy, hub=None)

@@ -82,7 +82,10 @@ def _check_listed_once(drafts: Iterable[Draft], code: str, hint: str, problems: 
 
 
 def _by_entry(pairs: Iterable[tuple[Draft, Draft]]) -> Iterator[tuple[Draft, Draft, str]]:
-    """Yield one pair for each pair of entries, with a message subject. A duplicate range is one problem."""
+    """Group conflicting drafts by their entries in the file, so that a duplicate range is only one problem.
+
+    Yields the first pair in each group, and the start of a message, such as "'h:1' and 5 more are".
+    """
     groups: dict[tuple[int, int], list[tuple[Draft, Draft]]] = {}
     for draft, other in pairs:
         groups.setdefault((id(draft.span), id(other.span)), []).append((draft, other))
@@ -118,7 +121,7 @@ def _check_announced(drafts: list[Draft], problems: Problems) -> None:
 
 
 def _check_bus_ports(drafts: list[Draft], problems: Problems) -> None:
-    """Find ports that leave no room for the bus port, which prevents the server from starting."""
+    """Find bus ports that equal the client port or would be above 65535. Such a server cannot start."""
     too_high: dict[int, list[Draft]] = {}
     for draft in drafts:
         bus_port = draft.bus_port or (draft.announce and draft.announce.bus_port)
@@ -166,7 +169,7 @@ def _names_member(leaver: Draft, problems: Problems) -> bool:
 
 
 def _check_leavers(leavers: list[Draft], drafts: list[Draft], problems: Problems) -> None:
-    """Find retiring members that are listed twice, or that share an address or name with a remaining node."""
+    """Find retiring members that are listed twice, or that share an address or name with one of `drafts`."""
     once = "list each member once"
     ids: dict[str, Draft] = {}
     for leaver in leavers:

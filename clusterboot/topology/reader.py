@@ -32,17 +32,23 @@ _LIMITS: dict[str, Callable[[Any, Any], object]] = {
 
 
 class Refusal(NamedTuple):
-    """A value that does not satisfy `must`, or a key that is MISSING or UNKNOWN in the mapping at `span`."""
+    """A value that does not satisfy `must`.
+
+    For a missing or unknown key, `value` is MISSING or UNKNOWN, and `span` is that of the enclosing mapping.
+    """
 
     path: Steps
     span: Span
     value: Any
     must: Must
-    reason: str = ""  # a complete message
+    reason: str = ""  # the complete message from `Must.make`, if it gave one
 
 
 def read_values(values: Any, span: Span, folder: Path = Path()) -> tuple[Any, list[Refusal]]:
-    """Return a file's converted values (or BROKEN) and its refusals. Paths are relative to `folder`."""
+    """Return a file's converted values (or BROKEN), and a `Refusal` for each invalid value or key.
+
+    Relative paths in the file are resolved against `folder`.
+    """
     reader = _Reader(folder)
     return reader.read(TOPOLOGY, values, span, ()), reader.refusals
 
@@ -59,7 +65,7 @@ class _Reader:
         if isinstance(value, dict) and must.section is not None:
             return self._read_section(must, value, span, path)
         reason = ""
-        # Do not even read a list that has more entries than a topology can have nodes.
+        # Reject a list with more than MAX_NODES entries without reading them.
         if _has_type(value, must.schema) and not (must in (NODES, MEMBERS) and len(value) > MAX_NODES):
             inner = self._read_entries(must.entry, value, span, path) if must.entry else value
             if inner is BROKEN:

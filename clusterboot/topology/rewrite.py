@@ -1,6 +1,6 @@
 """Translate nodes from other tools' formats into topology syntax, for use in hints only.
 
-None of these formats is accepted as input, because each would become another compatibility promise.
+None of these formats is accepted as input, because we would have to keep supporting each of them.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _FORMS = (
     (r"^((?:\d+\.){3})(\d+)-(?:[\d.]+\.)?(\d+)(?=:)", r"\1{\2..\3}"),
     (r":(\d*)\{(\d+)\.\.(\d+)\}$", r":\1\2-\1\3"),
     (r":(\d+)\.{2,3}(\d+)$", r":\1-\2"),
-    # 7001-6 and 7001-12
+    # Ranges with an abbreviated end, such as 7001-6 and 7001-12.
     (r":(\d+)(\d)-(\d)$", r":\1\2-\1\3"),
     (r":(\d+)(\d\d)-(\d\d)$", r":\1\2-\1\3"),
     (r"^([\da-fA-F]*:[\da-fA-F:]*:[\da-fA-F]*):(\d+)$", r"[\1]:\2"),
@@ -57,13 +57,14 @@ Entry = tuple[str, dict[str, Any]]
 
 
 def rewrite(path: Steps, values: Any, span: Span) -> str | None:
-    """Return a hint with replacement text for a node, the node list or the whole file, or None if unclear.
+    """Return a hint that shows a node, the node list or the whole file in our syntax.
 
-    `path` leads to that part. `values` and `span` are those of the whole file.
+    `path` leads to the part to translate. `values` and `span` are those of the whole file. Returns None if it
+    is unclear what the user meant.
     """
     value = values
     if path and path[0] not in values:
-        # The nodes may be under another key, such as 'servers', which is a mapping in our format.
+        # The nodes may be listed under another key, such as 'servers', which is never a list in our format.
         lists = {key: nodes for key, nodes in values.items() if isinstance(nodes, list) and key != "retire"}
         value = lists if lists.keys() <= _ROLES.keys() else [*lists.values()]
     else:
@@ -137,7 +138,7 @@ def _mapping(values: Mapping[str, Any]) -> Iterator[Entry]:
     """Yield the nodes in a mapping that describes one node, one shard, or nodes by name or address."""
     keys = dict(node_key(key, value) for key, value in values.items())
     if len(keys) < len(values):
-        raise AddressError  # a name and an IP address, for example
+        raise AddressError  # two keys mean the same, such as 'hostname' and 'ip'
     if "host" in keys:
         host, port = keys.pop("host"), keys.pop("port", "")
         hosts = host if isinstance(host, list) else [host]

@@ -178,7 +178,7 @@ def _check_counts(drafts: list[Draft], topology: Topology, span: Span, problems:
     primaries = total // (1 + topology.replicas)
     most = total - primaries
     make = f"{count(primaries, 'primary', 'primaries')} and {count(most, 'replica')}"
-    rule = f"{count(total, 'node')} with replicas: {topology.replicas} make {make}"
+    rule = f"replicas: {topology.replicas} turns {count(total, 'node')} into {make}"
     message, least = "", 1 + topology.replicas
     hint = (
         "remove 'replicas' so that every node that is not a replica becomes a primary" if primaries else None
@@ -198,9 +198,10 @@ def _check_counts(drafts: list[Draft], topology: Topology, span: Span, problems:
 
 
 def _replicas_meant(replicas: int, nodes: int) -> str | None:
-    """Return a hint if `replicas` looks like the total number of replicas or, as in Kubernetes, of nodes.
+    """Return a hint if `replicas` looks like a total rather than a number per primary.
 
-    That is the case if the value leaves no primary, or a single primary with more replicas than requested.
+    The user may have counted all replicas or, as in Kubernetes, all nodes. That is likely if the value leaves
+    no primary, or a single primary with more replicas than requested.
     """
     if replicas < 2 or nodes == 1 + replicas or nodes >= 2 * (1 + replicas):
         return None
@@ -211,7 +212,7 @@ def _replicas_meant(replicas: int, nodes: int) -> str | None:
 def _check_primaries(
     retires: bool, drafts: list[Draft], topology: Topology, span: Span, problems: Problems
 ) -> int:
-    """Check `primaries` against the roles and nodes. Return the count, including primaries without slots."""
+    """Check `primaries` against the roles and nodes, and return it plus the primaries with slots: none."""
     wanted, place = topology.primaries or 0, span.at("primaries")
     if topology.slots == "none":
         message = "'primaries' has no effect with slots: none, which assigns no slots"
@@ -265,7 +266,7 @@ def _check_overlaps(drafts: list[Draft], problems: Problems) -> None:
 
 
 def _check_cover(drafts: list[Draft], primaries: int, problems: Problems) -> None:
-    """Check that the remaining slots have a primary, and that the remaining primaries can get slots."""
+    """Check that some primary can take the unassigned slots, and that no primary is left without a slot."""
     given = [draft for draft in drafts if draft.slots is not None]
     if not given:
         return
@@ -295,7 +296,7 @@ def _range_meant(draft: Draft) -> str | None:
 
 
 def _warn_of_slots(drafts: list[Draft], problems: Problems) -> None:
-    """Warn about lists that look like the ends of a range. The slots between would go to another primary."""
+    """Warn about lists such as [0, 5460], which assign only two slots and not the range between them."""
     for draft in drafts:
         if draft.slots and (hint := _range_meant(draft)):
             message = f"{quoted(draft.name)} gets only the two slots {draft.slots}"
@@ -303,7 +304,7 @@ def _warn_of_slots(drafts: list[Draft], problems: Problems) -> None:
 
 
 def _check_weights(drafts: list[Draft], primaries: int, topology: Topology, problems: Problems) -> None:
-    """Check that each weight yields at least one slot, if the file itself determines the primaries."""
+    """Check that each weight yields at least one slot. Skipped if clusterboot chooses the primaries."""
     candidates = sum(draft.role != "replica" for draft in drafts)
     chosen = primaries < candidates if topology.primaries else topology.replicas
     if chosen and any(draft.role is None for draft in drafts):
@@ -336,7 +337,7 @@ def _warn_of_loopback(drafts: list[Draft], problems: Problems) -> None:
 
 
 def _warn_of_zones(drafts: list[Draft], problems: Problems) -> None:
-    """Warn about zones that look the same but differ, because a replica could land in its primary's zone."""
+    """Warn about zone names that only look the same, because a replica could land in its primary's zone."""
     firsts: dict[str, str] = {}
     reported: set[str] = set()
     for draft in drafts:
@@ -369,7 +370,7 @@ def _check_auth(span: Span, problems: Problems) -> None:
     place = span.at("password")
     if variable := re.fullmatch(r"\$(?:\{(\w+)[^{}]*\}|[A-Z_]+)", place.text or ""):
         message = "'password' looks like a variable, but variables are not expanded in a topology file"
-        # Do not quote $NAME, because it may be a password.
+        # Do not show $NAME, because it may be a password.
         hint = (
             f"use password_env: {variable[1]}" if variable[1] else "set password_env to the variable's name"
         )

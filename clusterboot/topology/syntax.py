@@ -27,7 +27,7 @@ _MAX_TOKENS = 10_000
 
 _KEYS_IN_LINE = rf" *((?:- +)?)((?:(?:{KEY}): [^\s,{{}}]+, *)+(?:{KEY}): [^\s,{{}}]+)\s*"
 _QUOTED = r"'[^']*'|<[^>]*>"
-# Each part ends where the next begins, which keeps the search linear.
+# The parts of these two patterns cannot overlap, which keeps the search linear.
 _BRACKETED = r"\[[0-9A-Fa-f.]*:[0-9A-Fa-f:.]*\]:"
 _BRACED = r"(?<![\w.-])[\w.-]*(?:\{[0-9]+\.\.[0-9]+\}[\w.-]*)+(?::[\d-]+|:\{[0-9]+\.\.[0-9]+\})?"
 _QUOTE = "put the value in quotes"
@@ -35,10 +35,10 @@ _QUOTE_FLOW = "put the value in quotes if it contains , : { or ["
 _BACKSLASH = "double the backslash, or use single quotes"
 _LIST = "start a list entry with '- ', and put other text in quotes"
 _INDENT = "check the indentation of this line and the one above"
-# Part of the parser's message, our message, the hint.
+# Each row has a part of the parser's message, our message, and the hint.
 _MESSAGES = (
     ("cannot start any token", "an unquoted value cannot start with this character", _QUOTE),
-    ("mapping values are not allowed", "found ': ' where another value is not allowed", _QUOTE),
+    ("mapping values are not allowed", "': ' marks a key, but no key is allowed here", _QUOTE),
     ("found unknown escape", "a backslash in double quotes starts an unknown escape", _BACKSLASH),
     ("found invalid Unicode", "an escape refers to a character that does not exist", None),
     ("<document start>", "there is content after the end of the YAML document", None),
@@ -50,17 +50,18 @@ _MESSAGES = (
     ("expected ',' or", "a ',' or the closing bracket is missing here", _QUOTE_FLOW),
     ("could not find expected ':'", "a key here is not followed by ': '", _INDENT),
 )
-# Constructs that can be left open at the end of the file: part of the parser's context, and our text.
+# Constructs that can be left open at the end of the file. Each row has a part of the parser's context, and
+# our name for the construct.
 _OPEN = (
     ("flow sequence", "a list in [ ]"),
     ("flow mapping", "a mapping in { }"),
     ("flow node", "a list in [ ] or a mapping in { }"),
     ("quoted scalar", "quoted text"),
-    ("", "YAML reads to the end of the file"),
+    ("", "a YAML construct"),
 )
 
 _COMMENT = r"(?:^|\s)#.*"
-# Skips lines that have a quoted password.
+# A prefix that lets a pattern match anywhere in a line, unless the line has a quoted password.
 _SOMEWHERE = r"(?!.*\bpassword:\s*['\"]).*?"
 # Lines from other formats: a pattern, our message, and the hint.
 _FOREIGN = {
@@ -90,7 +91,8 @@ _FOREIGN = {
     ),
     r"\s*(//|;)": ("this does not start a comment in YAML", "use '#' instead"),
     r"\s*<(?i:!doctype|html|\?xml)": ("this is a web page, not a topology file", "download the raw file"),
-    # Docker Compose, Ansible and redis.conf. CLUSTER NODES output and redis-cli commands also under 'nodes'.
+    # Docker Compose, Ansible and redis.conf. The second line matches CLUSTER NODES output and redis-cli
+    # commands, even if they were pasted as list entries under 'nodes'.
     r"services:|(?:all:|\[[\w:-]+\])\s*$|port +\d|(?:bind|cluster-enabled|appendonly) +\w"
     r"|[\s-]*(?:[0-9a-f]{40}|(?:redis|valkey)-cli) +[\w-]": (
         "this file is for another tool and is not a topology file",
@@ -119,7 +121,7 @@ def explain_error(error: yaml.YAMLError | ValueError, text: str) -> _Reason:
 def _explain_unclosed(text: str, opened: yaml.Mark, context: str) -> _Reason:
     typo = typo_in_lines(text, opened.line + 1) or typo_for_closing(text, opened.index)
     what = next(words for part, words in _OPEN if part in context)
-    return typo or (f"this is opened but never closed ({what})", span_at(opened), None)
+    return typo or (f"{what} starts here but is never closed", span_at(opened), None)
 
 
 def _explain_line(text: str, mark: yaml.Mark, opened: yaml.Mark | None, problem: str) -> Iterator[_Reason]:
@@ -171,7 +173,10 @@ def with_keys(text: str) -> str:
 
 
 def find_foreign(text: str, lines: Iterable[int], *, parsed: bool) -> Typo | None:
-    """Return the line from another format, if any, that causes the problems on `lines` (counted from 1)."""
+    """Return a problem if text in another format causes the problems on `lines`, which count from 1.
+
+    `parsed` is False if the YAML parser failed.
+    """
     rows = [re.sub(_COMMENT, "", row) for row in text.splitlines()]
     near = set(lines)
     if not parsed:

@@ -27,10 +27,10 @@ KEY = "|".join({key: None for section in SECTIONS.values() for key in section.ke
 ENTRY = r"^\s*(?:-\s+)*"
 # The patterns are strings, so that they are compiled only on first use.
 _NO_SPACE = rf"{ENTRY}({KEY})\s*(?::(?=[^\s,}}])|=)"
-# The same, or an address with no space after its dash.
+# Like `_NO_SPACE`, but also matches an address with no space after its dash.
 _NO_SPACE_IN_LINE = rf"{_NO_SPACE}|\s*-(?=[^\s-].*:)"
 _NO_COLON = rf"{ENTRY}({KEY})(?=\s*$|\s+[^\s:=])"
-# The YAML structure before a value: indentation, dashes and keys, then the value's opening quote.
+# The YAML structure before a value: indentation, dashes and keys. The last pattern adds the opening quote.
 _TO_VALUE = rf"(?:{ENTRY}|[{{,]\s*)['\"]?(?:{KEY})['\"]?\s*:\s*"
 _STRUCTURE = rf"{_TO_VALUE}|{ENTRY}"
 _STRUCTURE_AND_QUOTE = rf"{_TO_VALUE}['\"]?|{ENTRY}"
@@ -62,7 +62,10 @@ def in_ascii(text: str) -> str:
 
 
 def typo_in_value(at: Span, message: str, secret: bool) -> Typo | None:
-    """Return the typo, if any, in the rejected key or value at `at`. Never names a `secret`'s characters."""
+    """Return the typo, if any, in the rejected key or value at `at`.
+
+    If `secret` is set, the text may be a password, so none of its characters are shown.
+    """
     text = at.source
     if typo := _missing_space(re.match(_NO_SPACE, text), at):
         return typo
@@ -84,7 +87,7 @@ def typo_in_lines(text: str, line: int) -> Typo | None:
         row, start = lines[number - 1], Span(number, 1)
         # An invisible character becomes a space, so that every character keeps its column.
         spelled = "".join(char if ascii_of(char) is None else (ascii_of(char) or " ")[0] for char in row)
-        # A quote on an earlier line is part of a value that has already been parsed.
+        # Check the opening quote only on the failing line. On earlier lines, the parser has accepted it.
         structure = _STRUCTURE_AND_QUOTE if number == line else _STRUCTURE
         places = (at for part in re.finditer(structure, spelled) for at in range(*part.span()))
         typo = _missing_space(re.match(_NO_SPACE_IN_LINE, row), start) or _lookalike(row, places, start)
@@ -122,7 +125,7 @@ def _lookalike(text: str, places: Iterable[int], start: Span | None = None) -> T
     """Return the first lookalike at one of `places`."""
     for at in places:
         char, meant = text[at], ascii_of(text[at])
-        # A letter is not a mistake inside a word in its own script.
+        # A letter with no ASCII letter next to it probably belongs to a word in another script, so skip it.
         if meant is None or (meant.isalpha() and not re.search("[A-Za-z]", text[max(0, at - 1) : at + 2])):
             continue
         name = "byte-order mark" if char == "\ufeff" else unicodedata.name(char).lower()

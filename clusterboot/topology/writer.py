@@ -1,6 +1,6 @@
 """Generate new topology files: a starter file, or a file that describes a running cluster.
 
-The lines are built by hand, because yaml cannot write comments. Their content is validated only by `load`.
+The lines are built by hand, because PyYAML cannot write comments. Nothing is validated here, only in `load`.
 """
 
 from __future__ import annotations
@@ -47,9 +47,10 @@ def starter(
 
 
 def described(topology: Topology, source: str, auth: Auth | None = None, tls: Tls | None = None) -> str:
-    """Return the file for the cluster that the node `source` belongs to. `goal.describe` builds `topology`.
+    """Return the file that describes a running cluster. `source` is the node that it was read from.
 
-    The members under `retire` are commented out, because they may come back.
+    `goal.describe` builds `topology`. The members under `retire` are commented out, because they may come
+    back.
     """
     lines = [f"# Generated from the running cluster at {source}.", f"# {_KEYS}", "version: 1", "nodes:"]
     lines += [f"  - {flow(_keys(node))}" for node in topology.nodes]

@@ -169,7 +169,7 @@ def _add_unknown(refusal: Refusal, problems: Problems, rewritten: str | None) ->
 def _add_wrong(refusal: Refusal, problems: Problems, rewritten: str | None) -> None:
     code, message, hint = _explain_value(refusal)
     secret = _may_be_password(refusal) and refusal.path[-1] not in ("password_env", "password_file")
-    # In free text, no printable character counts as a typo.
+    # Any printable character is valid in free text, so do not report lookalikes as typos.
     free = refusal.must in (keys.TEXT, keys.SETTING) and (refusal.span.text or "").isprintable()
     problems.add(code, message, refusal.span, hint=rewritten or hint, secret=secret or free)
 
@@ -207,7 +207,7 @@ def _explain_value(refusal: Refusal) -> tuple[str, str, str | None]:
 def _explain_empty(refusal: Refusal, name: str) -> tuple[str, str]:
     """Return the message and the hint for a key or an entry without a value."""
     if refusal.must is keys.SETTING:
-        # Do not quote the name, because it may be a password, as in {requirepass, secret}.
+        # Do not show the name, because it may be a password, as in {requirepass, secret}.
         return "this setting has no value", _NAME_AND_VALUE
     section = SECTIONS.get(_section(refusal.path))
     hint = "give it a value, or remove it"
