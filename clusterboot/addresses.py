@@ -1,4 +1,4 @@
-"""Addresses: host and port, the default bus port, loopback. Pure."""
+"""Network addresses: host and port pairs, the default bus port, and loopback checks. Pure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ BUS_OFFSET = 10000
 """By default, a server's bus port is its client port + 10000 (CLUSTER_PORT_INCR)."""
 
 BUS_MODE = "cluster-bus-port-protected-mode"
-"""With this setting at its default, yes, Redis 8.12+ starts in cluster mode only with tls-cluster enabled."""
+"""If this setting is yes (the default), Redis 8.12+ will not start in cluster mode without tls-cluster."""
 
 _IPV4_LOOPBACK = re.compile(r"127(\.[0-9]{1,3}){3}")
 

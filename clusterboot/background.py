@@ -1,9 +1,9 @@
 """Background work: processes that clean up after this one, and threads that may never finish.
 
-The processes must briefly outlive clusterboot. Their command line does not contain "clusterboot", so
+The cleanup processes must briefly outlive clusterboot. Their command line does not contain "clusterboot", so
 'pkill -f clusterboot' spares them. Their environment lacks the variables that CI runners use to find a job's
-processes, so they survive the end of the job. With `-I -S` they import nothing from the user's environment or
-from site-packages, so they start quickly.
+processes, so they survive the end of the job. They start quickly, because `-I -S` keeps Python from importing
+anything from the user's environment or from site-packages.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ from typing import TypeVar
 T = TypeVar("T")
 
 _START = "import os; exec(os.environ.pop('START'))"
-# GitHub and Azure runners (JobExtension.cs) and Jenkins (ProcessTree.java) kill processes that have these.
+# GitHub and Azure runners (JobExtension.cs) and Jenkins (ProcessTree.java) find the processes to kill by
+# these environment variables.
 _TRACKING = {
     *("RUNNER_TRACKING_ID", "VSTS_PROCESS_LOOKUP_ID"),
     *("JENKINS_NODE_COOKIE", "JENKINS_SERVER_COOKIE", "HUDSON_COOKIE"),

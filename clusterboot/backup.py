@@ -1,8 +1,8 @@
-"""The steps of `backup`.
+"""An overview of `backup`.
 
     look     at all nodes: every slot must have one owner that answers, and no slot may be moving
     choose   a replica that has caught up for each shard, or its primary if there is none
-    receive  all shards' RDB files in parallel; once every sender has forked, check the slots again
+    receive  all shards' RDB files in parallel; once every chosen node has forked, check the slots again
     finish   add the topology and the manifest, and give the files their final names
 
 A backup does not change any node's settings.
@@ -51,7 +51,10 @@ async def backup(session: Session, folder: NewBackup) -> BackupResult:
 
 
 async def _confirm_slots(session: Session, snapshots: Sequence[Snapshot], before: Views) -> None:
-    """Raise Refused if slots moved before the last fork, because their keys might not be in any file."""
+    """Wait until every chosen node has forked to write its RDB file, then raise Refused if slots have moved.
+
+    The keys of a slot that moved between two forks might not be in any file.
+    """
     for snapshot in snapshots:
         await snapshot.forked.wait()
     after = await look_at_shards(session)

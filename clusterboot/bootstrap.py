@@ -1,8 +1,8 @@
-"""`up` on one screen: look at every node, make the missing changes, and repeat until nothing is missing.
+"""An overview of `up`: look at every node, make the missing changes, and repeat until nothing is missing.
 
     look        at all nodes once they answer, and refuse anything unsafe before making any change
     take over*  promote the replicas of permanently lost primaries (--take-over)
-    begin*      acquire the cluster lock, so that no other run moves slots, and finish open slots
+    begin*      acquire the cluster lock, so that no other run moves slots, and finish interrupted moves
     form        briefly lower the timers on new nodes, so that they find each other sooner; send the missing
                 steps, such as MEET, and track them until the cluster is Ready
     restore     set the timers back to their original values
@@ -12,7 +12,7 @@
     * only with --rebalance, on a live cluster
 
 No matter how a run ends, the timers are restored and then the lock is released. The missing steps are always
-worked out from the nodes' current state, and each node remembers its original timers while they are lowered.
+worked out from the nodes' current state, and a node with lowered timers stores their original values itself.
 So a crash, Ctrl-C or a second `up` needs no special handling.
 """
 
@@ -36,9 +36,10 @@ __all__ = ["Request", "dry_run", "up"]
 
 
 async def up(request: Request) -> UpResult:
-    """Make a topology's nodes Ready (with --meet-only, a full mesh), and return what was done.
+    """Turn a topology's nodes into a Ready cluster, and return what was done.
 
-    If a node rejects writes because its memory is full, the result reports that.
+    With --meet-only, the goal is only a full mesh, in which every node sees every other. If a node rejects
+    writes because its memory is full, the result reports that.
     """
     async with running(request) as run:
         goal = await first_goal(run)
@@ -58,9 +59,9 @@ async def dry_run(request: Request) -> UpResult:
 async def running(request: Request, *, dry_run: bool = False) -> AsyncIterator[Run]:
     """Start a run and clean up after it: restore the nodes' timers, then release the lock.
 
-    If the run stops early, the error carries every reason, and its `outcome` has the completed steps. It is
-    Refused if something is unsafe, NodeFailed if a node is unreachable or rejects a step, OutOfTime at the
-    deadline, and Interrupted after a signal. It names any timers that are left for the next run to restore.
+    If the run stops early, this raises Refused if something is unsafe, NodeFailed if a node is unreachable or
+    rejects a step, OutOfTime at the deadline, or Interrupted after a signal. The error lists every reason and
+    any timers that are left for the next run to restore. Its `outcome` holds the completed steps.
     """
     run = Run(request, dry_run=dry_run)
     if request.rebalance:
@@ -78,7 +79,7 @@ async def running(request: Request, *, dry_run: bool = False) -> AsyncIterator[R
 def next_work(run: Run, goal: Goal) -> Work | None:
     """Return the next piece of work, or None when nothing is left to do.
 
-    `goal` holds the views from the last look, and the steps still needed to match the topology.
+    `goal` holds each node's state as last polled, and the steps still needed to match the topology.
     """
     assert run.verdict is not None, "each look ends with a verdict"
     if work := run.rebalance.before_forming(goal):
@@ -93,7 +94,7 @@ def next_work(run: Run, goal: Goal) -> Work | None:
 async def restore(run: Run, goal: Goal) -> Goal:
     """Restore the nodes' original timers.
 
-    If a node stalled or failed in the meantime, the cluster may no longer be Ready.
+    If a node stalls or fails during this, the cluster may no longer be Ready, so the nodes are polled again.
     """
     run.report(Phase("restore"))
     calm = await run.boost.restore()

@@ -14,7 +14,7 @@ TAKEOVER = "CLUSTER FAILOVER TAKEOVER"
 
 
 def call(names: Iterable[str], command: str, *, ask_pass: bool = False) -> str:
-    """Return the line that sends `command` (already shell-quoted) to the named nodes, or to all if none."""
+    """Return the line that sends `command` (already shell-quoted) to `names`. No names means all nodes."""
     options = "".join(f" --node {quote(name)}" for name in names) + (" --ask-pass" if ask_pass else "")
     return f"clusterboot call TOPOLOGY{options} -- {command}"
 

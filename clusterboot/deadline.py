@@ -11,16 +11,18 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from asyncio import Timeout
 
-# The minimum that `left` returns. Connection and reply timeouts have better messages, so they must expire
-# first.
+# The minimum that `left` returns. This gives connection and reply timeouts time to expire first, because
+# their error messages are more helpful.
 _LEAST_SECONDS = 0.1
 
 
 class Deadline:
     """A time limit in seconds, shared by all parts of the work.
 
-    Unless it is `bounded`, it limits only the time without progress. The first report after more than `gap`
-    seconds also counts as progress, because a node has just come back or this machine was suspended.
+    If `bounded` is true, it limits the total time. Otherwise it limits only the time without progress.
+
+    If more than `gap` seconds pass between two calls to `progress`, the second call always counts as
+    progress, because such a pause means that a node has just come back or that this machine was suspended.
     """
 
     def __init__(self, seconds: float = inf, *, bounded: bool = True, gap: float = inf) -> None:
@@ -61,9 +63,10 @@ class Deadline:
         return max(_LEAST_SECONDS, self.end - time.monotonic())
 
     def progress(self, *numbers: float, of: object = None) -> bool:
-        """Return whether there is progress: any of the `numbers` is at a new high for the subject `of`.
+        """Record progress counters, and return whether any of the `numbers` is higher than ever before.
 
-        A repeated step or a sync that starts over is thus not progress. A call without numbers always is.
+        A repeated step or a sync that starts over therefore does not count as progress. Each value of `of`
+        has its own set of counters. A call without numbers always counts as progress.
         """
         now, record = time.monotonic(), self._records.get(of)
         if numbers:
@@ -78,7 +81,7 @@ class Deadline:
         return advanced
 
     def skip(self, seconds: float) -> None:
-        """Exclude a pause of this process from the time without progress. A `bounded` limit ignores this."""
+        """Extend the limit by `seconds` for which this process was paused, unless the limit is `bounded`."""
         if not self.bounded:
             self._limited_from = min(self._limited_from + seconds, time.monotonic())
             self._set_limit()

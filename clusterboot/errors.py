@@ -15,7 +15,7 @@ from typing import ClassVar, NamedTuple, Self, TypedDict
 class Exit(IntEnum):
     """The exit statuses of all commands except `run`, which returns the status of the user's command.
 
-    MISSING is not a failure: the user asks for it with `up --dry-run --exit-code`.
+    MISSING is not a failure. It is the way that `up --dry-run --exit-code` reports that there is work to do.
     """
 
     DONE = 0
@@ -64,7 +64,8 @@ class Cause(Flag):
     UNREACHED = NOT_LISTENING | HUNG_UP | UNRESOLVED | TIMED_OUT | NO_ROUTE
     # Every other cause means that the server is running.
     MAYBE_DEAD = UNREACHED | SILENT
-    # These are worth waiting for, although a permanent cause, such as a wrong port, can look the same.
+    # These may clear on their own, so they are worth waiting for. But a permanent cause, such as a wrong
+    # port, can look the same.
     MAY_PASS = MAYBE_DEAD | NO_TLS | TOO_MANY_CLIENTS | BUSY | LOADING
     FORBIDDEN = NO_PERMISSION | NO_COMMAND
 
@@ -99,22 +100,22 @@ class Kind(Enum):
 
     OTHER = auto()
     FAILOVER = auto()
-    # Only `up --rebalance` makes this change.
+    # Only `up --rebalance` fixes this problem.
     FOR_REBALANCE = auto()
-    # `up` has work to do, even though no step is missing.
+    # Another run left settings lowered, so `up` has work to do even if no step is missing.
     SETTINGS_LOWERED = auto()
     LOAD_UNKNOWN = auto()
-    # Reported immediately, because no later look will find it again.
+    # This is reported immediately, because a later poll would not detect it again.
     KEYS_AT_RISK = auto()
-    # Nodes can still join, move slots and restart.
+    # A node's memory is full. That does not keep nodes from joining, moving slots or restarting.
     MEMORY_FULL = auto()
-    # A primary without slots may be about to get some.
+    # A primary has no slots. The warning is dropped if the run is about to give it some.
     NO_SLOTS = auto()
     # A replica's settings or version prevent it from starting to sync with its primary.
     CANNOT_ATTACH = auto()
     # A member that is not in the topology, whether it is running or lost.
     STRANGER = auto()
-    # The problem's commands release held syncs.
+    # The problem's commands release full syncs that the user has put on hold.
     ENDS_HOLD = auto()
     SETSLOT_REFUSED = auto()
     SETSLOT_AT_REPLICA = auto()
@@ -129,11 +130,11 @@ class Urgency(IntEnum):
     KEYS_IN_DANGER = 0
     # Two servers share an ID, or a node's ID has changed. Any change made now may be undone.
     CLONE = 1
-    # `up` cannot make progress until the operator starts a server or releases its held syncs.
+    # `up` cannot make progress until the operator starts a server or releases full syncs that are on hold.
     SERVER_STEP = 2
     REFUSAL = 3
     CAUSE = 4
-    # This may be just a consequence of another problem, which then replaces it.
+    # This may be just a consequence of another problem. If so, only the other problem is shown.
     SYMPTOM = 5
     WARNING = 6
 
@@ -141,7 +142,7 @@ class Urgency(IntEnum):
 class Lasting(Enum):
     """How long a problem lasts without intervention, which decides whether waiting makes sense."""
 
-    # A sync finishes, gossip arrives, or a node comes back.
+    # It may clear on its own, when a sync finishes, gossip arrives or a node comes back.
     MAY_PASS = auto()
     # Only `up` corrects it.
     FOR_UP = auto()
@@ -149,6 +150,7 @@ class Lasting(Enum):
     NETWORK = auto()
     # Settings do not change on their own, and a full disk stays full.
     SETTING = auto()
+    # Keys may be lost, so a run does not wait at all.
     COSTS_KEYS = auto()
 
 
@@ -165,23 +167,33 @@ class Remedy(TypedDict, total=False):
 class Problem(NamedTuple):
     """One thing that is wrong: a reason in a verdict, a warning, or part of an exception.
 
-    `code` is stable, for scripts. `message` is one statement that names the node, and `hint` is the next
-    step. `node` and `peer` are topology names, or addresses for nodes without a name. `exit` is the exit
-    status for this problem alone. `file`, `line` and `column` (1-based) locate it in a topology file.
-    `lasting` says how long it persists, unless this instance is known to clear on its own (`passes`). If the
-    problem concerns a live `source` of `restore`, its advice names that source in place of TOPOLOGY.
-    `restore`, its advice names that in place of TOPOLOGY.
+    What is wrong:
+        code         a stable identifier for scripts
+        message      one statement that names the node
+        node, peer   names from the topology, or addresses for nodes without a name
+        file, line, column   the location in a topology file (1-based)
 
-    `commands` are shell lines that carry out the hint, in order, with TOPOLOGY standing for the file.
-    `unless` holds the steps that the operator must first take on a server or verify, one per line (see
-    `steps`). It is shown before the hint and is not part of it. `retire` holds node IDs to add under that key
-    in the topology. `extra_lines`, such as a redis-cli line or further steps, are shown below the hint but
-    are not meant for scripts. A hint is never edited: a caller that knows more either adds `remarks`, which
-    are shown after the hint, or replaces the hint (`with_hint`).
+    What to do about it, in the order shown:
+        unless       steps that the operator must first take on a server or verify, one per line (see
+                     `steps`). They are not part of the hint
+        hint         the next step. A caller that knows more never edits it, but either adds remarks
+                     (`with_remarks`) or replaces it (`with_hint`)
+        remarks      additions to the hint
+        extra_lines  further lines that are not meant for scripts, such as a redis-cli line or more steps
+        commands     shell lines that carry out the hint, in order. TOPOLOGY stands for the topology file
 
-    `kind` says how a run handles the problem, and `urgency` sets the display order. `replaces` hides less
-    urgent problems by code, by exit status, or by (code, node) for a single node. It defaults to
-    `state-fail`, because a cluster that is down is a consequence of whatever else is wrong.
+    `retire` holds the node IDs to add under 'retire' in the topology. If the problem concerns a live source
+    of `restore`, `source` holds its name, which the advice shows in place of TOPOLOGY.
+
+    How it is handled:
+        exit         the exit status for this problem alone
+        kind         any special handling by a run
+        urgency      the display order
+        lasting      how long such a problem persists
+        passes       true if this particular problem is known to clear on its own, whatever `lasting` says
+        replaces     the less urgent problems to hide: by code, by exit status, or by (code, node) for one
+                     node. The default is `state-fail`, because a cluster that is down is only a consequence
+                     of whatever else is wrong
     """
 
     code: str
@@ -250,7 +262,10 @@ class Problem(NamedTuple):
         )
 
     def with_other_case(self, unless: str, otherwise: str) -> Problem:
-        """Return the problem with steps for another case first, then its hint prefixed with `otherwise`."""
+        """Return the problem with the steps `unless` first, and then its hint as a conditional last step.
+
+        `otherwise` is the condition for that last step, such as "if a node has no data".
+        """
         return self._replace(unless=steps(unless, f"{otherwise}, {self.hint}"), hint=None)
 
     def as_server_step(self) -> Problem:
@@ -258,10 +273,10 @@ class Problem(NamedTuple):
         return self._replace(unless=self.hint, hint=None)
 
     def resumed_with(self, command: str) -> Problem:
-        """Return the problem of a run that stopped halfway, with the `command` that resumes the run."""
+        """Return the problem with advice on resuming a run that stopped halfway, by running `command`."""
         if self.exit in SIGNALS or not self.advice:
             return self.with_hint(RESUME, extra_lines=(command,))
-        # Other lines to paste may save keys, so nothing must come between them and their hint.
+        # The hint's own commands may save keys, so the resume command must not push them away from the hint.
         if self.extra_lines or self.commands_below:
             return self
         return self.with_remarks(f"then {RESUME}")._replace(extra_lines=(command,))
@@ -277,7 +292,8 @@ def steps(*lines: str) -> str:
 
 
 warning = partial(Problem, exit=Exit.DONE)
-# A refusal says more about unlisted members than `stranger`, which only reports that a node lists them.
+# A refusal hides `stranger` problems, which only report that a node knows an unlisted member. The refusal
+# says more about such members.
 refusal = partial(
     Problem,
     exit=Exit.REFUSED,
@@ -326,31 +342,32 @@ def usage_error(message: str, hint: str) -> UsageError:
 
 
 class TopologyError(ClusterbootError):
-    """A topology file is unusable (2); `problems` lists everything that is wrong with it."""
+    """A topology file is unusable (exit status 2); `problems` lists everything that is wrong with it."""
 
 
 class Refused(ClusterbootError):
-    """Continuing would be unsafe (3); nothing was changed."""
+    """Continuing would be unsafe, and nothing was changed (exit status 3)."""
 
     exit_status = Exit.REFUSED
 
 
 class OutOfTime(ClusterbootError):
-    """The run timed out before reaching its goal (4)."""
+    """The run timed out before reaching its goal (exit status 4)."""
 
     exit_status = Exit.NOT_READY
 
 
 class NodeFailed(ClusterbootError):
-    """A node is unreachable, rejects the login, is not usable as a cluster node, or rejected a step (5)."""
+    """A node is unreachable, is not usable in a cluster, or rejected the login or a step (exit status 5)."""
 
     exit_status = Exit.NODE
 
 
 class Interrupted(ClusterbootError):
-    """Signal n stopped the run (128 + n). The problems include any settings that could not be restored.
+    """Signal n stopped the run (exit status 128 + n).
 
-    `waiting` is what the run was doing at the time, such as "waiting for b: loading data".
+    The problems include any settings that could not be restored. `waiting` is what the run was doing at the
+    time, such as "waiting for b: loading data".
     """
 
     waiting = ""

@@ -1,6 +1,6 @@
 """The events that a run reports while it works. Pure.
 
-As in `results`, other rooms are imported only for type checking.
+As in `results`, other subpackages are imported only for type checking.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ class Phase(NamedTuple):
 
 
 class Planned(NamedTuple):
-    """The target and the missing steps, known after the first look at all nodes."""
+    """The target layout and the missing steps, which are known once all nodes have been polled."""
 
     target: Placement
     plan: Plan
 
 
 class Done(NamedTuple):
-    """A node accepted a step; `again` marks a lost step that was resent, `extra` a step outside the plan."""
+    """A node accepted a step. `again` is set if it was resent after being lost, `extra` if not planned."""
 
     step: Step
     again: bool = False
@@ -63,7 +63,7 @@ class Looked(NamedTuple):
 
 
 class Moved(NamedTuple):
-    """The progress of a move: `slots` of `all_slots` and `keys` of about `all_keys`, after `seconds`."""
+    """The slots and keys moved in the first `seconds` of a move, and the totals (`all_keys` is estimated)."""
 
     slots: int
     all_slots: int
@@ -73,7 +73,10 @@ class Moved(NamedTuple):
 
 
 class Copied(NamedTuple):
-    """The progress of a backup or restore: `keys` of about `all_keys`, and `size` bytes, after `seconds`."""
+    """The keys and bytes (`size`) copied in the first `seconds` of a backup or restore.
+
+    `all_keys` is the estimated total.
+    """
 
     keys: int
     all_keys: int

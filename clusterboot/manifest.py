@@ -18,7 +18,7 @@ _FILE_NAME = re.compile(r"\w[\w.-]*")
 
 
 class Shard(NamedTuple):
-    """A shard's RDB `file`, as sent by `node`. The number of `keys` is approximate."""
+    """A shard's entry in the manifest. `node` sent the RDB `file`, and the `keys` count is approximate."""
 
     file: str
     slots: Slots

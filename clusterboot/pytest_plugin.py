@@ -4,9 +4,9 @@
         client = clean_redis_cluster.client(decode_responses=True)
         client.set("order:1", "tea")
 
-The cluster starts with the first test that uses it. Each pytest-xdist worker gets its own cluster, or the
-workers take turns if a topology file names a running one. pytest imports this module on every run wherever
-clusterboot is installed, so the rest of the package is imported inside the fixtures.
+The cluster starts with the first test that uses it. Each pytest-xdist worker gets its own cluster. But if a
+topology file names a running cluster, the workers share it and take turns. Wherever clusterboot is installed,
+pytest imports this module on every run, so the rest of the package is imported only inside the fixtures.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 class _Session(NamedTuple):
-    """The session's cluster (or why there is none), the turns that tests take on it, and its cleanup."""
+    """The session's cluster, or the `reason` why there is none. `turns` is the lock on a shared cluster."""
 
     cluster: RedisCluster | None
     reason: str
@@ -122,7 +122,7 @@ _SESSION = pytest.StashKey[_Session]()
 
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
-    """Wait for a turn on a running cluster before the test starts, so the wait is outside its timeout."""
+    """Lock a shared cluster before the test starts, so that waiting does not use up the test's timeout."""
     names = getattr(item, "fixturenames", ())
     # A skipped test needs no cluster, and a missing cluster may be why it is skipped.
     skips = any(mark.name in ("skip", "skipif") for mark in item.iter_markers())
@@ -203,7 +203,8 @@ def _path(config: pytest.Config, name: str) -> str | None:
     """Return an option's value as an absolute path, or as a bare name to look up on PATH.
 
     A relative path is resolved against the current directory, or against the ini file's directory if it comes
-    from that file. If it does not exist there, pytest's root directory and then the other one are tried.
+    from that file. If nothing exists there, pytest's root directory is tried next. The last place tried is
+    whichever of the current directory and the ini file's directory has not been tried yet.
     """
     text = _option(config, name)
     if text is None or (name == "server" and os.sep not in text):
@@ -213,6 +214,7 @@ def _path(config: pytest.Config, name: str) -> str | None:
     given = config.getoption(f"redis_cluster_{name}")
     in_ini = given is None or any(given in word for word in config.getini("addopts"))
     folders = (ini_folder, root, user_folder) if in_ini else (user_folder, root, ini_folder)
-    paths = [folder / os.path.expanduser(text) for folder in folders]  # noqa: PTH111, Path's may raise
+    # Avoid Path.expanduser, which may raise.
+    paths = [folder / os.path.expanduser(text) for folder in folders]  # noqa: PTH111
     path = next((path for path in paths if os.access(path, os.F_OK)), paths[0])
     return str(path.parent.resolve() / path.name)

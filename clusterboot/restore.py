@@ -1,13 +1,14 @@
-"""The steps of `restore`.
+"""An overview of `restore`.
 
-    look     at the target: it must serve all slots, have none moving, and run versions that read the sources
+    look     at the target cluster: all slots must be served, none may be moving, and its server versions
+             must be able to read the sources' data
     check    the sources: first the file checksums, then the keys. A local server loads one file at a time
     refuse   anything that would stop the restore halfway, before making any change
     copy     the functions to all primaries, and each key to its slot's owner with DUMP and RESTORE
     confirm  that no primary has failed over, restarted or evicted keys, and that the replicas have caught up
 
 The target receives only ordinary client commands, and a live source is only read. So a killed run leaves
-nothing behind but keys, which the next run skips.
+nothing behind but keys, which the next run can skip.
 """
 
 from __future__ import annotations
@@ -44,7 +45,10 @@ _CATCH_UP_SECONDS = 10.0
 
 
 class Request(NamedTuple):
-    """What to restore. One of `binaries` reads the files; `begin` is called before the first write."""
+    """What to restore.
+
+    `binaries` are the server programs that may load the RDB files. `begin` is called before the first write.
+    """
 
     live: Sequence[LiveSession]
     files: Sequence[RdbFile]
@@ -56,7 +60,7 @@ class Request(NamedTuple):
 
 
 async def restore(session: Session, request: Request) -> RestoreResult:
-    """Restore all sources, and return what was restored. On failure, that is the error's `outcome`."""
+    """Restore all sources, and return what was restored. An error has the partial result as its `outcome`."""
     run = _Restore(session, request)
     try:
         await run.run()
@@ -105,7 +109,7 @@ class _Restore:
                 session.begin("copy", f"into {count(len(owners(views)), 'shard')}", "loading the functions")
                 for name, commands in functions.items():
                     await ask_or_raise(session.fleet, name, *commands)
-                for source in reversed(sources):  # the last file is still loaded
+                for source in reversed(sources):  # the local server still has the last file loaded
                     session.doing = f"restoring {source.name}"
                     await writer.copy(source)
                 writer.report()

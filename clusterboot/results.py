@@ -1,7 +1,7 @@
 """The results that commands return. Pure.
 
-Results are frozen data, and only `clusterboot.render` turns them into text or JSON. Other rooms are imported
-only for type checking, so that commands that do not contact a cluster start quickly.
+Results are frozen data, and only `clusterboot.render` turns them into text or JSON. Other subpackages are
+imported only for type checking, so that commands that do not contact a cluster start quickly.
 """
 
 from __future__ import annotations
@@ -28,10 +28,12 @@ class NodeRow(NamedTuple):
     """One node as shown in results. `id`, `version` and `state` are None if the node was not queried.
 
     `ip` is the numeric address that answered, after resolving any hostname. `keys` counts all databases.
-    `memory` is the number of bytes that count toward `maxmemory`, which is None if there is no limit. All
-    three are None if INFO does not report them. `state` is "ok", "fail", or "away" if the node did not
-    answer. `unseen` names the nodes that this node does not see, and `unseen_by` the nodes that do not see
-    it. Only `status` fills in `ops_per_second` and the `response` time, in seconds.
+    `memory` is the number of bytes that count toward `maxmemory`. `keys`, `memory` and `maxmemory` are None
+    if INFO does not report them, and `maxmemory` is also None if there is no limit.
+
+    `state` is "ok", "fail", or "away" if the node did not answer. `unseen` names the nodes that this node
+    does not see, and `unseen_by` the nodes that do not see it. Only `status` fills in `ops_per_second` and
+    `response`, the response time in seconds.
     """
 
     name: str
@@ -53,11 +55,11 @@ class NodeRow(NamedTuple):
 
 
 class BoostReport(NamedTuple):
-    """What the boost lowered during the run, and whether everything was restored.
+    """Which settings a run lowered temporarily to save time (the "boost"), and whether all were restored.
 
-    `settings` maps names to lowered values. `nodes` counts the nodes that accepted them, and `restored` the
-    nodes whose original values were read back. `reason` says why there was no boost, or why a node was not
-    restored.
+    `settings` maps setting names to their lowered values. `nodes` counts the nodes that accepted those
+    values. `restored` counts the nodes that were confirmed to have their original values again. `reason` says
+    why there was no boost, or why a node was not restored.
     """
 
     used: bool
@@ -78,8 +80,8 @@ class MoveReport(NamedTuple):
 class Transfer(NamedTuple):
     """A planned move of slots, with the key count for each non-empty slot on the source, and the method.
 
-    `why_copied` is empty if the slots move atomically. `size` is their approximate size in bytes, if it was
-    measured.
+    `why_copied` says why the slots cannot move atomically, and is empty if they can. `size` is the slots'
+    approximate size in bytes, if it was measured.
     """
 
     step: MoveSlots
@@ -133,7 +135,7 @@ class UpResult(NamedTuple):
     def missing(self) -> bool:
         """Whether there was anything to do at the start, including settings that another run left lowered.
 
-        This is also true if a dry run cannot tell.
+        This is also true if a dry run cannot tell whether slots would move, because their load is unknown.
         """
         told = any(warning.kind in (Kind.SETTINGS_LOWERED, Kind.LOAD_UNKNOWN) for warning in self.warnings)
         return bool(self.plan.steps or self.transfers or self.half_moved or told)
@@ -167,9 +169,10 @@ class StatusResult(NamedTuple):
 
 
 class StandaloneResult(NamedTuple):
-    """A server that is not a cluster node. The first reason's hint lists the conversion steps, one per line.
+    """A report on a server that is not a cluster node.
 
-    The other `reasons` say why it would not start as a cluster node, and `warnings` what will stop working.
+    The hint of the first of the `reasons` lists the steps to convert the server, one per line. The other
+    reasons say why it would not start as a cluster node. `warnings` say what will stop working in a cluster.
     """
 
     topology: Topology
@@ -221,7 +224,7 @@ class Validated(NamedTuple):
 
 
 class InitResult(NamedTuple):
-    """A new topology: the `text` written to `file` (None for stdout), and the command to run `next`."""
+    """A new topology. `text` was written to `file` (None means stdout), and `next` is the command to run."""
 
     file: str | None
     text: str
@@ -234,7 +237,8 @@ class InitResult(NamedTuple):
 class RollResult(NamedTuple):
     """What `roll` did (or would do, with `dry_run`), and the state of the nodes afterward.
 
-    `left` lists the nodes skipped because they had the new version, started after --since, or were not named.
+    `left` lists the skipped nodes. They already had the new version, had started after --since, or were not
+    selected with --node.
     """
 
     topology: Topology
@@ -254,7 +258,10 @@ class Answer(NamedTuple):
 
 
 class CallResult(NamedTuple):
-    """The distinct replies to a command, why other nodes gave none, and whether it may have `changed` any."""
+    """The distinct replies to a command, and the errors of the nodes that gave none.
+
+    `changed` is true if the command may have changed a node.
+    """
 
     answers: tuple[Answer, ...]
     errors: tuple[Problem, ...] = ()
@@ -275,13 +282,17 @@ Existing = Literal["keep", "replace"]
 
 
 class RestoreResult(NamedTuple):
-    """What was restored (or would be, with `dry_run`) from a number of `shards` into a number of `primaries`.
+    """What was restored, or with `dry_run` would be.
 
-    `keys` and `size` count the keys and bytes written, including keys that `replaced` existing ones. Skipped
-    keys are counted as `expired`, `outdated` (their slot does not belong to their file) or `kept` (the
-    cluster kept its own key). `libraries` counts the function libraries loaded. `memory` is roughly how many
-    more bytes the primaries need, and `fullest` is the highest percentage of maxmemory that any of them
-    reaches. `live` is true if a source was a running server or cluster.
+    `shards` counts the source's shards, and `primaries` the target's primaries. `live` is true if a source
+    was a running server or cluster. `libraries` counts the function libraries loaded.
+
+    `keys` and `size` count the keys and bytes written, and `replaced` counts those keys that overwrote an
+    existing key. A skipped key counts as `expired`, as `outdated` (the shard that held it did not own its
+    slot), or as `kept` (the target kept its own key of that name).
+
+    `memory` is roughly how many more bytes the primaries need, and `fullest` is the highest percentage of
+    maxmemory that any primary reaches.
     """
 
     shards: int = 0
@@ -305,8 +316,8 @@ class DownResult(NamedTuple):
     """What `down` did, by node name.
 
     `stopped` lists the spawned servers that it stopped, and `gone` those that had already exited. `reset`
-    lists the live nodes that are standalone and empty again, and `left` those that it did not touch. With
-    `kept`, the spawned servers' keys stay on disk.
+    lists the live nodes that are standalone and empty again, and `left` the nodes that it did not touch.
+    `kept` is true if the spawned servers' keys stay on disk.
     """
 
     stopped: tuple[str, ...] = ()

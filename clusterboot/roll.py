@@ -1,12 +1,12 @@
-"""`roll` on one screen: restart the nodes of a live cluster, one at a time.
+"""An overview of `roll`, which restarts the nodes of a live cluster one at a time.
 
     look       the cluster must be Ready, and no other run may be active
-    save       keys that a restart would delete because their node does not serve their slots
+    save       keys that a node holds in slots that it does not serve, because a restart would delete them
     step       fail over, or restart a node with the user's command
     wait       until the server is a new process and has loaded its data, and the cluster is Ready again
 
-Then it looks again, and stops as soon as anything seems wrong. `plan/restart_order` chooses the next step.
-`up` does the waiting for Ready, and moves the slots away from a primary that has no replica.
+After each step, `roll` polls the nodes again, and stops if anything seems wrong. `plan/restart_order` chooses
+the next step. `roll` calls `up` to wait for Ready, and to move the slots off a primary that has no replica.
 """
 
 from __future__ import annotations
@@ -55,9 +55,9 @@ from clusterboot.wording import agree, count, shortened
 
 _PAUSE = 0.1
 _SERVER_STEPS = {
-    # The node owns no slots, so no replica syncs from it.
+    # Starting the server is safe, because it owns no slots and so no replica syncs from it.
     Cause.NOT_LISTENING: f"check its log, and start it again with its data; {READ_LOG}",
-    # The other nodes log in to this one with the old password, and a roll needs all of them.
+    # The other nodes still log in to this node with the old password, and `roll` needs every node to work.
     Cause.WRONG_LOGIN: "start it again with the other nodes' password, which a restart must not change",
 }
 
@@ -67,11 +67,13 @@ class Request:
     """The input for a run of `roll`.
 
     `restart` runs the user's command for a node and returns its exit status. The file descriptors passed to
-    it stay open as long as the command runs, even if this run is killed. A wait times out after `seconds`
-    without progress. Nodes that started after `since` count as done, and `time` returns the current time;
-    both are in seconds since the epoch. If `nodes` is not empty, only those nodes restart. `helper` restores
-    settings if this process is killed while slots are moving, and `keep` saves any values that a move
-    removes. `lock` is set once this run holds the cluster lock.
+    it stay open as long as the command runs, even if this run is killed.
+
+    `seconds` is how long any wait may last without progress. Nodes that started after `since` count as done.
+    `time` returns the current time. Both use Unix timestamps. If `nodes` is not empty, only those restart.
+
+    `helper` is a separate process that restores settings if this process is killed while slots are moving.
+    `keep` saves any values that a move removes. `lock` is set once this run holds the cluster lock.
     """
 
     topology: Topology
@@ -91,8 +93,9 @@ class Request:
 async def roll(request: Request) -> RollResult:
     """Restart all nodes that are not done yet, and return what was done.
 
-    Raises Refused before the first step unless the cluster is Ready and can spare each node. If anything
-    seems wrong, raises NodeFailed or OutOfTime (with the steps in `outcome`) before touching another node.
+    Raises Refused before the first step unless the cluster is Ready and can do without each node in turn. If
+    anything seems wrong later, raises NodeFailed or OutOfTime before touching another node. The error's
+    `outcome` holds the completed steps.
     """
     result = RollResult(request.topology, (), (), (), dry_run=request.dry_run)
     start = now()
@@ -149,10 +152,10 @@ def _after(result: RollResult, up: UpResult) -> RollResult:
 async def _save_unserved(
     request: Request, result: RollResult, views: Views, *, dry_run: bool = False
 ) -> RollResult:
-    """Move keys that are on a node that does not serve their slots to the slots' owners, or to a file.
+    """Save any keys that a node holds in slots it does not serve, because newer servers drop them at startup.
 
-    Newer servers delete such keys at startup. No served slot moves. Raises NodeFailed if a node does not
-    report whether it has such keys, and Refused if some of them could not be saved.
+    The keys move to their slot's owner, or to a file. No served slot moves. Raises NodeFailed if a node does
+    not report whether it has such keys, and Refused if some of them could not be saved.
     """
     if not await unserved(request.fleet, views.values()):
         return result
@@ -169,14 +172,15 @@ async def _save_unserved(
 def _can_roll(verdict: Verdict) -> bool:
     """Return whether the cluster is Ready, apart from nodes whose memory is full.
 
-    Restarting such nodes does no harm, and may be how they get more memory.
+    Restarting such a node does no harm, and the restart may be meant to give it more memory.
     """
     return verdict.ready or {reason.kind for reason in verdict.reasons} == {Kind.MEMORY_FULL}
 
 
 async def _refuse(request: Request, steps: Sequence[Restart | Failover], views: Views) -> None:
     """Raise an error if anything forbids `steps`. Changes nothing."""
-    # INFO counts good replicas only if some are required. If CONFIG is denied, that minimum is unknown.
+    # If CONFIG is denied, min-replicas-to-write is unknown. INFO reports the number of good replicas only if
+    # that setting is in use, so assume that all of those replicas are required.
     needed = {
         name: number(view.config.get("min-replicas-to-write", view.info.get("min_slaves_good_slaves", "")))
         for name, view in views.items()
@@ -202,7 +206,8 @@ async def _do(
         return None
     topology = request.topology
     if step.emptied:
-        # Keep using this after the restart: a file with fewer primaries would make the empty node a replica.
+        # This topology is also used after the restart. If the file calls for fewer primaries, `up` with the
+        # file's topology would turn the empty node into a replica.
         topology = restart_order.with_emptied_primary(topology, views, step.node)
         await _up(request, topology, rebalance=True)
     await _restart(request, step.node, views, finished)
@@ -215,7 +220,10 @@ async def _do(
 
 
 async def _ready(request: Request) -> UpResult:
-    """Wait until the cluster is Ready, which it may not be after a killed run. Refuses if `up` has work."""
+    """Wait until the cluster is Ready, which it may not be if an earlier run was killed.
+
+    Raises Refused if the cluster does not match the topology, so that `up` has to run first.
+    """
     preview = await _up(request, request.topology, dry_run=True)
     moving = any(problem.kind is Kind.FOR_REBALANCE for problem in preview.warnings)
     if preview.plan.steps or moving:
@@ -267,7 +275,7 @@ def _warn(request: Request, problems: Iterable[Problem]) -> None:
 
 
 async def _restart(request: Request, name: str, views: Views, finished: Iterable[str]) -> None:
-    """Restart a node, and wait until it is back with its old ID and the `finished` nodes' version."""
+    """Restart a node and wait for it. It must return with its old ID, and the same version as `finished`."""
     before = views[name]
     if request.lock is not None:
         await request.lock.keep()
@@ -275,9 +283,10 @@ async def _restart(request: Request, name: str, views: Views, finished: Iterable
         message = f"{name} was not restarted because it owns slots again after a failover."
         raise Refused.of("serves-again", message, node=name, hint="find out why its primary failed")
     [node] = (node for node in request.topology.nodes if node.name == name)
-    # The command outlives a killed run. These descriptors keep other runs from giving the node slots.
+    # The command keeps running if this run is killed. It keeps the lock's connections open, so that no other
+    # run can give the node slots while it restarts.
     if status := await request.restart(node, request.lock.descriptors() if request.lock is not None else ()):
-        # A service manager's command fails if the server exits at startup.
+        # A service manager's command also fails if the server exits at startup, so check the server too.
         away = await _why_away(request.fleet, before)
         message = f"the command for {name} failed with exit status {status}."
         problem = node_problem("restart-failed", message, name, hint="check the command's output")
@@ -318,7 +327,8 @@ async def _until_back(request: Request, before: View) -> None:
         if waits_for not in reported:
             reported.add(waits_for)
             request.report(Note(f"waiting until {before.name} {waits_for}"))
-        # A new kind of problem counts as progress, but a server that keeps crashing does not.
+        # A problem that has not been seen yet counts as progress. A server that keeps crashing only repeats
+        # its earlier problems, so the wait times out.
         deadline.progress(loaded, of=problem.code)
         if deadline.over or not (problem.kind is Kind.SAME_PROCESS or problem.cause in Cause.MAY_PASS):
             raise NodeFailed(problem)
@@ -347,5 +357,6 @@ async def _why_away(fleet: Asker, before: View) -> tuple[Problem, int] | None:
 
 def _needed_to_start(before: View, away: Problem) -> str:
     """Return the setting that a newer version needs, if the server seems to have failed to start."""
-    # A proxy, or a hostname that disappears with the server, can produce any of these causes.
+    # A server that failed to start does not always refuse connections. Behind a proxy, or with a hostname
+    # that disappears with the server, any cause in UNREACHED is possible.
     return after_upgrade(before) if away.cause in Cause.UNREACHED else ""

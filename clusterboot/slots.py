@@ -1,4 +1,4 @@
-"""Hash slots, 0 to 16383, as frozen sets of ranges: parse, print, combine, split.
+"""Sets of hash slots (0 to 16383), stored as ranges. They can be parsed, printed, combined and split.
 
 Every operation is linear in the number of ranges, never in the number of slots.
 """
@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import accumulate, pairwise
 
 COUNT = 16384
-_MAX_RANGES = 3  # in a sentence
+_MAX_RANGES = 3  # the most ranges that a message lists in full
 _RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?", re.ASCII)
 
 
@@ -137,12 +137,12 @@ def union(sets: Iterable[Slots]) -> Slots:
 def split(slots: Slots, weights: Sequence[float]) -> list[Slots]:
     """Split `slots` in order into one part per weight, matching the weights as closely as whole slots allow.
 
-    Each cut is at the rounded cumulative share, so parts of equal weight differ by at most one slot. Weights
-    must not be negative, and at least one must be positive.
+    Each cut is made at the running total of the weights, rounded to a whole slot, so parts of equal weight
+    differ by at most one slot. Weights must not be negative, and at least one must be positive.
     """
     size = len(slots)
     shares = list(accumulate(weights))
-    # Do not divide by sum(), which rounds differently since Python 3.12.
+    # Divide by the last running total, because since Python 3.12 sum() may round differently.
     cuts = [round(size * share / shares[-1]) for share in shares]
     parts: list[Slots] = []
     for before, cut in pairwise((0, *cuts)):
@@ -165,14 +165,14 @@ def slot_of(key: str) -> int:
 
 
 def slots_of(keys: Sequence[bytes]) -> list[int]:
-    """Return the slot of each key. This is twice as fast if no key has a hash tag."""
+    """Return the slot of each key. A fast path, twice as quick, applies if no key has a hash tag."""
     if b"{" in b"".join(keys):
         return [*map(slot_of_bytes, keys)]
     return [crc_hqx(key, 0) % COUNT for key in keys]
 
 
 def slot_of_bytes(data: bytes) -> int:
-    """Return a key's slot. Only the part between the first { and the next } is hashed, unless it is empty."""
+    """Return a key's slot. If there is text between the first { and the next }, only that text is hashed."""
     start = data.find(b"{")
     if start >= 0 and (end := data.find(b"}", start + 1)) > start + 1:
         data = data[start + 1 : end]

@@ -37,7 +37,7 @@ def beginning(text: str, length: int) -> str:
 
 
 def defused(json: str) -> str:
-    """Return equivalent JSON without "##[" and "##name[", which CI runners obey anywhere in a line."""
+    """Return equivalent JSON with "##[" and "##name[" escaped, because CI runners treat them as commands."""
     return re.sub(r"(##\w*)\[", r"\1\\u005b", json)
 
 

@@ -37,7 +37,10 @@ def flag(name: str, text: str, *short: str) -> Any:
 def variable(
     name: str, text: str, *short: str, default: Any, metavar: str | None = None, least: float | None = None
 ) -> Any:
-    """Return an option that CLUSTERBOOT_<NAME> can also set. Never use this for a confirmation option."""
+    """Return an option that the variable CLUSTERBOOT_<NAME> can also set.
+
+    Never use this for an option that confirms an action, such as --yes.
+    """
     env = f"CLUSTERBOOT_{name.upper()}"
     return typer.Option(
         default, f"--{name}", *short, metavar=metavar, min=least, help=text, envvar=env, show_default=False
@@ -58,7 +61,7 @@ def _quickly(params: list[Any]) -> list[Any]:
 
 
 def _value(kind: Any, least: float | None, required: bool, check: Any, context: Any, given: Any) -> Any:
-    """Convert a parameter's value to the type `kind`; `check` is typer's own validator, the fallback."""
+    """Convert the `given` value to the type `kind`. If in doubt, fall back on `check`, typer's validator."""
     if given in (None, ()):
         return check(context, given) if required else given
     many = isinstance(given, list | tuple)
@@ -164,7 +167,7 @@ def _globals(
         "log", "Append every command and its reply to this file, as JSON lines.", default=None, metavar="FILE"
     ),
     debug: bool = variable("debug", "Show tracebacks.", default=False),
-    no_color: bool = flag("--no-color", "Disable color, as NO_COLOR does."),
+    no_color: bool = flag("--no-color", "Disable color; the same as setting NO_COLOR."),
     version: bool = typer.Option(
         False, "--version", "-V", callback=_version, is_eager=True, help="Show the version."
     ),
@@ -180,7 +183,7 @@ def _globals(
 def complete() -> None:
     """Prepare the app to answer a shell's completion script, if such a script started this process."""
     if os.environ.get(COMPLETE_VARIABLE):
-        # This registers typer's shells. An app with `add_completion` makes the same call.
+        # This registers the shells that typer supports. typer makes the same call if `add_completion` is set.
         get_completion_inspect_parameters()
 
 

@@ -35,7 +35,7 @@ def init(
     words: list[str] | None = typer.Argument(
         None,
         metavar="FILE|HOST:PORT",
-        help="The file to write (default: topology.yaml; - is stdout), and the node addresses.",
+        help="The file to write (default: topology.yaml; '-' for stdout), and the node addresses.",
         show_default=False,
     ),
     nodes: list[str] | None = option(
@@ -90,7 +90,7 @@ def plan(
     topology: File = None,
     form: Literal["table", "json", "commands", "mermaid"] | None = option(
         "--format",
-        "'commands' prints an equivalent redis-cli shell script, 'mermaid' a diagram for Markdown. "
+        "'commands' prints an equivalent redis-cli shell script. 'mermaid' prints a diagram for Markdown. "
         "Default: table.",
     ),
     strategy: Strategy | None = STRATEGY,
@@ -107,11 +107,12 @@ def up(
     dry_run: bool = flag("--dry-run", "Print the steps that the live nodes still need; change nothing."),
     exit_code: bool = flag(
         "--exit-code",
-        "With --dry-run: exit with 6 if anything is missing or, with --rebalance, if slots would move.",
+        "With --dry-run: exit with status 6 if changes are needed. "
+        "With --rebalance, that includes slot moves.",
     ),
     strategy: Strategy | None = STRATEGY,
     meet_only: bool = flag("--meet-only", "Only join the nodes; assign no slots or replicas."),
-    no_boost: bool = flag("--no-boost", "Do not lower the timers on fresh nodes; much slower."),
+    no_boost: bool = flag("--no-boost", "Do not lower the timers on fresh nodes; joining is much slower."),
     spawn: bool = flag("--spawn", "First start a local server for each loopback node that does not answer."),
     rebalance: bool = flag(
         "--rebalance", "Also move slots to match the topology, and remove the nodes under 'retire'."
@@ -123,7 +124,8 @@ def up(
     ),
     wait: float = WAIT,
     timeout: float | None = time_limit(
-        "Timeout for the run.", more=", plus --wait; with --rebalance, counted from the last progress"
+        "Timeout for the run.",
+        more=", plus --wait. With --rebalance, the default limits only the time without progress",
     ),
     ask_pass: bool = ASK_PASS,
 ) -> int:
@@ -179,7 +181,7 @@ def roll(
         "--since", "Skip nodes that started after this time. The first run prints the value to use.", "TIME"
     ),
     dry_run: bool = flag("--dry-run", "Print the steps; change nothing."),
-    timeout: float | None = time_limit("Timeout for each wait without progress, not for your command."),
+    timeout: float | None = time_limit("How long to wait without progress. Your command has no time limit."),
     ask_pass: bool = ASK_PASS,
 ) -> int:
     """Restart or upgrade all nodes, one at a time. The cluster keeps serving clients.
@@ -187,9 +189,9 @@ def roll(
     After '--', give the command that restarts one node, such as 'ssh {host} systemctl restart redis'. It runs
     on this machine, without a shell, with {host}, {port}, {name} and {zone} filled in.
 
-    Replicas restart first, then take over from their primary before it is restarted. Without --node, nodes
-    that run a newer version than the rest are skipped, so you can resume an interrupted upgrade by running
-    the same command again.
+    Replicas restart first. A replica then takes over from each primary before that primary restarts. Without
+    --node, nodes that run a newer version than the rest are skipped, so you can resume an interrupted upgrade
+    by rerunning the same command.
     """
     file, connect = topology or default_file(), ConnectOptions(timeout, ask_pass)
     from clusterboot.commands import roll
@@ -248,7 +250,7 @@ def restore(
     topology: NamedFile,
     existing: Literal["keep", "replace"] | None = option(
         "--existing",
-        "Allow a target that has keys. If the source has the same key, keep or replace the existing one.",
+        "Allow a target cluster that has keys. If a key exists in both, keep or replace the target's key.",
     ),
     server: str | None = option("--server", "The server binary that loads the RDB files.", "PATH"),
     dry_run: bool = flag("--dry-run", "Print what would be restored and whether it fits; change nothing."),
@@ -266,8 +268,8 @@ def restore(
 def down(
     topology: FileOrName = None,
     keep_data: bool = flag("--keep-data", "Save and keep the keys for the next 'up --spawn'."),
-    reset: bool = flag("--reset", "Reset live nodes to standalone nodes without slots. Asks first."),
-    yes: bool = flag("--yes", "Confirm --reset; required without a terminal."),
+    reset: bool = flag("--reset", "Reset live nodes to standalone nodes without slots, after confirmation."),
+    yes: bool = flag("--yes", "Confirm --reset without a prompt; required if there is no terminal."),
     flush: bool = flag("--flush", "With --reset: also delete all keys and functions."),
     timeout: float | None = TIMEOUT,
     ask_pass: bool = ASK_PASS,
@@ -346,8 +348,8 @@ def run(
     topology: Annotated[
         Path | None,
         argument(
-            "Use the names, roles, slots, replicas, zones and servers from this file. Free loopback ports "
-            "replace its addresses, and auth and TLS are ignored."
+            "Use the names, roles, slots, replicas, zones and servers from this file. Its addresses are "
+            "replaced with free loopback ports, and its auth and TLS settings are ignored."
         ),
     ] = None,
     primaries: int | None = option("--primaries", "Number of primaries. Default: 3.", "N"),
@@ -360,8 +362,8 @@ def run(
 ) -> int:
     """Run a command against a throwaway cluster.
 
-    Give the command after '--'. It finds the cluster in the environment variables CLUSTERBOOT_NODES and
-    REDIS_CLUSTER_NODES (host:port,...), and CLUSTERBOOT_URL and REDIS_URL (redis://host:port). The cluster is
+    Give the command after '--'. The environment variables CLUSTERBOOT_NODES and REDIS_CLUSTER_NODES list the
+    nodes (host:port,...), and CLUSTERBOOT_URL and REDIS_URL hold a URL (redis://host:port). The cluster is
     removed afterward. 'run' exits with the command's exit status, or with 125 if clusterboot itself failed,
     126 if the command cannot be executed, and 127 if it was not found.
     """

@@ -30,7 +30,8 @@ _PLAIN_ENGLISH = (
     (r"\. Choose from:\s+", ": "),
     (r",\s+", ", "),
     (r"Value error, ", ""),
-    # Keep only the first word: if "--" was forgotten, the rest may be CONFIG SET requirepass x.
+    # Show only the first unexpected word. If the user forgot "--", the rest may contain a password, as in
+    # CONFIG SET requirepass x.
     (r"Got unexpected extra arguments?(?:\(s\))? \((\S*?)(?:\s.*)?\)\.?$", rf"{_UNEXPECTED}: \1."),
     (r"Input should be a valid number.*", "it is not a number."),
     (r"Input should be a finite number.*", "it is not a finite number."),
@@ -53,8 +54,8 @@ _EQUIVALENTS = {
     "add-node": "list the node under 'nodes' in the topology file, and run 'clusterboot up --rebalance'",
     "del-node": "list the node under 'retire' in the topology file, and run 'clusterboot up --rebalance'",
     "-p --host --port": "give the node as HOST:PORT, as in 'clusterboot status 127.0.0.1:7001'",
-    "-a --pass --password --password-env": "put the password in an environment variable, and name that with "
-    "'password_env' under 'auth' in the topology, or with --password-env for HOST:PORT",
+    "-a --pass --password --password-env": "put the password in an environment variable. Name the variable "
+    "in 'password_env' under 'auth' in the topology or, for HOST:PORT, with --password-env",
     "--tls --cacert --cert": "set 'tls' in the topology; 'clusterboot init --from HOST:PORT --tls' writes it",
     "--replicas --cluster-replicas": "set 'replicas' in the topology, or run 'clusterboot init --replicas N'",
     "--json": "add '-o json'",
@@ -70,7 +71,8 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     global_options, words = _globals_first(given)
     words = _with_help_as_option(words)
     if words and words[0] in COMMANDS:
-        # typer builds the options of every registered command, which takes longer than reading a topology.
+        # Register only this command. typer builds the options of every registered command, and that takes
+        # longer than reading a topology.
         app.registered_commands = [COMMANDS[words[0]]]
     ordered, user_command = global_options + words, []
     command = next((word for word in ordered if word in COMMANDS), "clusterboot")
@@ -102,12 +104,13 @@ def _refuse(message: str, command: str, given: Sequence[str]) -> int:
     if without_dashes and command == "run":
         from clusterboot.commands.run import run
 
-        return run(shell, ())  # which reports that the command is missing
+        return run(shell, ())  # this reports that the command is missing
     hint = f"run 'clusterboot {command} --help'" if command in COMMANDS else "run 'clusterboot --help'"
     if without_dashes:
         hint = f"put the command after '--': clusterboot {command} topology.yaml -- COMMAND"
         if message.startswith(_UNEXPECTED):
-            # The parser read the first word as the file and quotes the second, which in AUTH x is a password.
+            # Replace the parser's message, which quotes the command's second word (it takes the first for the
+            # file). In "AUTH x", that word is a password.
             message = "'--' is missing before the command."
     elif message.startswith("Missing argument") and command in _TWO_PATHS:
         hint = "give both paths, as in: clusterboot " + _TWO_PATHS[command]

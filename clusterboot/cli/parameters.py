@@ -25,34 +25,36 @@ def any_path(_: str) -> list[str]:
 
 
 def time_limit(limit: str, *, more: str = "") -> Any:
-    """Return the --timeout option; `limit` says what it applies to, and `more` is appended to the default."""
-    text = f"{limit} Default: one second per node, at least 60{more}."
+    """Return the --timeout option. Its help starts with `limit`, and `more` extends the default's text."""
+    text = f"{limit} Default: one second per node, but at least 60 seconds{more}."
     return variable("timeout", text, default=None, metavar="SECONDS", least=0.1)
 
 
 # The file defaults to topology.yaml, except for `backup` and `restore`, which have two paths and need both.
-File = Annotated[Path | None, argument("The topology file; - is stdin. Default: topology.yaml.")]
-NamedFile = Annotated[Path, argument("The topology file; - is stdin.")]
-Files = Annotated[list[Path] | None, argument("Topology files; - is stdin. Default: topology.yaml.")]
+File = Annotated[Path | None, argument("The topology file, or '-' for stdin. Default: topology.yaml.")]
+NamedFile = Annotated[Path, argument("The topology file, or '-' for stdin.")]
+Files = Annotated[list[Path] | None, argument("Topology files, or '-' for stdin. Default: topology.yaml.")]
 FileOrMember = Annotated[
     Path | None,
     argument(
-        "The topology file (- is stdin), or the address of any cluster node. Default: topology.yaml.",
+        "The topology file ('-' for stdin), or the address of any cluster node. Default: topology.yaml.",
         metavar="TOPOLOGY|HOST:PORT",
     ),
 ]
 FileOrName = Annotated[
     Path | None,
     argument(
-        "The topology file (- is stdin), or the name of a spawned cluster as shown by 'ls'. "
+        "The topology file ('-' for stdin), or the name of a spawned cluster as shown by 'ls'. "
         "Default: topology.yaml, except with --reset.",
         files_and_clusters,
     ),
 ]
 Strategy = Literal["star", "chain"]
-STRATEGY = option("--strategy", "How the nodes meet; overrides the topology.")
+STRATEGY = option("--strategy", "How nodes are introduced to each other; overrides the topology.")
 TIMEOUT = time_limit("Timeout for the run.")
-PROGRESS_TIMEOUT = time_limit("Timeout for the run.", more=", counted from the last progress")
+PROGRESS_TIMEOUT = time_limit(
+    "Timeout for the run.", more=". The default limits only the time without progress"
+)
 WAIT = variable(
     "wait",
     "Wait for temporary problems to clear, such as nodes that are not answering yet.",
@@ -60,4 +62,4 @@ WAIT = variable(
     metavar="SECONDS",
     least=0.0,
 )
-ASK_PASS = flag("--ask-pass", "Prompt for the password of nodes that have none in the topology.")
+ASK_PASS = flag("--ask-pass", "Prompt for a password, for nodes that have none in the topology.")

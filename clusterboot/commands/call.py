@@ -47,7 +47,7 @@ def call(
         topology = access.topology
         names = chosen_nodes(nodes, topology)
         if {*names} - {node.name for node in topology.nodes}:
-            # Retiring nodes are still members, and hints name them.
+            # Also accept retiring nodes, because they are still members and hints may name them with --node.
             look = await look_at(fleet, [node.name for node in topology.nodes])
             leaving = {node.name: node for node in nodes_to_ask(topology, look.views)}
             for node in leaving.values():
@@ -82,7 +82,8 @@ def _check(command: Sequence[str]) -> None:
     if not command:
         raise usage_error("no command was given.", "put it after '--': clusterboot call FILE -- PING")
     if " " in command[0]:
-        raise usage_error("the command is in quotes.", "omit them: clusterboot call FILE -- CLUSTER INFO")
+        message = "the whole command is in one pair of quotes."
+        raise usage_error(message, "omit the quotes: clusterboot call FILE -- CLUSTER INFO")
     if name := begins(command, UNANSWERED):
         raise usage_error(f"{name} does not return a single reply.", "use redis-cli for this command")
 

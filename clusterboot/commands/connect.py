@@ -25,17 +25,22 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 # The file that `init` writes and other commands read when no file is given.
 DEFAULT_FILE = Path("topology.yaml")
-# An address is: anything that ends in a port, an IP address without a port, a URL (Path keeps only one of its
-# two slashes), or a CLUSTER NODES address with its hostname. Anything else that contains a / is a file.
-# Each part ends where the next begins, which keeps matching linear.
+# These arguments count as addresses:
+#   - anything that ends in a port
+#   - an IP address without a port
+#   - a URL (Path keeps only one of its two slashes)
+#   - an address from CLUSTER NODES that includes a hostname
+# Anything else that contains a / is a file. Adjacent parts of the pattern do not overlap, so matching takes
+# linear time.
 _PORT = r"(?:[^/]*[A-Za-z])?[^A-Za-z/:：]*[:：][^A-Za-z/\d]*\d[^A-Za-z/]*"
 _ADDRESS = rf"{_PORT}|(\d+\.){{3}}[^A-Za-z/]+|\w{{2,}}:/.*|[^/]*:\d+@\d+,.*"
-# Seconds that a helper process waits beyond its command's limit. It also acts if the command is suspended
-# (SIGSTOP).
+# The helper process (`settings/helper`) restores node settings if a command is killed. It also steps in this
+# many seconds after the command's time limit, in case the command is suspended (SIGSTOP).
 OVERTIME = 10.0
 # Seconds allowed for connecting if clusterboot's startup used up all the time.
 _MIN_SECONDS = 0.25
-# Connections time out before the run does: by this share of its time, up to this many seconds.
+# Connections time out earlier than the run: by `_EARLIER_SHARE` of the run's time, but by no more than
+# `_MAX_EARLIER_SECONDS`.
 _EARLIER_SHARE, _MAX_EARLIER_SECONDS = 0.1, 3.0
 
 
@@ -50,7 +55,10 @@ def names_node(file: Path) -> bool:
 
 
 def name_file(file: Path) -> None:
-    """Set the topology file that hints name. Raises UsageError for an address, which may hold a password."""
+    """Set the topology file to show in hints.
+
+    Raises UsageError if `file` is an address. The error does not quote it, because it may contain a password.
+    """
     words.name_file(file)
     if names_node(file):
         message = "this command needs a topology file, not a node address."
@@ -106,7 +114,7 @@ def read_access(
 ) -> Access:
     """Read a topology file and its nodes' passwords. A `strategy` overrides the one in the file.
 
-    `check` raises UsageError for options that conflict with the topology, before the password prompt.
+    `check` runs before the password prompt, and raises UsageError if an option conflicts with the topology.
     """
     from clusterboot.disk.topology_file import read_passwords, security_warnings
 
@@ -155,7 +163,10 @@ def read_in_time(file: Path, options: ConnectOptions) -> tuple[Topology, Deadlin
 
 @contextlib.asynccontextmanager
 async def connected(access: Access, seconds: float | None, *, tap: OnExchange | None) -> AsyncIterator[Fleet]:
-    """Yield a fleet, then close it. `seconds` limits connecting, and waiting for nodes that do not answer."""
+    """Yield a `Fleet` (the connections to all nodes), then close it.
+
+    `seconds` limits the time spent on connecting and on waiting for nodes that do not answer.
+    """
     import asyncio
 
     # The clock runs while redis-py is imported, which takes seconds on a busy machine.
@@ -180,7 +191,7 @@ def _prompt(options: ConnectOptions, deadline: Deadline, instead: str) -> str | 
     if not options.ask_pass:
         return None
     try:
-        # Stdin may carry the topology, so check for a terminal instead.
+        # Check /dev/tty rather than stdin, because the topology may be piped to stdin.
         os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
     except OSError:
         raise usage_error("--ask-pass needs a terminal.", f"{instead} instead") from None

@@ -23,14 +23,18 @@ _SECONDS = 60.0
 _MAX_FILES = 200  # how many files completion inspects
 _HEAD_BYTES = 64 * 1024
 _NODES = re.compile(rb"^nodes:", re.MULTILINE)
-# Shells run code in the completions that they insert or get from typer, so only names like these are offered.
+# Shells may execute code that is embedded in a completion, both when they read it from typer and when they
+# insert it. So only names that match this pattern are offered.
 _SAFE = re.compile(r"[\w./+=:@%-]+", re.ASCII)
 
 
 def down(
     shell: Shell, file: Path, options: ConnectOptions, *, reset: bool, yes: bool, flush: bool, keep_data: bool
 ) -> Exit:
-    """Stop the servers spawned for `file` (a path, former path or cluster name), or reset live nodes."""
+    """Stop the servers spawned for `file`, or reset live nodes.
+
+    `file` is a topology file, the path of a file that no longer exists, or the name of a spawned cluster.
+    """
     from clusterboot.disk.topology_file import STDIN
     from clusterboot.local.clusters import stop
     from clusterboot.local.spawned import key_named, key_of
@@ -61,7 +65,7 @@ def down(
     stopped = stop(key, wait=min(_LOCK_SECONDS, seconds), save=seconds if keep_data else None)
     if stopped is None and topology is None:
         connect.name_file(file)
-        # A stopped cluster leaves no record, so its name looks just like a typo and has to be an error.
+        # This has to be an error: a stopped cluster leaves no record, so its name cannot be told from a typo.
         message = f"nothing to stop: {file} is neither a topology file nor the name of a spawned cluster."
         raise usage_error(message, "it may already be stopped; 'clusterboot ls' lists the spawned clusters")
     untouched = () if topology is None or reset or stopped else tuple(node.name for node in topology.nodes)

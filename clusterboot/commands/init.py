@@ -159,7 +159,8 @@ def _check(given: Set[str]) -> None:
 def _unset_password(topology: Topology) -> tuple[Problem, ...]:
     """Return a warning if the password variable is not set. It is not an error, as nothing connects yet.
 
-    The user may have given the password itself instead of a variable name, which puts it in the file.
+    The user may have given the password itself instead of a variable name, in which case the password would
+    end up in the topology file.
     """
     try:
         topology_file.read_passwords(topology)
@@ -173,13 +174,14 @@ def _one_member() -> UsageError:
 
 
 def _start(addresses: list[str], option: str, local: int, replicas: int | None, security: Security) -> str:
-    """Return the text of a starter file. Without `addresses`, it has `local` nodes on this machine."""
+    """Return the text of a starter file. If `addresses` is empty, it lists `local` nodes on this machine."""
     entries = [entry for text in addresses for entry in split_list(text)]
     if not addresses:
         last = _LOCAL_PORT + local - 1
         entries = [f"127.0.0.1:{_LOCAL_PORT}{f'-{last}' if last > _LOCAL_PORT else ''}"]
     nodes = given_nodes(entries, option)
-    # It takes three primaries, each with a replica, to survive the loss of one.
+    # Fewer than 6 nodes get no replicas by default, because surviving the loss of a primary requires three
+    # primaries, each with a replica.
     replicas = int(len(nodes) >= 6) if replicas is None else replicas
     taken, host = {(node.host, node.port) for node in nodes}, nodes[-1].host
     ports = (port for port in range(nodes[-1].port + 1, 55536) if (host, port) not in taken)

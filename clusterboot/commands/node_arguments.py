@@ -52,7 +52,8 @@ def given_nodes(addresses: Sequence[str], option: str = "") -> tuple[Node, ...]:
 def load_new(text: str, file: str, option: str = "") -> Topology:
     """Load a topology built from arguments. Raises UsageError with messages reworded for the command line.
 
-    `option` is the option that gave the addresses. If `file` is empty, the text contains only addresses.
+    `option` names the option that supplied the addresses, and is put in front of messages about them. An
+    empty `file` means that the text contains only addresses.
     """
     try:
         return load(text, file)
@@ -68,7 +69,10 @@ def load_new(text: str, file: str, option: str = "") -> Topology:
 
 @contextmanager
 def in_words_of_options(hints: Mapping[str, str]) -> Iterator[None]:
-    """Reword the block's errors to refer to options, using the command's `hints` by problem code."""
+    """Reword errors raised in the block, so that they refer to options instead of a topology file.
+
+    `hints` maps problem codes to the hints that this command uses for them.
+    """
     try:
         yield
     except ClusterbootError as failed:

@@ -18,7 +18,7 @@ from clusterboot.topology import Strategy
 
 
 def plan(shell: Shell, file: Path, form: str | None, strategy: Strategy | None) -> Exit:
-    """Print the plan for fresh nodes. A request for JSON, by `form` or -o, overrides any other format."""
+    """Print the plan for fresh nodes. `form` is the value of --format, which -o json overrides."""
     if form not in (None, "json"):
         shell.without("output")
     if shell.json or form == "json":

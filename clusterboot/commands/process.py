@@ -20,8 +20,8 @@ from clusterboot.errors import SIGNALS, Exit, Interrupted, Kind, OutOfTime, Prob
 
 T = TypeVar("T")
 
-# Output is written in chunks of this many bytes. The reader gets at least this many seconds per chunk, even
-# after the deadline.
+# Output is written in chunks of `_PART` bytes. The program that reads it gets at least `_LEAST_SECONDS` per
+# chunk, even after the deadline.
 _PART, _LEAST_SECONDS = 64 * 1024, 1.0
 
 _seconds_left: Callable[[], float] | None = None
@@ -39,11 +39,11 @@ def without_option(arguments: Sequence[str], name: str) -> list[str]:
 
 
 def limit_output(left: Callable[[], float] | None, *, results: bool = True) -> None:
-    """Make output fail if it is not read within the seconds that are `left`. With None, wait indefinitely.
+    """Make writes to stdout and stderr fail if the output is not read in time.
 
-    Without a limit, a sleeping reader or a terminal paused with Ctrl-S would block a command forever.
-    If `results` is false, the limit applies only while the command is working, so that a slow reader cannot
-    fail a command that has finished its work.
+    `left` returns the remaining seconds; None removes the limit. Without a limit, a stalled reader or a
+    terminal paused with Ctrl-S would block a command forever. If `results` is false, the limit is lifted when
+    the result is printed, so that a slow reader cannot make a command fail after its work is done.
     """
     global _seconds_left, _results_wait
     _seconds_left, _results_wait = left, not results
@@ -67,9 +67,10 @@ class _Output(io.FileIO):
 
 
 def open_streams() -> None:
-    """Replace closed standard streams (`>&-`; None in Python), so the next file does not get their number.
+    """Replace any closed standard streams, so that a file opened later does not get their descriptor.
 
-    Writing to a closed stdout still fails, as it does in other programs.
+    A stream is closed after `>&-`, for example, and Python then sets it to None. Writing to a closed stdout
+    still fails, as it does in other programs.
     """
     streams = {"stdin": os.O_RDONLY, "stdout": os.O_RDONLY, "stderr": os.O_WRONLY}
     for number, (name, flags) in enumerate(streams.items()):
@@ -115,7 +116,7 @@ def writing() -> Iterator[None]:
 
 @contextmanager
 def ignoring_closed_pipe() -> Iterator[None]:
-    """Ignore a closed pipe (`| head`), on which rich would exit with 1, so the command keeps its status."""
+    """Ignore a closed pipe (`| head`), so that the command keeps its exit status. rich would exit with 1."""
     try:
         yield
     except (BrokenPipeError, SystemExit):
@@ -129,7 +130,7 @@ def ignoring_closed_pipe() -> Iterator[None]:
 
 @contextmanager
 def to_stderr() -> Iterator[None]:
-    """Ignore errors writing to stderr. In that case the exit status is the only way left to report."""
+    """Ignore errors while writing to stderr. Only the exit status can then report the outcome."""
     with ignoring_closed_pipe(), suppress(OSError):
         yield
 
@@ -172,7 +173,10 @@ def _interrupt(number: int, _: object) -> NoReturn:
 
 
 def check_interrupted() -> None:
-    """Raise Interrupted if it was swallowed because a finalizer was running (sys.unraisablehook)."""
+    """Raise Interrupted again if a signal was caught earlier.
+
+    Python swallows the first exception if the signal arrives while a finalizer runs (sys.unraisablehook).
+    """
     if _caught:
         raise interrupted(_caught[0])
 
@@ -216,13 +220,17 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
         stopped.warnings, stopped.outcome = cut_short.warnings, cut_short.outcome
         raise stopped from None
     finally:
-        # The event loop resets the handlers to their defaults, which would kill the process in mid-work.
+        # The event loop resets the handlers to their defaults, so the next signal would kill the process
+        # without any cleanup.
         for number, handler in handlers.items():
             signal.signal(number, signal.SIG_IGN if caught else handler)
 
 
 def interrupted(number: int, problems: Sequence[Problem] = (), waiting: str = "") -> Interrupted:
-    """Return the error for a signal received while `waiting`; `problems` are what the cleanup left behind."""
+    """Return the error for the signal `number`.
+
+    `waiting` is what the run was doing at the time. `problems` lists anything that the cleanup left behind.
+    """
     unrestored = any(problem.kind is Kind.NOT_RESTORED for problem in problems)
     restored = "" if unrestored else "; no node settings were left changed"
     how = f"{signal.Signals(number).name}{f' while {waiting}' if waiting else ''}{restored}"

@@ -27,7 +27,7 @@ from clusterboot.topology import Topology
 from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.session import Session
 
-_HINTS = {Cause.OUT_OF_MEMORY: "raise maxmemory on it", Cause.REFUSED: "correct this on the node"}
+_HINTS = {Cause.OUT_OF_MEMORY: "raise the node's maxmemory", Cause.REFUSED: "correct this on the node"}
 
 
 class Arguments(NamedTuple):
@@ -51,7 +51,8 @@ def restore(shell: Shell, arguments: Arguments, options: ConnectOptions) -> Exit
         outcome = (
             failed.outcome if isinstance(failed.outcome, RestoreResult) else RestoreResult(dry_run=dry_run)
         )
-        if isinstance(failed, OutOfTime):  # the next run starts at the first key again
+        # Drop --timeout: the next run starts at the first key again, so it would time out too.
+        if isinstance(failed, OutOfTime):
             resume = _resuming_command(without_option(sys.argv[1:], "--timeout"), existing)
         problems = _resumable(failed.problems, resume) if shell.changed else failed.problems
         if outcome.keys and shell.changed and not shell.json:
@@ -68,12 +69,13 @@ def _run(shell: Shell, arguments: Arguments, options: ConnectOptions, resume: st
     if options.timeout is None:
         limit_only_standstill(access.deadline)
     topology, files = access.topology, rdb_files([source for source in sources if not is_live(source)])
-    # Both are lazy, because a live source needs no server binary.
+    # The server binary is looked up lazily in both cases, because a live source needs none.
     binaries = (
         map(find_server, [server]) if server else installed_servers(topology.servers.command, "--server PATH")
     )
     console = shell.console(stderr=True)
-    if live:  # each fleet raises the open-file limit only enough for its own connections
+    # Each `Fleet` raises the open-file limit only enough for its own connections, and a live source adds one.
+    if live:
         with suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
 
@@ -109,14 +111,18 @@ def _resumable(problems: Sequence[Problem], resume: str) -> tuple[Problem, ...]:
 
 
 def _after_writes(problem: Problem) -> Problem:
-    # The usual hints end with "rerun the same command", which a cluster with keys would refuse.
+    # The usual hints end with "rerun the same command", but the rerun would be refused because the cluster
+    # has keys by then.
     problem = problem.with_hint(_HINTS[problem.cause]) if problem.cause in _HINTS else problem
     # Exit status 3 would promise that nothing was changed.
     return problem._replace(exit=Exit.NODE) if problem.exit is Exit.REFUSED else problem
 
 
 def _resuming_command(arguments: Sequence[str], existing: Existing | None) -> str:
-    """Return the command line that resumes the run. A run with `replace` must also replace the rest."""
+    """Return the command line that resumes the run, with '--existing keep' if --existing was not given.
+
+    '--existing replace' is left as it is, because the remaining keys must be replaced too.
+    """
     place = arguments.index("--") if "--" in arguments else len(arguments)
     option = [] if existing else ["--existing", "keep"]
     return shlex.join(["clusterboot", *arguments[:place], *option, *arguments[place:]])

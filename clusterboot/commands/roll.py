@@ -146,10 +146,13 @@ class _Restarts:
 
 
 def _start(words: Sequence[str], descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
-    """Start a command that ignores Ctrl-C, because it may have stopped the server or be installing one.
+    """Start the user's command, and make it ignore Ctrl-C.
 
-    It gets neither stdout, which holds clusterboot's result, nor stdin, which a script may be looping over. A
-    wrapper process holds `descriptors`, because ssh and sudo close them and a new server must not get them.
+    An interrupted command could leave the server stopped or half installed. The command does not get stdout,
+    which is for clusterboot's result, or stdin, which a calling script may be reading in a loop.
+
+    A wrapper process keeps `descriptors` open while the command runs. The command cannot do that itself,
+    because ssh and sudo close descriptors, and a newly started server must not inherit them.
     """
     numbers = (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
     handlers = {number: signal.signal(number, signal.SIG_IGN) for number in numbers}

@@ -1,4 +1,4 @@
-"""`run`: a throwaway cluster for one command."""
+"""`run`: start a throwaway cluster, run one command against it, and remove the cluster."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ def run(
 ) -> int:
     """Run a command against a throwaway cluster, and return the exit status of `run`.
 
-    This is the command's own status, or 128 + n if signal n killed it or arrived before it started. It is 126
-    if the command cannot be executed, 127 if it was not found, and 125 if clusterboot itself failed.
+    This is the command's own status, or 128 + n if signal n killed the command or arrived before it started.
+    It is 126 if the command cannot be executed, 127 if it was not found, and 125 if clusterboot failed.
     """
     shell.without("output")
     if shell.json:
@@ -82,7 +82,7 @@ def run(
 
 
 def _explained(shell: Shell, work: Callable[[], int]) -> int:
-    """Run `work`, giving failures that occur before the command starts their own status or message."""
+    """Run `work`. If the user's command never starts, give that failure its own status or message."""
     try:
         return work()
     except guardian_client.NotStarted as failed:

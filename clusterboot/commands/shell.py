@@ -1,7 +1,7 @@
 """The wrapper around every command. The result goes to stdout, and everything else to stderr.
 
-With `-o json`, stdout is exactly one document, even on failure, when one line on stderr also gives the
-reason. Tracebacks are shown only with --debug.
+With `-o json`, stdout gets exactly one document, even on failure. A failure also prints its reason as one
+line on stderr. Tracebacks are shown only with --debug.
 """
 
 from __future__ import annotations
@@ -44,10 +44,10 @@ class Shell:
     color: bool = True
     json_line: bool = False
     defaults: frozenset[str] = frozenset()
-    # `tap` is called for every command sent to a node. `log_file` is the part of it that writes --log.
+    # `tap` is called for every command sent to a node. It prints --verbose output and calls `log_file`.
     tap: OnExchange | None = None
     log_file: LogFile | None = None
-    # A command sets this at its first change, so that its JSON reports the change no matter how it fails.
+    # A command sets this when it makes its first change, so that its JSON reports the change even on failure.
     changed: bool = False
 
     def without(self, option: Literal["output", "quiet"]) -> None:
@@ -73,7 +73,7 @@ class Shell:
     def print_document(self, document: Document) -> None:
         """Print the single JSON document. On failure, also print one line to stderr, even if quiet."""
         write(render.json.dumps(document, line=self.json_line) + "\n")
-        # Ansible, systemd and CI jobs show a failed command's stderr, and few people read its JSON.
+        # Ansible, systemd and CI jobs show a failed command's stderr, and few people read the JSON on stdout.
         if not document["ok"] and (problems := document["errors"] or document.get("reasons")):
             with to_stderr():
                 # Avoid a console, which would wrap the line. JSON output also does not need rich.
@@ -133,7 +133,10 @@ class Shell:
             render.problems.errors(self.console(stderr=True), problems, quiet=self.quiet)
 
     def guard(self, command: str, work: Callable[[], int], *, failed: int | None = None) -> int:
-        """Run a command, print its errors, and return its status, or `failed` for any error but a signal."""
+        """Run a command, print its errors, and return its exit status.
+
+        If `failed` is given, it is the exit status for every error except a signal.
+        """
         catch_signals()
         try:
             if command in _TALKING and (self.verbose or self.log):
@@ -148,7 +151,7 @@ class Shell:
                 # Avoid a console, which is not available if rich is missing from the installation.
                 traceback.print_exc(file=words.Defused(sys.stderr) if words.obeyed() else sys.stderr)
             if isinstance(error, Interrupted):
-                limit_output(lambda: 0.0)  # a user who interrupts a command should not wait for a reader
+                limit_output(lambda: 0.0)  # after an interrupt, do not wait for a slow reader of the output
             status = self.fail(command, _problems_of(error))
             status = status if failed is None or status in SIGNALS else failed
         if self.log_file is not None:

@@ -1,4 +1,4 @@
-"""Sorts the SOURCE arguments of `restore` into files with keys and live servers."""
+"""Sorts the SOURCE arguments of `restore` into two groups: backup files and live servers."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ class Live(NamedTuple):
 
 
 def is_live(source: Path) -> bool:
-    """Return whether a source is an address or a topology file."""
+    """Return whether a source is a live server or cluster, given by its address or its topology file."""
     topology = source.suffix.lower() in _TOPOLOGY_SUFFIXES and source.name != manifest.NAME
     return names_node(source) or str(source) == STDIN or topology
 
 
 def check_arguments(sources: Sequence[Path], file: Path) -> None:
-    """Raise UsageError for invalid arguments, before any argument is printed."""
+    """Raise UsageError for invalid arguments. Call this before printing any, as they may hold a password."""
     if file.suffix == ".rdb":
         raise usage_error("the topology file is missing.", "name it last, after the RDB files")
     if names_node(file):
@@ -49,7 +49,7 @@ def check_arguments(sources: Sequence[Path], file: Path) -> None:
             _addresses(source)
         if source.name == manifest.TOPOLOGY and os.path.lexists(source.parent / manifest.NAME):
             message = f"{source} is part of a backup, but using it as a source would read the live cluster."
-            hint = f"name the directory {source.parent} for the backup, or another file for the live cluster"
+            hint = f"to restore the backup, name {source.parent}; to read the live cluster, use another file"
             raise usage_error(message, hint)
 
 

@@ -1,4 +1,7 @@
-"""`status`: report whether a cluster is Ready and, if not, why; or how to convert a standalone server."""
+"""`status`: report whether a cluster is Ready and, if not, why.
+
+For a standalone server, it explains how to turn the server into a cluster.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ from clusterboot.wording import agree, join_words
 if TYPE_CHECKING:
     from clusterboot.wire.client import Fleet
 
-# In seconds: the default for --interval, and how long it takes to notice that stdout's reader is gone.
+# The default for --interval, in seconds. --watch also checks this often whether stdout's reader has gone.
 WATCH_INTERVAL = 1.0
 _HINTS = {
     "auth-required": "add --password-env NAME (the variable that holds the password) or --ask-pass",
@@ -101,7 +104,7 @@ class _Looks:
         self._recorded = records.lowered_settings(access.topology)
 
     async def once(self, seconds: float, wait: float = 0.0) -> StatusResult:
-        """Connect and look. If the `wait` is interrupted, the error says what it was waiting for."""
+        """Connect and poll the nodes. If a signal interrupts --wait, the error says what it waited for."""
         quiet = self._shell.quiet or not wait
         with render.live.reporter(self._shell.console(stderr=True), quiet=quiet, groups=True) as report:
             try:
@@ -115,7 +118,7 @@ class _Looks:
     async def endless(self) -> AsyncGenerator[StatusResult, None]:
         """Yield one look after another, indefinitely."""
         if self._options.timeout is not None:
-            # A fleet has one deadline for everything it does, so each look needs a new fleet.
+            # A `Fleet` has one deadline for everything it does, so each poll needs a new one.
             while True:
                 yield await self.once(self._options.timeout)
         async with connected(self._access, None, tap=self._shell.tap) as fleet:
@@ -208,7 +211,8 @@ def _by_member(shell: Shell, source: str, options: ConnectOptions, login: Login)
         flags = login.flags() if login.password_env else ""
         about = partial(examine_server, seed_alone, login=flags, ask_pass=options.ask_pass)
         return run_async(member.ask(about, tap=shell.tap))
-    # Build the file that 'init --from' would write, so that its rules apply and hints name its variable.
+    # Build the topology that 'init --from' would write, so that the usual topology rules apply and hints can
+    # name the password variable.
     in_file = auth and auth._replace(username=login.username)
     topology = load_new(described(describe(answers), source, in_file), source)
     everyone = dict.fromkeys((node.name for node in topology.reached), member.credentials[seed.name])

@@ -73,7 +73,7 @@ def up(
         keep = values.keep
         warnings += values.earlier()
         if not take_over:
-            # Yield to local clients and servers, which with few cores would notice each window of slots.
+            # On a machine with few cores, moving slots would otherwise slow down local clients and servers.
             os.nice(_NICENESS)
     request = partial(
         Request,
@@ -131,7 +131,8 @@ async def _connected_run(
         return render.live.reporter(shell.console(stderr=True), quiet=shell.quiet, groups=True, clock=clock)
 
     topology, deadline = access.topology, access.deadline
-    # A run without an overall time limit sends heartbeats to the helper.
+    # The helper process restores node settings if this run dies or hangs. A run without an overall time limit
+    # sends it heartbeats to show that it is still working.
     beats, seconds = not deadline.bounded, deadline.seconds + OVERTIME
     helper = HelperClient(topology, access.credentials, seconds, beats=beats, tap=shell.log_file)
     if not dry_run:
@@ -144,8 +145,10 @@ async def _connected_run(
             from clusterboot.loop.final_result import set_marks
             from clusterboot.render.deferred import deferred_reporter
 
-            # With --verbose the steps are printed between the commands.
+            # With --verbose, open the screen immediately, so that steps and commands are printed in order.
             with screen(time.monotonic) if shell.verbose else deferred_reporter(screen) as report:
+                # Earlier versions recorded the original values of lowered settings on disk. Store these
+                # values on the nodes instead, as marks (see `nodes/borrowed`).
                 recorded = records.lowered_settings(topology)
                 if recorded and not dry_run:
                     records.forget_lowered_settings(topology, await set_marks(fleet, recorded))
@@ -153,9 +156,9 @@ async def _connected_run(
                 work = bootstrap.dry_run if dry_run else bootstrap.up
                 result = await work(request(fleet, report, helper=helper, recorded=recorded))
     finally:
-        # A Ready cluster does not need the helper.
+        # Stop the helper if the run never needed it, for example because the cluster was already Ready.
         helper.call_off()
-    if not (dry_run or result.verdict.ready):  # a node's memory is full
+    if not (dry_run or result.verdict.ready):  # this happens only if a node's memory is full
         not_done = from_problems(result.verdict.reasons)
         not_done.outcome = result
         raise not_done

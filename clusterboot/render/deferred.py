@@ -1,4 +1,4 @@
-"""A reporter that opens its screen after a short delay, so that rich is imported during the handshakes."""
+"""A reporter that delays opening its screen, so that rich is imported during the nodes' handshakes."""
 
 from __future__ import annotations
 
@@ -16,14 +16,15 @@ from clusterboot.events import Event, Looked, Reporter
 if TYPE_CHECKING:
     from clusterboot.render.reporter import Clock, RunReporter
 
-# The screen opens after `_LATER` seconds, when a user may start to wonder. Usually the first look at the
-# nodes comes sooner, and the screen opens a `_MOMENT` after that, while the next steps are being sent.
+# The screen opens after at most `_LATER` seconds, when a user may start to wonder if the run is stuck.
+# Usually the first poll of the nodes finishes sooner. The screen then opens `_MOMENT` seconds after that
+# poll, while the next steps are being sent.
 _LATER, _MOMENT = 1.0, 0.01
 
 
 @contextmanager
 def deferred_reporter(opens: Callable[[Clock], RunReporter]) -> Iterator[Reporter]:
-    """Yield a reporter that buffers events, with their times, for the reporter that `opens` returns later."""
+    """Yield a reporter that buffers events with their times, until it calls `opens` to create the screen."""
     events: deque[tuple[float, Event]] = deque()
     screen: RunReporter | None = None
     loop = asyncio.get_running_loop()

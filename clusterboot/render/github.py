@@ -14,7 +14,8 @@ from clusterboot.render import words
 from clusterboot.render.words import MAX_MESSAGE, clean
 from clusterboot.results import Transfer, UpResult, Validated
 
-# Mermaid's default limits. Only the host page can raise them, not a diagram (`secure` in its config schema).
+# Mermaid's default limits. A diagram cannot raise them; only the page that embeds it can (see `secure` in
+# Mermaid's config schema).
 _MAX_ARROWS, _MAX_TEXT = 500, 50_000
 MAX_ROWS = 200
 _MAX_DRAWN = 60  # a diagram of hundreds of nodes is unreadable
@@ -34,7 +35,7 @@ def error_lines(problems: Iterable[Problem]) -> Iterator[str]:
 
 
 def command(name: str, message: str = "", **properties: object) -> str:
-    """Return a workflow command, escaped as the runner's own toolkit does it (command.ts)."""
+    """Return a workflow command, escaped in the same way as in GitHub's Actions toolkit (command.ts)."""
     given = ((key, _escaped(str(value))) for key, value in properties.items() if value is not None)
     shown = ",".join(f"{key}={value.replace(':', '%3A').replace(',', '%2C')}" for key, value in given)
     return f"::{name}{' ' if shown else ''}{shown}::{_escaped(message)}"
@@ -95,7 +96,7 @@ def _label(text: str) -> str:
 
 
 def summary(result: UpResult, errors: Sequence[Problem] = (), room: int = MAX_SUMMARY) -> str:
-    """Return the Markdown job summary in at most `room` bytes, dropping diagrams first and then rows."""
+    """Return the Markdown job summary. To fit into `room` bytes, it drops the diagrams first, then rows."""
     pictures = _pictures(result)
     for rows, shown in ((MAX_ROWS, pictures), (MAX_ROWS, _NOT_DRAWN), (20, _NOT_DRAWN), (0, _NOT_DRAWN)):
         markdown = _summary(result, errors, rows, shown)

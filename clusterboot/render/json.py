@@ -77,7 +77,7 @@ def dumps(doc: Document, *, line: bool = False) -> str:
 
 
 def failure(command: str, errors: Sequence[Problem], warnings: Sequence[Problem] = ()) -> Document:
-    """Return the document of a command that failed before it had a result. Its own keys are empty."""
+    """Return the document of a command that failed before it had a result. The result fields are empty."""
     return _document(command, errors, warnings, **_EMPTY.get(command, {}))
 
 
@@ -108,7 +108,7 @@ def validated_files(files: Sequence[tuple[str, Document]]) -> Document:
 
 
 def up(result: results.UpResult, errors: Sequence[Problem] = (), status: Exit | None = None) -> Document:
-    """Return the document of `up`, with the `errors` that stopped it. `status` overrides their status."""
+    """Return the document of `up`, with the `errors` that stopped it. `status` overrides the exit status."""
     boost, moved = result.boost, result.moved
     fields: Document = {
         "changed": result.changed,

@@ -35,7 +35,7 @@ _BAR, _TRACK = "cyan", "grey50"
 def reporter(
     console: Console, *, quiet: bool = False, groups: bool = False, clock: Clock = time.monotonic
 ) -> RunReporter:
-    """Return the right reporter for `console`, which is on stderr. `groups` is for GitHub Actions."""
+    """Return the right reporter for the stderr `console`. `groups` folds each phase in GitHub Actions."""
     if quiet:
         return RunReporter(clock)
     on_github = groups and words.on_github()
@@ -106,7 +106,7 @@ class Screen(RunReporter):
         def draw() -> Page:
             page = Page(console)
             if self._over:
-                page.line()  # a single empty line, which rich clears, so nothing can scroll out of reach
+                page.line()  # end on one empty line, because rich cannot erase lines that have scrolled away
                 return page
             title.update(phase, description=page.text(self.title()).plain)
             page.parts.append(title)
@@ -115,7 +115,7 @@ class Screen(RunReporter):
                 number, total, noun = self.speed.share
                 moves.update(bar, completed=number, total=total, description=noun)
                 page.parts.append(moves)
-                _, *details = self.speed.parts()  # the bar shows the first
+                _, *details = self.speed.parts()  # the bar already shows the first part
                 page.line(f"  {', '.join(details)}", hang=2)
             elif verdict is not None:
                 bars.update(links, completed=verdict.links, total=verdict.total)
@@ -167,10 +167,10 @@ def watch(
     clock: Clock = time.monotonic,
     time_of_day: Callable[[], str] = lambda: time.strftime("%H:%M:%S"),
 ) -> Iterator[Callable[[StatusResult], None]]:
-    """Yield a function that shows a status: redrawn in place on a terminal, otherwise printed on change.
+    """Yield a function that shows a status. A terminal is redrawn in place; elsewhere, changes are printed.
 
-    Both forms start with the time of the look. The screen also shows `interval`, the seconds between looks,
-    and the age of the last look if the next one is late.
+    Both forms start with the time of the last poll. A terminal also shows `interval`, the seconds between
+    polls, and the age of the last poll if the next one is late.
     """
     shown, printed = Page(console), ""
     looked, looked_at = clock(), ""
@@ -208,7 +208,7 @@ def watch(
 
 
 def _without_activity(console: Console, result: StatusResult) -> str:
-    """Return a status as text, including its slow nodes but not the figures that change at every look."""
+    """Return a status as text for detecting changes. It names slow nodes, but omits ops/s and latencies."""
     page = Page(console)
     text.status(page, result)
     page.line(*(warning.node or "" for warning in words.about_slow_nodes(result.warnings)))

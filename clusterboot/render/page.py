@@ -23,7 +23,7 @@ Part = str | tuple[str, str]  # text, or text and its style
 
 GOOD, BAD, WARN, DIM, HEAD = "green", "bold red", "yellow", "dim", "bold"
 
-OPTIONAL = 10  # columns of this rank and above are dropped before any other column shrinks
+OPTIONAL = 10  # if a table is too wide, columns of this `rank` and above are dropped before others shrink
 _UNBOUNDED = 10**9
 # Quoted text is meant to be typed, so it must not wrap. `_GLUE` stands in for its spaces during wrapping.
 _TYPED, _GLUE = re.compile(r"(?<!\w)'[^']+'(?!\w)"), "\ue000"
@@ -31,7 +31,7 @@ _ASCII = str.maketrans(dict(zip("→▶─├└●○✗✓·–×’…", ">>-
 
 
 def console(*, stderr: bool = False, no_color: bool = False, still: bool = False) -> Console:
-    """Return a console for stdout or stderr. With `still`, nothing on it is redrawn.
+    """Return a console for stdout or stderr. With `still`, it only appends lines and never redraws them.
 
     `no_color` and NO_COLOR (https://no-color.org) also turn off bold. The words alone carry the meaning.
     """
@@ -67,9 +67,9 @@ def confirm(console: Console, question: str) -> bool:
 
 
 class Column(NamedTuple):
-    """A table column. With `least`, it may shrink to that width, and its cells are shortened in the middle.
+    """A table column. If the table is too wide, columns with a `rank` are dropped, highest rank first.
 
-    If the table does not fit, columns with a `rank` are dropped, highest rank first.
+    If `least` is set, the column may shrink to that width, and its cells are then shortened in the middle.
     """
 
     title: str
@@ -96,7 +96,7 @@ class Page:
         self.parts.append(_Paragraph(self.text(*parts), hang))
 
     def details(self) -> None:
-        """Start the details section with an empty line. Everything added before it is the verdict."""
+        """Start the details section with an empty line. Everything added before it is called the verdict."""
         self.headed, self._details = True, len(self.parts)
         self.line()
 
@@ -133,8 +133,8 @@ class Page:
     def print(self) -> None:
         """Write the whole page in one call.
 
-        If a `headed` page is taller than the terminal, the verdict moves below the details. If the verdict
-        alone is too tall, its first line is repeated at the end.
+        If a `headed` page is taller than the terminal, the verdict moves below the details so that it stays
+        visible. If the verdict alone is too tall, its first line is repeated at the end.
         """
         end = self._details or len(self.parts)
         verdict, details = self.parts[:end], self.parts[end:]
@@ -191,7 +191,7 @@ class _Paragraph(NamedTuple):
         def whole(typed: re.Match[str]) -> str:
             return typed[0].replace(" ", _GLUE) if len(typed[0]) < width else typed[0]
 
-        # The shell would run the first half of a command that is pasted from two lines.
+        # Never break a quoted command. If it were pasted from two lines, the shell would run the first half.
         text = self.text.copy()
         text.plain = _TYPED.sub(whole, text.plain)
         first = text.wrap(console, options.max_width)[0]
@@ -238,7 +238,7 @@ class _Table(NamedTuple):
 
 
 def _without_middle(text: Text, width: int) -> Text:
-    """Cut out the middle of `text` to fit. Node names differ near the start (host) or at the end (number)."""
+    """Shorten `text` in the middle, because node names differ at the start (host) or the end (number)."""
     if text.cell_len <= width:
         return text
     tail = (width - 1) // 3

@@ -118,7 +118,7 @@ def _value(step: Step) -> str:
         case kinds.Failover():
             return f"in place of {clean(step.peer)}"
         case kinds.Detach():
-            return f"drops its copy of {clean(step.peer)} ({step.by})"
+            return f"drops its copy of {clean(step.peer)}'s data ({step.by})"
         case kinds.TakeOver():
             since = "since it started" if step.silence is None else f"for {words.duration(step.silence)}"
             how = "by vote" if step.votes else "by TAKEOVER"
@@ -129,7 +129,7 @@ def _value(step: Step) -> str:
 
 
 def _add_meets(page: Page, meets: Sequence[Meet], most: int) -> None:
-    """Add a drawing for each chain and each hub, in the order of the steps."""
+    """Draw the MEETs in order: as a chain (a to b to c), or as a star if one node meets several."""
     start = 0
     while start < len(meets):
         end = start + 1
@@ -159,7 +159,7 @@ def _peer(meet: Meet) -> str:
 
 
 def _add_moves(page: Page, planned: Sequence[MoveSlots], transfers: Sequence[Transfer], most: int) -> None:
-    """Add the first `most` moves from `transfers`, or else from `planned`, which has no key counts."""
+    """Add the first `most` moves. They come from `transfers` if given; `planned` has no key counts."""
     steps = [transfer.step for transfer in transfers] or planned
     keys = f" with {words.large(sum(move.keys for move in transfers), 'key')}" if transfers else ""
     if sizes := [move.size for move in transfers if move.size is not None]:
@@ -180,7 +180,7 @@ def _add_moves(page: Page, planned: Sequence[MoveSlots], transfers: Sequence[Tra
             page.line((f"      {number} slots{more}", DIM), hang=6)
     _add_rest(page, len(steps), most)
     for why in dict.fromkeys(move.why_copied for move in transfers if move.why_copied):
-        page.line((f"    copied: {clean(why)}", DIM), hang=6)
+        page.line((f"    keys must be copied: {clean(why)}", DIM), hang=6)
 
 
 def _add_forgets(page: Page, steps: Sequence[Forget], most: int) -> None:

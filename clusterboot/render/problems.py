@@ -21,7 +21,7 @@ from clusterboot.render.words import MAX_HINT, MAX_MESSAGE, advice, clean, is_ro
 
 MAX_ALIKE = 10  # problems shown per code; a network failure produces hundreds
 _MAX_LINES = 30  # per message
-# An entry is as wide as a man page, because a pager would break longer lines in the middle of words.
+# `explain` wraps at the width of a man page, because a pager would break longer lines in mid-word.
 _COLUMNS = 80
 # For these codes, `explain` adds nothing to the message.
 _PLAIN = ("out-of-time", "call-refused", "other-databases")
@@ -56,8 +56,9 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
     """Add problems to a page, each after `label` and with its hint below it.
 
     Only the first `MAX_ALIKE` problems with the same code are shown, followed by a count of the rest.
-    Problems in a file are always shown. Consecutive problems with the same hint and code show these once, so
-    six unreachable nodes take six lines. A list of reasons ends with the `explain` command.
+    Problems in a file are always shown. If consecutive problems have the same hint and code, the hint and
+    code are printed only once, so six unreachable nodes need only six lines. A list of reasons ends with the
+    `explain` command.
     """
     margin = " " * (4 if label == REASON else 2)
     shown = list(_first_of_each_code(problems))

@@ -29,17 +29,20 @@ if TYPE_CHECKING:
 
 # The rate is measured over this many recent seconds, because a move adapts its pace to the nodes' capacity.
 _WINDOW = 30.0
-# A rate over fewer seconds means nothing.
+# A rate measured over fewer seconds than this is meaningless.
 _LEAST_SECONDS = 0.5
 
 
 class Speed(NamedTuple):
-    """How fast slots move or keys are copied, based on the last `_WINDOW` seconds of `events`, plus one."""
+    """How fast slots move or keys are copied.
+
+    `events` holds the events of the last `_WINDOW` seconds, and the last event before that period.
+    """
 
     events: tuple[Moved | Copied, ...] = ()
 
     def after(self, event: Moved | Copied) -> Speed:
-        """Return the speed with one more event. An event with an earlier time starts a new move."""
+        """Return the speed with `event` added. If its time is before the last event's, a new move begins."""
         if self.events and event.seconds < self.events[-1].seconds:
             return Speed((event,))
         since = event.seconds - _WINDOW
@@ -131,8 +134,9 @@ GONE = (OSError, ValueError, SystemExit)
 class RunReporter:
     """A `Reporter` that shows nothing, and the base class of reporters that do.
 
-    It is a context manager, so that a screen is always cleaned up. `warned` holds the warnings. Times are in
-    seconds on `clock`. Attributes are replaced rather than mutated, so that another thread can read them.
+    It is a context manager, so that a screen is always cleaned up. `warned` holds the warnings. Times are
+    seconds, as returned by `clock`. Attributes are replaced rather than mutated, so that another thread can
+    read them.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -227,7 +231,10 @@ class RunReporter:
 
 
 class Lines(RunReporter):
-    """Plain log lines: each phase, its outcome, and progress every `INTERVAL`. GitHub folds the `groups`."""
+    """Prints plain log lines: each phase, its outcome, and its progress every `INTERVAL` seconds.
+
+    With `groups`, each phase is a collapsible group in the GitHub Actions log.
+    """
 
     def __init__(self, console: Console, clock: Clock, *, groups: bool = False) -> None:
         super().__init__(clock)
@@ -272,7 +279,7 @@ class Lines(RunReporter):
             self._command("endgroup")
 
     def _command(self, name: str, message: str = "", **properties: object) -> None:
-        """Write a GitHub workflow command, bypassing the stream that defuses such commands."""
+        """Write a GitHub workflow command directly, because `words.Defused` would disable it."""
         if self._groups:
             from clusterboot.render import github
 
@@ -302,13 +309,13 @@ def warn(console: Console, problem: Problem) -> None:
             problems.warnings(console, [problem])
 
 
-# The most characters shown of a reply when lines are not cut to a width. The --log file has more.
+# The most characters of a reply that --verbose shows when the output is not a terminal. --log records more.
 MAX_REPLY = 1_000
 _LINE_ENDS = re.compile(r"[\r\n]+")
 
 
 def printer(console: Console) -> Callable[[Exchange], None]:
-    """Return a function that prints exchanges on `console`, cut to its width only if it is a terminal."""
+    """Return a function that prints a command and its reply (--verbose). On a terminal, they fit one line."""
     page = Page(console)
     colors = ColorSystem.STANDARD if console.color_system else None
 

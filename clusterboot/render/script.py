@@ -141,7 +141,7 @@ def _command(step: Step, functions: dict[str, str]) -> str:
             ranges = [str(low) if low == high else f"$(seq {low} {high})" for low, high in step.slots.ranges]
             return f"must {node} CLUSTER ADDSLOTS {' '.join(ranges)}"
         case Meet():
-            # If resolving fails in an assignment, the script exits. Inside an argument, it would continue.
+            # Resolve in an assignment, so that a failure stops the script. `set -e` ignores it in arguments.
             resolved = "" if is_numeric(step.host) else f"ip=$(resolve {quote(step.host)})\n"
             host = quote(step.host) if is_numeric(step.host) else '"$ip"'
             bus = "" if step.bus_port is None else f" {step.bus_port}"
@@ -166,7 +166,7 @@ def _function(node: Node, function: str, tls: Tls | None, passwords: Passwords) 
 def connect(program: str, node: Node, tls: Tls | None, *, password: bool) -> str:
     """Return the command that a user runs to connect to the cluster. `program` prompts for the password."""
     user = node.auth.username if node.auth and password else None
-    host = None if node.host == "127.0.0.1" else node.host  # the default of `program`
+    host = None if node.host == "127.0.0.1" else node.host  # redis-cli's default host needs no -h
     asks = "" if password else None
     return f"{program} -c {_options({'-h': host, '-p': node.port, '--user': user, '--askpass': asks}, tls)}"
 

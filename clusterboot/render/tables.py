@@ -27,7 +27,10 @@ _NAME = 16  # the minimum width of a name column
 
 
 def _shards(primary_of: Mapping[str, str | None]) -> Iterator[tuple[str, str]]:
-    """Yield each primary and then its replicas, with tree branches. Replicas of other nodes get no branch."""
+    """Yield each primary and then its replicas, as pairs of name and tree branch symbol.
+
+    A replica whose primary is not one of the listed primaries gets no branch.
+    """
     replicas_of = grouped((primary, name) for name, primary in primary_of.items())
     primaries = set(replicas_of.pop(None, ()))
     for name, primary in primary_of.items():
@@ -45,7 +48,7 @@ def same_version(rows: Sequence[NodeRow]) -> str:
 
 
 def actual(page: Page, topology: Topology, rows: Sequence[NodeRow], slow: Set[str] | None = None) -> None:
-    """Add a table of the nodes' current state. Versions appear here if they differ, or else in the headline.
+    """Add a table of the nodes' current state. It shows versions only if `same_version` does not.
 
     If `slow` (the names of the slow nodes) is given, the table also shows each node's activity.
     """
@@ -56,9 +59,10 @@ def actual(page: Page, topology: Topology, rows: Sequence[NodeRow], slow: Set[st
     shown = [by_name[name] for name, _ in order]
     roles = [_role(by_name[name], branch, topology) for name, branch in order]
     alone = words.not_seen({row.name: row.unseen for row in rows if row.id is not None})
-    # The size of empty nodes is of no interest.
+    # If no node has keys, omit the keys and memory columns.
     loaded = shown if any(row.keys for row in rows) else []
-    # If activity needs the room, drop roles and slots first. They rarely change, and the tree shows roles.
+    # If the activity columns need the room, drop the role and slots columns first. Their values rarely
+    # change, and the tree already shows the roles.
     timed, role_rank, slots_rank = ([], 1, 0) if slow is None else (shown, OPTIONAL + 2, OPTIONAL + 1)
     page.table(
         Column("node", [f"{branch}{clean(name)}" for name, branch in order], least=_NAME),
@@ -69,7 +73,7 @@ def actual(page: Page, topology: Topology, rows: Sequence[NodeRow], slow: Set[st
         Column("memory", [_memory(row) for row in loaded], 3, right=True),
         Column("ops/s", [_ops(row) for row in timed], right=True),
         Column("response", [_response(row, slow or ()) for row in timed], right=True),
-        # Usually every node sees every other, and if not, `who_sees_whom` shows that too.
+        # This column is dropped first. It rarely varies, and `who_sees_whom` shows any missing links.
         Column("sees", [_sees(row, len(rows) - 1, alone) for row in shown], OPTIONAL + 5, right=True),
         Column("state", [_state(row, mesh_only, alone) for row in shown]),
         Column("server", [] if same_version(rows) else [clean(row.version or "") for row in shown], 2),
@@ -126,7 +130,7 @@ def _sees(row: NodeRow, others: int, alone: Set[str]) -> Part:
     if row.id is None:
         return ""
     missed = {*row.unseen} - {row.name}
-    # If no node sees a certain node, only that node is at fault.
+    # If no node sees a certain node, only that node is at fault, so do not highlight the others' counts.
     return (f"{others - len(missed)}/{others}", "" if alone >= missed else BAD)
 
 
@@ -147,7 +151,8 @@ def planned(
 ) -> None:
     """Add a table of each node's planned role, slots and zone, and its share after any `moves`.
 
-    Shares refer to slots or, with `balanced`, to its measure, in which case current shares are shown too.
+    A share is a primary's part of all slots. With `balanced`, it is the part of the keys, memory or load
+    instead, and the table also shows the current shares.
     """
     by_name = {node.name: node for node in topology.nodes}
     order = list(_shards({name: spot.primary for name, spot in target.spots.items()}))

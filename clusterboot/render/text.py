@@ -19,7 +19,7 @@ from clusterboot.wording import agree
 
 _MAX_NAMES = 10
 _ABOVE_TABLE = 8  # lines above the first node in `status --watch`, including one warning
-_FEW = 6  # for this many nodes, a summary would take as many lines as the table
+_FEW = 6  # up to this many nodes, a list of the busiest and slowest would be as long as the full table
 _SLOW = 5.0  # seconds; if a run takes longer, the user will want to know why
 
 
@@ -77,7 +77,7 @@ def _boost(page: Page, boost: results.BoostReport, *, verbose: bool, slow: bool)
     reason = clean(boost.reason or "", 400)
     if not boost.used:
         if reason and (verbose or slow):
-            page.line((f"  no boost: {reason}", DIM), hang=4)
+            page.line((f"  timers not lowered (no boost): {reason}", DIM), hang=4)
         return
     lowered = words.count(len(boost.settings), "setting")
     text = f"  boost: {lowered} lowered on {words.count(boost.nodes, 'node')}, restored on "
@@ -93,9 +93,10 @@ def _dry_run(page: Page, result: results.UpResult) -> None:
     missing = result.plan.steps
     finished = f"{words.large(result.half_moved, 'open slot')} would be finished"
     if missing:
-        so_far = f"; they form {groups} groups so far" if 1 < groups < len(result.topology.nodes) else ""
         steps = words.count(len(missing), "step")
-        page.line((f"{steps} missing", HEAD), f", nothing was changed: {shape}{so_far}")
+        page.line((f"{steps} to do", HEAD), f", nothing was changed. Target: {shape}")
+        if 1 < groups < len(result.topology.nodes):
+            page.line(f"  the nodes currently form {groups} groups that do not know each other", hang=4)
         if result.half_moved:
             page.line(f"  {finished} first")
         big = len(result.topology.nodes) > tables.MAX_NODES
@@ -161,7 +162,7 @@ def _with_activity(page: Page, result: results.StatusResult) -> None:
     problems.add(page, warnings[:1], problems.WARNING)
     if slow[1:]:
         page.line(f"  also slow: {words.names(slow[1:], 3)}", hang=4)
-    page.line()  # not `details`, so the verdict stays right below the time of the look at any height
+    page.line()  # `page.details()` would move the verdict below the table on a short terminal
     cropped = page.console.is_terminal and len(result.nodes) > max(page.console.height - _ABOVE_TABLE, _FEW)
     if cropped or len(result.nodes) > tables.MAX_NODES:
         tables.busiest_and_slowest(page, result.nodes, {*slow})
@@ -296,9 +297,9 @@ def down(page: Page, result: results.DownResult) -> None:
     if not page.parts:
         page.line("Nothing to stop: 'up --spawn' has no servers running for this file")
     if result.kept:
-        # Servers that were killed may not have saved any.
+        # Servers that were killed may not have saved any keys.
         keys = "these keys" if result.stopped else "any saved keys"
-        later = f"'{UP} --spawn' restarts with {keys}; '{DOWN}' deletes them"
+        later = f"'{UP} --spawn' restarts the servers with {keys}; '{DOWN}' deletes the keys"
         page.line(("  → ", DIM), words.with_file(later), hang=4)
     if result.left and not (result.stopped or result.gone or result.reset):
         started = "'clusterboot ls' lists the spawned clusters"

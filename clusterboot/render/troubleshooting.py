@@ -27,7 +27,7 @@ _ENTRY = r"(?m)^\| '([a-z-]+…?)' \| (.+?) \| (.+) \|$|^### '([a-z-]+)'\n((?:>.
 
 
 class Entry(NamedTuple):
-    """What a code means: its messages, with … for variable parts, and text that ends with the next step."""
+    """The explanation of a code. `messages` use … for variable parts, and `text` ends with the next step."""
 
     code: str
     chapter: str

@@ -2,7 +2,8 @@
 
 Terminals obey escape sequences, and invisible or right-to-left text misleads readers (Boucher and Anderson,
 "Trojan Source", 2021). So `clean` escapes every character that is not plain and printable: ESC becomes \\x1b.
-CI runners obey `::` at the start of a line and `##[` anywhere (GitHub), `##vso[` (Azure) and `##teamcity[`.
+CI runners treat certain output as commands: `::` at the start of a line and `##[` anywhere (GitHub), `##vso[`
+(Azure) and `##teamcity[`. `Defused` disables these sequences.
 """
 
 from __future__ import annotations
@@ -31,13 +32,14 @@ if TYPE_CHECKING:
 
 MAX_MESSAGE = 4000
 MAX_NAME = 256
-MAX_HINT = 2000 * MAX_NAME  # the names of all nodes that a topology may have
+MAX_HINT = 2000 * MAX_NAME  # long enough for a hint that names every node of the largest topology
 _MAX_MARKS = 2
 _MAX_RETIRED = 10
 _ID = re.compile("[0-9a-f]{40}")
 _TO_RUNNER = re.compile(r"^([ \t]*):(?=:)|##(?=\w*\[)", re.MULTILINE)
-# The placeholder that `command_lines` leaves for the topology file, and the file given to this process.
+# Matches a command that has TOPOLOGY, the placeholder that `command_lines` uses for the topology file.
 _COMMAND = re.compile(r"clusterboot (\w+|restore \S+) TOPOLOGY\b")
+# The topology file that this process was given.
 _called_with = {"file": "TOPOLOGY"}
 _shown_with: set[str] = set()
 # Step names by kind, in the order in which the steps are sent.
@@ -61,11 +63,11 @@ _ROUTINE = {"failed-over": "failover", "replica-moved": "moved replica"}
 
 
 def clean(text: str, limit: int = MAX_NAME) -> str:
-    """Return `text` as one line of at most `limit` characters, with invisible and active characters escaped.
+    """Return `text` as one line of at most `limit` characters, with unsafe characters escaped.
 
-    These are control and format characters (bidi overrides, zero-width characters), surrogates, private and
-    unassigned code points, every space but the plain one, and stacked combining marks. If the text is too
-    long, an ellipsis replaces its middle.
+    Unsafe characters are control and format characters (bidi overrides, zero-width characters), surrogates,
+    private and unassigned code points, every space but the plain one, and stacked combining marks. If the
+    text is too long, an ellipsis replaces its middle.
     """
     if len(text) > 2 * limit:
         text = f"{text[:limit]}{text[-limit:]}"
@@ -77,7 +79,7 @@ def clean(text: str, limit: int = MAX_NAME) -> str:
 
 
 def spell(text: str) -> str:
-    """Return `text` with invisible and active characters escaped as in Python."""
+    """Return `text` with unsafe characters (see `clean`) escaped as in a Python string."""
     if text.isascii() and text.isprintable():
         return text
     shown: list[str] = []
@@ -95,7 +97,7 @@ def on_github() -> bool:
 
 
 def obeyed() -> bool:
-    """Return whether a CI runner reads this process's output for commands."""
+    """Return whether this process runs under a CI runner that looks for commands in its output."""
     return on_github() or not os.environ.keys().isdisjoint({"TF_BUILD", "TEAMCITY_VERSION"})
 
 
@@ -224,9 +226,10 @@ def routine(warnings: Iterable[Problem]) -> str:
 
 
 def states(healths: Mapping[str, NodeHealth | None]) -> dict[str, str]:
-    """Return the first thing that each node lacks, "ready" if it lacks nothing, or "away" if it is silent.
+    """Return a one-phrase state for each node: the first thing that it still lacks, or else "ready".
 
-    A node that no other node sees, or that does not have its role yet, holds up only itself.
+    A node that does not answer is "away". If no other node sees a node, or if it does not have its role yet,
+    only that node is shown as not ready. The other nodes are not blamed for it.
     """
     answering = {name: health for name, health in healths.items() if health is not None}
     alone = not_seen({name: health.unseen for name, health in answering.items()})
@@ -237,7 +240,8 @@ def states(healths: Mapping[str, NodeHealth | None]) -> dict[str, str]:
 def not_seen(unseen: Mapping[str, Sequence[str]]) -> set[str]:
     """Return the nodes that no other node sees. `unseen` maps each node to the nodes that it does not see.
 
-    The result is empty unless most nodes see all the rest, so it is empty while a cluster starts to form.
+    The result is empty unless most nodes see every node outside the result. So no node is singled out while
+    a cluster is only starting to form.
     """
     alone = set(unseen)
     for name in sorted(unseen, key=lambda name: len(unseen[name])):
@@ -263,7 +267,7 @@ def _state(name: str, health: NodeHealth | None, alone: Set[str], behind: Set[st
 
 
 def name_file(file: str | os.PathLike[str]) -> None:
-    """Set the topology file that hints name for this command."""
+    """Set the topology file to show in this command's hints."""
     _called_with["file"] = _quoted_file(os.fspath(file))
 
 
