@@ -394,7 +394,7 @@ class Boost:
         nodes = set(lowered or self._left_lowered)
         settings = {}
         if marks := {borrowed.encode_mark(own) for own in lowered.values()} - {None}:
-            mark = str(marks.pop()) if len(marks) == 1 else "another on each node"
+            mark = str(marks.pop()) if len(marks) == 1 else "different on each node"
             settings = {**self._low_values, BARRIER: mark}
         restored = len(self._restored & nodes)
         return BoostReport(bool(lowered), settings, len(nodes), restored, self._reason)

@@ -88,7 +88,7 @@ async def test_marks_that_differ_are_not_reported_and_loading_with_swapdb_is_not
     for node in fleet.nodes.values():
         node.config[LOAD] = "swapdb"
     settings = (await boosted(fleet)).report().settings
-    assert settings[BARRIER] == "another on each node"
+    assert settings[BARRIER] == "different on each node"
     assert LOAD not in settings
     assert {node.config[LOAD] for node in fleet.nodes.values()} == {"swapdb"}
 
