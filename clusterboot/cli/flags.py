@@ -125,7 +125,7 @@ def up(
     wait: float = WAIT,
     timeout: float | None = time_limit(
         "Timeout for the run.",
-        more=", plus --wait. With --rebalance, the default limits only the time without progress",
+        more=", plus --wait. With --rebalance, the default timeout restarts whenever there is progress",
     ),
     ask_pass: bool = ASK_PASS,
 ) -> int:

@@ -53,7 +53,7 @@ Strategy = Literal["star", "chain"]
 STRATEGY = option("--strategy", "How nodes are introduced to each other; overrides the topology.")
 TIMEOUT = time_limit("Timeout for the run.")
 PROGRESS_TIMEOUT = time_limit(
-    "Timeout for the run.", more=". The default limits only the time without progress"
+    "Timeout for the run.", more=". The default timeout restarts whenever there is progress"
 )
 WAIT = variable(
     "wait",

@@ -65,12 +65,11 @@ def from_elsewhere(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Pro
     names = list(dict.fromkeys(gap.peer for gap in gaps))
     nodes = list(dict.fromkeys(gap.node for gap in gaps))
     hosts = sorted({host for gap in gaps for host in sources(bus, gap, evidence)})
-    peers = it_or_them(names)
     return bus_problem(
         "announce-ip-missing",
         f"{shortened(names)} {agree('connects', names)} to {shortened(nodes)} from {shortened(hosts)}. "
-        f"Because {IP} is not set, {agree('it', nodes)} then {agree('fails', nodes)} to find {peers} at that "
-        "address (CLUSTER NODES).",
+        f"Because {IP} is not set, {shortened(nodes)} {agree('dials', nodes)} back to that address, "
+        "which is wrong (CLUSTER NODES).",
         names[0],
         nodes[0],
         f"{_OWN_ADDRESSES}; {evidence.rerun}",

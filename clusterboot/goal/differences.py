@@ -67,8 +67,8 @@ def _other_number_of_primaries(situation: Situation) -> Iterator[Problem]:
         hint = f"run '{REBALANCE}' to change the number of primaries"
         serving, wanted = serving - (wanted - topology.primaries), topology.primaries
     elif today - other == serving - wanted:  # otherwise the topology's roles rule out the current number
-        hint = f"to keep them, set 'primaries: {today}' in the topology; or set 'primaries: {other}' and run "
-        hint += f"'{REBALANCE}'"
+        hint = f"to stay at {today}, set 'primaries: {today}' in the topology. To change to {other}, set "
+        hint += f"'primaries: {other}' and run '{REBALANCE}'"
     verb, primaries = "is" if serving == 1 else "are", count(serving, "primary", "primaries")
     message = f"there {verb} {primaries}, but the topology calls for {wanted}. The current number is kept."
     yield warning("primaries-differ", message, hint=hint)
@@ -192,8 +192,8 @@ def _majority_at_risk(topology: Topology, pins: Pins, formats: Formats) -> Itera
             counts.subtract(left)
     if max(counts.values()) <= most:
         message = (
-            f"{there} of {total} primaries are {crowded}. If it fails, the remaining primaries have no "
-            "majority, so no replica can take over."
+            f"{there} of {total} primaries are {crowded}. If they fail together, the remaining primaries "
+            "have no majority, so no replica can take over."
         )
         hint = f"run CLUSTER FAILOVER on {join_words(heirs)} to spread the primaries out again"
         yield warning("majority-at-risk", message, heirs[0], pins[heirs[0]].primary, hint)

@@ -180,7 +180,7 @@ def _too_many_leave(situation: Situation) -> Iterator[Problem]:
         two_runs = f"use two runs, and in the first, list {later} under 'nodes' instead of 'retire'"
         hint = f"{two_runs}; or {hint}"
     serving = count(len(owners), "primary that serves", "primaries that serve")
-    message = f"{shortened(leaving)} would {what}, which is more than half of the {serving} slots."
+    message = f"{shortened(leaving)} would {what}. That is more than half of the {serving} slots."
     yield refusal("retire-too-many", message, leaving[0], hint=hint)
 
 

@@ -105,8 +105,8 @@ def _steps(node: Node, view: View, needed: Sequence[str], login: str, prompt: st
     yield f"run 'SHUTDOWN SAVE' on it ({why}), and start it again"
     yield f"run 'clusterboot init {address}{login}', then '{up}{prompt}'. Clients get errors until you do"
     yield (
-        f"to grow the cluster, start empty servers with {join_words(needed)}, add them and set 'replicas' in "
-        f"topology.yaml, then run '{up} --rebalance{prompt}'"
+        f"to grow the cluster, start empty servers with {join_words(needed)}. Add them to topology.yaml, set "
+        f"'replicas' there, and run '{up} --rebalance{prompt}'"
     )
 
 
@@ -125,9 +125,7 @@ def _obstacles(node: Node, view: View) -> Iterator[Problem]:
             f"{client} {number} --scan | sed 's/.*/MOVE \"&\" 0/' | {client} {number} | sort | uniq -c"
             for number in databases
         )
-        hint = (
-            "first delete them, or move them to database 0 (1 means moved, 0 means that the name is taken):"
-        )
+        hint = "first delete them, or move them (MOVE replies 0 if the name is taken):"
         message = (
             f"{view.name} would not start as a cluster node, because it has {others:,} "
             f"{'key' if others == 1 else 'keys'} outside database 0."

@@ -70,8 +70,8 @@ def parse_clients(reply: str) -> tuple[Client, ...]:
 def rivals(clients: Sequence[Client], token: str, state: State) -> list[Client]:
     """Return the clients that have priority over this run, which has the given `token` and `state`.
 
-    A client has priority if it connected earlier. While this run is still in state `wants`, so does any
-    client in state `moves`. Client IDs increase with every connection, so two runs always agree on which
+    A client has priority if it connected earlier. While this run is in state `wants`, any client in state
+    `moves` also has priority. Client IDs increase with every connection, so two runs always agree on which
     connected first, and never yield to each other in the same check.
     """
     first = min((client.id for client in clients if client.token == token), default=0)
@@ -94,7 +94,7 @@ class Lock:
         """Take the lock. Raises Refused if another run is active, and NodeFailed if a node is away."""
         for node in self.nodes:
             if not await self._acquire(node):
-                # This run may not list the connections on this node. Its name is already set on the nodes
+                # This run cannot list the connections on this node. Its name is already set on the nodes
                 # before this one, so other runs can see this run even though it cannot see them.
                 self.nodes = self.nodes[: self.nodes.index(node)]
                 break
@@ -136,7 +136,7 @@ class Lock:
         return name == self._name("moves")[-1]
 
     async def _acquire(self, node: str) -> bool:
-        """Set the name on one node. If the user may not list connections, warn and return False."""
+        """Set the name on one node. If the ACL user cannot list connections, warn and return False."""
         for state in ("wants", "moves"):
             for look in range(_LOOKS):
                 clients = await self._set_name(node, state)
@@ -184,8 +184,8 @@ async def hold(
     """Prevent other runs from moving slots or restarting nodes in the cluster while the block runs.
 
     `leaving` names the members that this run retires. Raises Refused (`rebalance-running`) if another run is
-    active. If one appears later, the block is canceled with the same error. If the user may not list
-    connections, the run continues with a warning.
+    active. If one appears later, the block is canceled with the same error. If the ACL user is not allowed to
+    list connections, the run continues with a warning.
     """
     # Use separate connections, because a connection that is abandoned mid-reply is closed and loses its name.
     with fleet.apart() as apart:
@@ -252,7 +252,8 @@ def _arbiters(views: Views, leaving: Collection[str] = ()) -> list[str]:
 
     Two runs can see each other only if they share an arbiter. But other runs may not know the nodes with the
     lowest IDs: a new node may not have joined yet, and a retiring node may already be forgotten. So the
-    arbiters also include the lowest IDs among the nodes that have joined, and among the nodes that stay.
+    lowest IDs are picked three times: among all nodes, among those that have joined, and among those that
+    are not retiring.
     """
     nodes = sorted(views, key=lambda name: views[name].id)
     members = [name for name in nodes if len(views[name].peers) > 1]

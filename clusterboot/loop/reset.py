@@ -112,9 +112,10 @@ async def _refuse(
 
 
 def _has_keys(node: str, keys: int, empty: Sequence[str]) -> Problem:
-    hint = "if these keys are still needed, do not reset the nodes: --flush deletes the keys permanently"
+    hint = "if you still need these keys, do not reset the nodes. A reset needs --flush, which deletes "
+    hint += "the keys permanently"
     if empty:
-        hint += f"; to reset only the other nodes, run CLUSTER RESET HARD on {join_words(empty)}"
+        hint += f". To reset only the other nodes, run CLUSTER RESET HARD on {join_words(empty)}"
     return Problem("has-keys", f"{node} holds {count(keys, 'key')}.", node, hint=hint, exit=Exit.REFUSED)
 
 

@@ -23,7 +23,7 @@ from clusterboot.wording import agree, clause, join_words, shortened
 
 _CLIENT_IP, _HOSTNAME = "cluster-announce-client-ipv4", "cluster-announce-hostname"
 _ENDPOINT_TYPE = "cluster-preferred-endpoint-type"
-_PERSIST = "and make the same change in the config files, then rerun the same command"
+_PERSIST = "and update the config files to match, then rerun the same command"
 PUBLISH = "also publish the bus ports, each as client port + 10000"
 _ANNOUNCE_OWN = f"make each node announce its own address, {_PERSIST}"
 

@@ -4,11 +4,11 @@ A node's original values are packed into one number, the "mark", which is stored
 cluster-migration-barrier. So any later run, on any machine, can restore them. A mark is a very large number,
 and its only effect as a barrier is to prevent replica migration. In the code, `own` means original values.
 
-While a cluster forms, clusterboot speeds it up by lowering timers. This is called the "boost", and such nodes
-are "lowered". The speed of gossip depends on cluster-node-timeout. A first sync waits for the primary's
-repl-diskless-sync-delay. On Valkey 9 it also waits for the replica's once-a-second cron, unless the replica
-loads from the socket (repl-diskless-load). Elections are off while timeouts are low, because a node that
-stalls briefly would count as failed.
+While a cluster forms, clusterboot speeds it up by lowering timers. This is called the "boost", and a node
+with low timers is "lowered". The speed of gossip depends on cluster-node-timeout. A first sync waits for the
+primary's repl-diskless-sync-delay. On Valkey 9 it also waits for the replica's once-a-second cron, unless the
+replica loads from the socket (repl-diskless-load). Elections are off while timeouts are low, because a node
+that stalls briefly would count as failed.
 
 In a live cluster, only a new primary has low timers, and only while it joins (`loop/new_primaries`). But four
 other settings may be overridden for a while. The code calls this "holding" them, which is unrelated to
@@ -16,11 +16,11 @@ putting full syncs on hold:
     elections off    on a replica that moves to another shard, until its sync is done, because until then it
                      has the old shard's data (cluster-replica-no-failover, since Redis 5.0)
     migration off    on a primary that loses its last slot, and on its replicas: otherwise each would start a
-                     full sync from that slot's target (cluster-allow-replica-migration, since Redis 6.2)
+                     full sync from the slot's new owner (cluster-allow-replica-migration, since Redis 6.2)
     CPU statistics   on all primaries with slots, for a minute, to measure each slot's load
                      (cluster-slot-stats-enabled, since Redis 8.2 and Valkey 8.0)
-    short job log    on the source of a large atomic move on Valkey 9, which walks its list of finished jobs
-                     for every key that it deletes (cluster-slot-migration-log-max-len)
+    short job log    on the source of a large atomic move, because Valkey 9 scans its log of finished
+                     migration jobs for every key that it deletes (cluster-slot-migration-log-max-len)
 """
 
 from __future__ import annotations
@@ -41,16 +41,16 @@ MIGRATION = "cluster-allow-replica-migration"
 COUNTING = "cluster-slot-stats-enabled"
 JOB_LOG = "cluster-slot-migration-log-max-len"
 
-# If a server cannot set them all in one step, they are set in this order and restored in reverse, so that a
-# node never has a low timeout without the mark or with elections on.
+# Older servers accept only one setting per command. They get the settings in this order, and are restored in
+# reverse. That way, whenever a node's timeout is low, its mark is set and its elections are off.
 SETTINGS = (BARRIER, JOB_LOG, COUNTING, MIGRATION, NO_FAILOVER, DELAY, LOAD, TIMEOUT)
 
 # The server defaults, in the order in which a user should set them.
 DEFAULTS = {TIMEOUT: "15000", DELAY: "5", LOAD: "disabled", NO_FAILOVER: "no"}
 
-# REJOIN is the timeout (ms) at which a new primary starts to serve clients soonest: 0.5 s after it learns
-# another primary's slots. REJOIN_SECONDS is how long a run waits, from that moment, before it sets this
-# timeout. The server checks its cluster state every 100 ms.
+# A new primary serves clients 0.5 s after it learns another primary's slots, at the earliest. To reach that
+# minimum, a run waits REJOIN_SECONDS after the node has learned the slots, and then sets its
+# cluster-node-timeout to REJOIN (ms). The server checks its cluster state every 100 ms.
 REJOIN, REJOIN_SECONDS = 400 + ENDING, 0.45
 
 Settings = Mapping[str, str]
@@ -59,8 +59,8 @@ Settings = Mapping[str, str]
 _LOW = {NO_FAILOVER: "yes", DELAY: "0", LOAD: "on-empty-db"}
 _BORROWED = {JOB_LOG: "10", MIGRATION: "no", **_LOW}
 
-# Maps each value of cluster-slot-stats-enabled that lacks CPU statistics to the value that adds them, in the
-# server's spelling. Memory statistics must be kept, because they cannot be turned on again without a restart.
+# Values of cluster-slot-stats-enabled without CPU statistics, and what CONFIG GET returns once those are
+# added. Memory statistics must be kept, because they cannot be turned on again without a restart.
 _COUNTED = {"no": "", "net": "cpu net", "mem": "cpu mem", "net mem": "yes"}
 
 # Each kind of mark has one field per setting, which lists every original value that the mark can store. None
@@ -137,12 +137,12 @@ def too_large(own: Settings) -> str | None:
 def decode_mark(config: Settings) -> dict[str, str] | None:
     """Return the original values stored in a node's mark, or None if nothing is lowered or held.
 
-    A barrier that looks like a mark could be the user's own value, and so could any other single setting. So
-    the mark counts only if at least one other setting also has the value that a run sets.
+    A user might have chosen a barrier that happens to look like a mark. So the mark counts only if at least
+    one other setting also has the value that a run sets.
     """
     own = _unpack(config.get(BARRIER, ""))
-    # A lowered node always has elections off, whether the run or the user turned them off. So that setting is
-    # a sign even if the mark does not store it.
+    # A lowered node always has elections off, whether the run or the user turned them off. That setting
+    # therefore confirms the mark, even if the mark does not store its original value.
     signs = {TIMEOUT, NO_FAILOVER} if TIMEOUT in own else own.keys() - {BARRIER}
     return own if any(_is_borrowed(setting, config) for setting in signs) else None
 
@@ -220,7 +220,7 @@ def to_lower(own: Settings, timeout: float, high: int = 0) -> dict[str, str] | N
     The timeout is capped at the node's original value, or at `high` if that is higher.
 
     The result includes settings that the node already has, because another run may be restoring them at the
-    same moment. That way, the node never has a low timeout without its mark or with elections on.
+    same moment. That way, whenever the node's timeout is low, its mark is set and its elections are off.
     """
     mark = encode_mark(own)
     if mark is None or TIMEOUT not in own:
@@ -279,7 +279,7 @@ def timeout_to_restore(config: Settings) -> dict[str, str]:
     own = decode_mark(config) or {}
     if TIMEOUT not in own or not is_low(config.get(TIMEOUT, "")) or config[TIMEOUT] == own[TIMEOUT]:
         return {}
-    # With elections on, only the timeout shows that the node is lowered, so restore everything in one step.
+    # If elections are on, restoring only the timeout would make the mark invalid, so restore everything.
     return {TIMEOUT: own[TIMEOUT]} if config.get(NO_FAILOVER) == "yes" else values_to_restore(config)
 
 
@@ -297,7 +297,7 @@ def values_to_restore(config: Settings) -> dict[str, str]:
 
 
 def renewed_mark(own: Settings, config: Settings) -> dict[str, str]:
-    """Return what to set on a node that this run has changed, but that no longer has a valid mark.
+    """Return the settings to apply if this run has changed a node, but the node's mark is no longer valid.
 
     This happens when a user changes the barrier or another setting during the run. If elections, migration or
     the timeout still have the run's values, the result is a new mark that stores the current barrier.
@@ -341,8 +341,8 @@ def mark_from_record(view: View, record: Settings) -> dict[str, str] | None:
     Earlier versions saved the original values in a `record`, together with the server's `run_id`. The result
     is the equivalent mark, or the original values themselves if they do not fit into a mark.
 
-    Earlier versions restored elections last. If a server has restarted since the record was saved and has
-    elections off, its own config file turned them off.
+    Those versions restored elections last, so a lowered node has them off. But a restart drops a run's
+    changes. If the server has restarted and elections are still off, that comes from its config file.
     """
     if BARRIER not in view.config:
         return None

@@ -64,7 +64,7 @@ def same_id(
     return refusal(
         "same-id",
         f"{join_words(servers)} have the same node ID {node.id}, so other nodes and clients switch back and "
-        "forth between them. This happens when nodes.conf or a whole data directory is copied.",
+        "forth between them. This can happen when nodes.conf or a whole data directory is copied.",
         node.name,
         copies[0],
         f"save and stop the copy, because clients have written to both servers. {where}To inspect the keys "

@@ -44,7 +44,7 @@ def changed_by_users(views: Views) -> Iterator[Problem]:
         yield warning(
             "lowered-timers-found",
             f"{clause(names, 'has')} {TIMEOUT} {config[TIMEOUT]} and elections off, left by an interrupted "
-            "run of an earlier version. The original values cannot be restored from this machine.",
+            "run of an earlier version. This machine has no record of the original values.",
             names[0],
             hint=f"if no run is active, set your own values on {join_words(names)}. For the defaults, use: "
             f"{', '.join(defaults)}",

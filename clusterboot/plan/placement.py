@@ -261,7 +261,7 @@ def _warnings(
         yield warning(
             "few-primaries",
             f"with only {count(len(primaries), 'primary', 'primaries')}, there is no majority to approve a "
-            "failover when a primary fails.",
+            "failover when one fails.",
             hint="use at least three primaries if the cluster must survive the loss of one",
         )
     idle = [name for name in primaries if not slots.get(name) and nodes[name].slots is None]

@@ -1,4 +1,4 @@
-"""Moves slots and their keys, and decides when each source moves slots to each target.
+"""Moves slots and their keys, and schedules the moves between sources and targets.
 
 Slots move in batches, called "windows". `copying.CopyMover` or `atomic.JobMover` moves each window. A source
 moves one window at a time, and starts the next once all primaries agree on the new owner and the owner's
@@ -61,13 +61,13 @@ class Mover:
         self._first_windows: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # by target
         self._paces: defaultdict[str, Pace] = defaultdict(Pace)  # by source name
         self._moved: set[int] = set()
-        # Windows that may not have arrived, by source and target name.
+        # Windows whose move was started but not confirmed, by source and target name.
         self._unconfirmed: dict[tuple[str, str], Slots] = {}
         self.keys = 0
         self.seconds = 0.0
         self.stuck: dict[int, Problem] = {}
-        # Members that joined in this run. They learned each slot's owner after the slot last moved, so they
-        # do not need the workaround in `claims`.
+        # Members that joined in this run. They cannot have stale flags from an earlier move, so they are safe
+        # from the Redis bug that `claims` works around.
         self.joined: frozenset[str] = frozenset()
         # Whether a primary died during a move. The replica that replaced it may have copies of moved keys.
         self.failed_over = False
@@ -252,7 +252,7 @@ class Mover:
             raise target_lost
 
     async def _serves_again(self, source: View, target: View, failed: NodeFailed) -> bool:
-        """Return whether a window failed only because a third primary died, and its replica has taken over.
+        """Return whether a window failed only because an uninvolved primary died, and is now replaced.
 
         Until that failover, the dead primary's slots are unserved, so nodes reject commands for all slots.
         """

@@ -157,7 +157,7 @@ def _maybe_new(nodes: Sequence[_Away], views: Views) -> dict[str, Problem]:
         return {node.name: node.problem.as_server_step() for node in nodes}
     # If a stopped node is a replica, it would sync from an empty server at its primary's address.
     holds = "".join(f"\n  {line}" for line in hold_lines(not_held(views.values())))
-    protect = "first protect that data by putting full syncs on hold (the running nodes are empty)"
+    protect = "it could lose that data by syncing from an empty node. First put full syncs on hold"
     has_data = f"if {'this node has' if len(names) == 1 else 'these nodes have'} data from a cluster"
     unless = steps(
         f"if {clause(names, 'has')} data from a cluster, {protect}:{holds}" if holds else "",
@@ -248,7 +248,7 @@ def _start_former(nodes: Sequence[_Away], views: Views) -> Remedy:
     names = [node.name for node in nodes]
     if followers := [*{view.name: view for node in nodes for view in node.followers(views)}.values()]:
         if any(not line.flags & {"fail"} for node in nodes for line in node.lines):
-            hint = f"leave it stopped while a replica is still trying to connect to it, and {LOOK_AGAIN}"
+            hint = f"leave it stopped while a replica still connects to its address, and {LOOK_AGAIN}"
             return {"hint": hint}
         return detach([view.name for view in followers], views)
     unless = steps(

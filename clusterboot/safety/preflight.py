@@ -238,8 +238,8 @@ def _one_id_twice(views: Views) -> Iterator[Problem]:
             loaded = any(views[name].keys for name in copies)
             renew = start_empty(copies) if loaded else f"run CLUSTER RESET HARD on {join_words(copies)}"
             message = (
-                f"{shortened(processes)} have the same node ID {node_id}. This happens when nodes.conf or a "
-                "whole data directory is copied."
+                f"{shortened(processes)} have the same node ID {node_id}. This can happen when nodes.conf "
+                "or a whole data directory is copied."
             )
             yield _listed_twice(
                 "same-id", message, processes[0], processes[1], "rerun the same command", unless=renew

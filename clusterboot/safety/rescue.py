@@ -1,8 +1,7 @@
 """What to do first when keys are in danger, or when no replica takes over from a lost primary. Pure.
 
-No command here deletes the last copy of a key, in whatever order and however slowly the commands are run. If
-a server may still have newer data on disk, the steps in the remedy's `unless` field, which are shown first,
-recover that data.
+No command here deletes the last copy of a key, in whatever order and however slowly the commands are run. A
+server may still have newer data on disk. The steps that recover it come first (`Problem.unless`).
 """
 
 from __future__ import annotations
@@ -82,9 +81,9 @@ def merged_clusters(
     `away` has the IDs of our nodes that do not answer, by name. Their nodes.conf must also be deleted, or
     they would merge the clusters again.
 
-    `homes` maps replicas in the other cluster that have changed shards to their original primaries. They must
-    replicate those primaries again first, because a Valkey 9.1 node deletes its keys if it is promoted in a
-    different shard.
+    Some replicas in the other cluster may have changed shards, and `homes` has their original primaries. They
+    must replicate those primaries again first, because a Valkey 9.1 node deletes its keys if it is promoted
+    in a different shard.
     """
     if not losing:
         return
@@ -96,7 +95,8 @@ def merged_clusters(
         settings = old_settings([*unheld, *unheld_others])
         if mobile:
             barriers = join_words(sorted({view.config[BARRIER] for view in mobile}))
-            settings += f", and keep replicas in their shards (also restore {BARRIER} {barriers} later)"
+            settings += f". The commands also raise {BARRIER} to keep replicas in their shards; set it back "
+            settings += f"to {barriers} later"
         ours_held = send(
             {view.name: hold(view) for view in unheld}, everyone=not away and len(unheld) == len(ours)
         )
@@ -125,7 +125,7 @@ def merged_clusters(
 
 
 def _may_migrate(others: Views) -> list[View]:
-    """Return the nodes that may migrate to a primary without replicas before the operator promotes them.
+    """Return the replicas that could migrate to an orphaned primary before the operator promotes them.
 
     A Valkey node that is promoted in its new shard deletes its keys, because they belong to the old shard.
     """
@@ -219,7 +219,7 @@ def _unnoticed(node_id: str, views: Views) -> bool:
 
 
 def _no_election(views: Views, names: Mapping[str, str], alive: Collection[str]) -> Iterator[Problem]:
-    """Yield a single problem for all lost primaries whose replicas have their keys."""
+    """Yield one problem that covers every lost primary whose keys survive on a replica."""
     gone = [primary for primary in find_lost_primaries(views) if all_lost(views.outside[primary.id].values())]
     gone.sort(key=lambda primary: primary.slots.ranges)
     heirs = {primary.id: primary.heir for primary in gone if primary.heir}

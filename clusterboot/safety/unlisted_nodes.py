@@ -101,7 +101,7 @@ def unsafe_to_replace(
             lines = (line for line in view.peers if (line.ip, line.port) == (ip, port))
             if any(line.id in followed or (line.slots and name not in restarted) for line in lines):
                 hint = (
-                    "wait until a replica has taken over (about 30 s), then rerun the same command"
+                    "wait until a replica has taken over (this may take 30 s), then rerun the same command"
                     if name in restarted
                     else f"run '{STATUS}' to see how to start or replace it without losing keys"
                 )

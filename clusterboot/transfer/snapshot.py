@@ -133,7 +133,7 @@ class Snapshot:
         """Return the manifest entry for the finished file."""
         sender, file = self.sender, self._file
         if (rdb := rdb_format(file.header)) is None:
-            message = f"{sender.name} sent a reply that no Redis or Valkey node sends: it is not an RDB file."
+            message = f"{sender.name} sent data that is not an RDB file."
             hint = "check that the address points to the node itself, not to a proxy"
             raise NodeFailed.of("odd-reply", message, node=sender.name, hint=hint)
         slots, server, digest = self._primary.me.slots, server_title(sender), file.sha256.hexdigest()

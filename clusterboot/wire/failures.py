@@ -82,7 +82,8 @@ def _not_listening(node: Node, ip: str, tls: Tls | None) -> Problem:
     # --spawn starts servers on this machine, without TLS.
     spawn = ""
     if tls is None and is_loopback(node.host):
-        spawn = f". '{UP} --spawn' starts it empty, or with its data if you used 'down --keep-data'"
+        spawn = f". For a local test cluster, '{UP} --spawn' starts the server"
+        spawn += " (empty, unless you stopped it with 'down --keep-data')"
     hint = f"start the server, or fix its host and port in the topology{spawn}"
     text = f"cannot be reached: nothing is listening at {_where(node, ip)}."
     return _problem("connection-refused", text, node, hint)

@@ -65,7 +65,7 @@ do sleep 1; done
 status=${pod#*:}
 if [ -z "$status" ]; then
     warn
-    echo "$job was stopped from outside, so it has no exit status. Run the same command again" >&2
+    echo "$job was stopped from outside, so it has no exit status. Rerun the same command" >&2
     exit 1
 fi
 exit "$status"

@@ -242,7 +242,7 @@ def test_one_server_becomes_a_cluster_and_back_as_the_page_says(tmp_path: Path, 
     run("systemctl start")
     try:
         run(f"{redis_cli} -h {host} MSET a 1 b 2 c 3")
-        assert f"set 'cluster-enabled yes' in {config}, and change nothing else there" in run(look)
+        assert f"set 'cluster-enabled yes' in {config}, and change nothing else" in run(look)
         config.write_text(f"{own}cluster-enabled yes\n")
         assert "● Ready in" in run(move)
         assert run(f"{redis_cli} -h {host} GET c") == "3\n"
