@@ -99,10 +99,10 @@ def test_text_is_parsed(text: str, expected: Slots) -> None:
         ("1-2-3", "'1-2-3' is not a slot or a range of slots such as 0-5460"),
         ("٣", "'٣' is not a slot or a range of slots such as 0-5460"),
         ("123456", "'123456' is not a slot or a range of slots such as 0-5460"),
-        ("16384", "slot 16384 does not exist; slots go from 0 to 16383"),
-        ("0-99999", "slot 99999 does not exist; slots go from 0 to 16383"),
-        ("9-3", "the range 9-3 runs backwards"),
-        ("0-5,5", "'0-5,5' names a slot twice"),
+        ("16384", "slot 16384 does not exist; slots range from 0 to 16383"),
+        ("0-99999", "slot 99999 does not exist; slots range from 0 to 16383"),
+        ("9-3", "the range 9-3 is reversed"),
+        ("0-5,5", "'0-5,5' lists a slot twice"),
     ],
 )
 def test_invalid_text_is_refused_with_a_sentence(text: str, expected: str) -> None:

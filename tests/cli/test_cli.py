@@ -49,15 +49,23 @@ def file(tmp_path: Path) -> Path:
 @pytest.mark.parametrize(
     ("command", "flags", "message"),
     [
-        ("up", ("--spawn", "--dry-run"), "--spawn starts servers and --dry-run changes nothing"),
-        ("up", ("--spawn",), "no node of this topology has a loopback address"),
-        ("up", ("--rebalance", "--meet-only"), "--rebalance moves slots and --meet-only only joins"),
-        ("up", ("--rebalance", "none"), "--rebalance moves slots, and this topology has 'slots: none'."),
+        ("up", ("--spawn", "--dry-run"), "--dry-run changes nothing, so it cannot be combined with --spawn"),
+        ("up", ("--spawn",), "no node in this topology has a loopback address"),
+        (
+            "up",
+            ("--rebalance", "--meet-only"),
+            "--rebalance moves slots, so it cannot be combined with --meet-only",
+        ),
+        ("up", ("--rebalance", "none"), "--rebalance moves slots, but this topology has 'slots: none'."),
         ("up", ("--exit-code",), "--exit-code needs --dry-run."),
         ("status", ("--interval", "2"), "--interval needs --watch."),
-        ("status", ("--watch", "--quiet"), "--watch with --quiet shows nothing."),
-        ("status", ("-w", "--quiet"), "--watch with --quiet shows nothing."),
-        ("status", ("--password-env", "X"), "--password-env is for HOST:PORT: a topology file says how to"),
+        ("status", ("--watch", "--quiet"), "--watch with --quiet would show nothing."),
+        ("status", ("-w", "--quiet"), "--watch with --quiet would show nothing."),
+        (
+            "status",
+            ("--password-env", "X"),
+            "--password-env is only for HOST:PORT. A topology file has its own",
+        ),
         ("down", ("--yes",), "--yes needs --reset."),
         ("down", ("--reset",), "--reset permanently removes every node"),
         ("down", ("--flush",), "--flush needs --reset."),
@@ -168,15 +176,15 @@ def test_the_file_of_the_working_directory_is_the_default(file: Path) -> None:
         for address in ("redis://ops:hunter2@192.0.2.1:7001", "a:1" * 2000):  # too long for a file name
             outcome = clusterboot(command, address, env=WIDE)
             assert outcome.exit == 2, outcome
-            assert "needs a topology file, and was given the address of a node" in outcome.err
+            assert "needs a topology file, not a node address" in outcome.err
             assert "hunter2" not in outcome.err
     url = clusterboot("status", "redis://192.0.2.1:7001", env=WIDE)
-    assert url.err.splitlines()[1:] == ["  → write 192.0.2.1:7001"], url
+    assert url.err.splitlines()[1:] == ["  → use this instead: 192.0.2.1:7001"], url
     for command in ("validate", "plan", "up", "status", "down", "call -- PING", "roll -- echo {name}"):
         outcome = clusterboot(*command.split(), cwd=file.parent, env=WIDE)
         assert outcome.exit == 2, outcome
-        assert outcome.err.startswith("error: no topology file is named, and there is no topology.yaml in")
-        assert ("'clusterboot ls' lists them" in outcome.err) == (command == "down")
+        assert outcome.err.startswith("error: no topology file was given, and there is no topology.yaml in")
+        assert ("a spawned cluster from 'clusterboot ls'" in outcome.err) == (command == "down")
 
 
 @pytest.mark.parametrize("words", ["call CONFIG GET x", "call AUTH hunter2", "roll systemctl restart redis"])
@@ -184,10 +192,10 @@ def test_a_command_without_file_and_dashes_is_not_taken_for_a_file(file: Path, w
     outcome = clusterboot(*words.split(), cwd=file.parent, env=WIDE)
     assert outcome.exit == 2
     assert outcome.err.splitlines() == [
-        "error: the two dashes before the command are missing. [usage]",
-        f"  → the command follows two dashes: clusterboot {words.split()[0]} topology.yaml -- COMMAND",
+        "error: '--' is missing before the command. [usage]",
+        f"  → put the command after '--': clusterboot {words.split()[0]} topology.yaml -- COMMAND",
     ]
-    assert "after two dashes" in clusterboot(*words.split()[:2], cwd=file.parent, env=WIDE).err
+    assert "put it after '--'" in clusterboot(*words.split()[:2], cwd=file.parent, env=WIDE).err
 
 
 @pytest.mark.parametrize(
@@ -211,7 +219,7 @@ def test_init_asks_whether_replicas_was_meant_as_a_total() -> None:
     for replicas, status in (("3", 0), ("6", 2)):
         outcome = clusterboot("init", "-", "--replicas", replicas, env=WIDE)
         assert outcome.exit == status
-        assert "  → 'replicas' is per primary: did you mean 1?\n" in outcome.err
+        assert "  → 'replicas' is per primary; did you mean 1?\n" in outcome.err
 
 
 def test_a_plan_can_be_seen_with_the_other_strategy(file: Path) -> None:
@@ -363,7 +371,7 @@ def test_relative_paths_of_stdin_start_at_the_working_directory(tmp_path: Path) 
     (tmp_path / "secret").chmod(0o644)
     text = "version: 1\nnodes: [h:1]\nauth: {password_file: secret}\n"
     outcome = clusterboot("validate", "-", stdin=text, cwd=tmp_path)
-    assert "\nwarning: secret holds a password and other users can read it." in outcome.err, outcome
+    assert "\nwarning: secret contains a password and is readable by other users." in outcome.err, outcome
 
 
 def test_several_files_are_all_checked(file: Path) -> None:
@@ -382,7 +390,8 @@ def test_several_files_are_all_checked(file: Path) -> None:
     assert document["files"][1].keys() - {"file"} == clusterboot("validate", file, "-o", "json").json().keys()
     bad.write_text("version: 1\nnodes: [192.0.2.1:7001]\n")
     outcome = clusterboot("validate", bad, bad)
-    assert (outcome.exit, outcome.err.count(f"warning: {bad}: 1 primary: no majority")) == (0, 2), outcome
+    warning = f"warning: {bad}: with only 1 primary, there is no majority"
+    assert (outcome.exit, outcome.err.count(warning)) == (0, 2), outcome
 
 
 @pytest.mark.parametrize(
@@ -424,8 +433,8 @@ def test_a_command_without_two_dashes_gets_a_hint(words: str) -> None:
     outcome = clusterboot("run", *words.split(), env=WIDE)
     assert outcome.exit == 125
     assert outcome.err.splitlines() == [
-        "error: there is no command to run. [usage]",
-        "  → write it after two dashes: clusterboot run -- pytest -q",
+        "error: no command was given. [usage]",
+        "  → put it after '--': clusterboot run -- pytest -q",
     ]
 
 
@@ -435,17 +444,17 @@ def test_a_command_without_two_dashes_gets_a_hint(words: str) -> None:
         ("plan FILE --format x", "'--format': 'x' is not one of 'table', 'json', 'commands', 'mermaid'."),
         ("ls -o xml", "'--output' / '-o': 'xml' is not one of 'text', 'json'."),
         ("status FILE --timeout abc", "'--timeout': it is not a number."),
-        ("status FILE --timeout 0", "'--timeout': it must be 0.1 or more."),
-        ("up FILE --timeout nan", "'--timeout': it must be 0.1 or more."),
+        ("status FILE --timeout 0", "'--timeout': it must be at least 0.1."),
+        ("up FILE --timeout nan", "'--timeout': it must be at least 0.1."),
         ("run --replicas 1.5 -- true", "'--replicas': it is not a whole number."),
         ("run a b -- true", "unexpected argument: b."),
         ("ls a", "unexpected argument: a."),
-        ("call FILE CONFIG SET requirepass hunter2", "the two dashes before the command are missing."),
+        ("call FILE CONFIG SET requirepass hunter2", "'--' is missing before the command."),
         ("backup", "Missing argument 'TOPOLOGY'."),
         ("ls --nope", "No such option: --nope."),
         (
             "explain conection-refused",
-            "there is no code 'conection-refused', did you mean 'connection-refused'?",
+            "unknown code 'conection-refused'; did you mean 'connection-refused'?",
         ),
     ],
 )

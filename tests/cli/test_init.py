@@ -45,7 +45,7 @@ def test_an_existing_file_is_only_replaced_by_force(tmp_path: Path) -> None:
     file.write_text("mine")
     outcome = clusterboot("init", file, env=WIDE)
     assert (outcome.exit, outcome.out, file.read_text()) == (2, "", "mine"), outcome
-    assert outcome.err.startswith(f"error: {file} exists already."), outcome
+    assert outcome.err.startswith(f"error: {file} already exists."), outcome
     assert clusterboot("init", file, "--force").exit == 0
     assert load(file.read_text(), "topology.yaml")
     assert list(tmp_path.iterdir()) == [file]
@@ -80,30 +80,30 @@ def test_a_dash_is_stdout_and_json_has_the_text(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("flags", "message"),
     [
-        ("--nodes x", "--nodes: 'x' has no port; a node is host:port"),
+        ("--nodes x", "--nodes: 'x' has no port; use host:port"),
         ("--nodes a:1,a:1", "--nodes: 'a:1' is listed twice."),
-        ("--local 3 --replicas 3", "replicas: 3 needs at least 4 nodes, the file lists 3."),
-        ("--local 0", "Invalid value for '--local': it must be 1 or more."),
-        ("--local 3 --nodes a:1", "--nodes and --local contradict each other."),
-        ("--from a:1 --replicas 1", "--from and --replicas contradict each other."),
-        ("--from a:1-2", "--from takes the address of one member."),
-        ("--from a:1 --ask-pass --password-env X", "--ask-pass and --password-env contradict each other."),
+        ("--local 3 --replicas 3", "replicas: 3 needs at least 4 nodes, but the file lists 3."),
+        ("--local 0", "Invalid value for '--local': it must be at least 1."),
+        ("--local 3 --nodes a:1", "--nodes and --local cannot be combined."),
+        ("--from a:1 --replicas 1", "--from and --replicas cannot be combined."),
+        ("--from a:1-2", "--from accepts only one address."),
+        ("--from a:1 --ask-pass --password-env X", "--ask-pass and --password-env cannot be combined."),
         ("--ask-pass", "--ask-pass needs --from."),
-        ("a.yaml b.yaml", "a.yaml and b.yaml are 2 files; 'init' writes one."),
+        ("a.yaml b.yaml", "'init' writes one file, but 2 were given: a.yaml and b.yaml."),
         ("redis-1 redis-2:1", "redis-1 is neither HOST:PORT nor a file that ends in .yaml."),
-        ("--from a:1 b:1", "--from takes the address of one member."),
-        ("--local 3 a:1", "nodes as arguments and --local contradict each other."),
-        ("10.0.0.1 10.0.0.2:1", "'10.0.0.1' has no port; a node is host:port"),
-        ("a:1–3", "U+2013 (en dash) stands here, not '-': the port must be a number"),
-        ("redis://u:hunter2@a:1", "a node is host:port without a scheme or credentials;"),
+        ("--from a:1 b:1", "--from accepts only one address."),
+        ("--local 3 a:1", "node arguments and --local cannot be combined."),
+        ("10.0.0.1 10.0.0.2:1", "'10.0.0.1' has no port; use host:port"),
+        ("a:1–3", "found U+2013 (en dash) instead of '-'; the port must be a number"),
+        ("redis://u:hunter2@a:1", "an address must be host:port, without a scheme or credentials;"),
         ("--nodes u:hunter2,x@a:1@2,h", "--nodes: only a bus port may follow '@'"),
         ("u:hunter2,x@a:1", "only a bus port may follow '@'"),
         ("--nodes a:1@2,7002", "--nodes: '7002' has no port;"),
         ("--username ops", "--username needs a password."),
         ("--tls-cert a.pem", "'tls' has 'cert' without 'key';"),
-        ("--from a:1 --tls-ca none.pem", "--tls-ca cannot be used: none.pem: there is no such file."),
-        ("--from a:1 --password-env NO_SUCH", "the environment variable NO_SUCH for a password is not set."),
-        ("--from a:1 --password-env hunter2", "the environment variable *** for a password is not set."),
+        ("--from a:1 --tls-ca none.pem", "--tls-ca (none.pem) cannot be used: it does not exist."),
+        ("--from a:1 --password-env NO_SUCH", "the password environment variable NO_SUCH is not set."),
+        ("--from a:1 --password-env hunter2", "the password environment variable *** is not set."),
     ],
 )
 def test_options_that_do_not_fit_write_nothing(tmp_path: Path, flags: str, message: str) -> None:
@@ -149,7 +149,7 @@ def test_relative_paths_start_at_the_folder_of_the_file(tmp_path: Path) -> None:
 def test_a_password_in_place_of_its_variable_is_noticed_before_the_first_connection(tmp_path: Path) -> None:
     outcome = clusterboot("init", "a:1", "--password-env", "hunter2", cwd=tmp_path, env=WIDE)
     assert outcome.exit == 0, outcome
-    assert "warning: the environment variable *** for a password is not set. [no-password]" in outcome.err
+    assert "warning: the password environment variable *** is not set. [no-password]" in outcome.err
     outcome = clusterboot(
         "init", "a:1", "b.yaml", "--password-env", "PW", cwd=tmp_path, env=WIDE | {"PW": "x"}
     )

@@ -43,7 +43,7 @@ def test_success_prints_nothing_on_stderr_even_with_warnings() -> None:
 
 def test_an_interrupted_command_says_so(capsys: pytest.CaptureFixture[str]) -> None:
     Shell(json=True).fail("up", interrupted(signal.SIGTERM).problems)
-    line = "error: stopped by SIGTERM; no setting of any node is left changed. [interrupted]\n"
+    line = "error: stopped by SIGTERM; no node settings were left changed. [interrupted]\n"
     assert capsys.readouterr().err == line
 
 

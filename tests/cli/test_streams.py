@@ -102,7 +102,7 @@ def test_a_password_file_without_a_writer_ends_at_the_time_limit(piped: Path, co
     outcome = clusterboot(*command.split(), piped, "--timeout", "0.5", "-o", "json")
     assert outcome.exit == Exit.NOT_READY, outcome
     [error] = outcome.json()["errors"]
-    late = f"the password file {piped.parent}/pipe was not read to its end within the time limit."
+    late = f"timed out while reading the password file {piped.parent}/pipe."
     assert (error["code"], error["message"]) == ("out-of-time", late)
 
 
@@ -117,7 +117,7 @@ def test_stdin_that_is_never_closed_ends_at_the_time_limit() -> None:
         process.stdin.write(NODES)
         process.stdin.flush()
         assert process.wait(30) == Exit.NOT_READY
-        assert "error: the topology file <stdin> was not read to its end" in process.stderr.read()
+        assert "error: timed out while reading the topology file <stdin>" in process.stderr.read()
 
 
 @pytest.mark.parametrize("flags", [(), ("-o", "json")])
@@ -127,7 +127,7 @@ def test_a_result_that_nobody_reads_fails_at_the_time_limit(file: Path, flags: t
         fcntl.fcntl(process.stdout, fcntl.F_SETPIPE_SZ, 4096)
         assert process.wait(30) == Exit.NOT_READY
         said = process.stderr.read()
-        assert "error: cannot write the output: nobody has read it within the time limit." in said
+        assert "error: cannot write the output: it was not read before the timeout." in said
 
 
 def test_without_a_limit_a_result_waits_for_its_reader(
@@ -162,7 +162,7 @@ def test_a_certificate_on_a_hanging_file_system_ends_at_the_time_limit(
     topology = load(f"{NODES}tls: {{ca: ca.pem}}\n", str(tmp_path / "topology.yaml"))
     there = threading.Event()
     monkeypatch.setattr(Path, "read_bytes", lambda _: there.wait())
-    with pytest.raises(OutOfTime, match=r"ca\.pem was not read to its end"):
+    with pytest.raises(OutOfTime, match=r"timed out while reading .*ca\.pem"):
         topology_file.read_passwords(topology, left=lambda: 0.1)
     there.set()
 
@@ -172,7 +172,7 @@ def test_a_topology_on_a_hanging_file_system_ends_at_the_time_limit(
 ) -> None:
     there = threading.Event()
     monkeypatch.setattr(topology_file, "_read", lambda _: there.wait())
-    with pytest.raises(OutOfTime, match=r"the topology file t\.yaml was not read to its end"):
+    with pytest.raises(OutOfTime, match=r"timed out while reading the topology file t\.yaml"):
         topology_file.read("t.yaml", 0.1)
     there.set()
 
@@ -239,7 +239,7 @@ def test_a_log_that_takes_no_more_is_told_once_and_changes_nothing(
 
     assert shell.guard("up", work) is Exit.DONE
     os.close(reader)
-    assert capfd.readouterr().err.count("clusterboot: the log is not complete: ") == 1
+    assert capfd.readouterr().err.count("clusterboot: the log is incomplete: ") == 1
 
 
 def test_the_log_names_options_and_files_but_no_values(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:

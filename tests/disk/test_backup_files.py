@@ -101,7 +101,7 @@ def test_an_aof_that_begins_with_an_rdb_file_is_not_one(tmp_path):
 
 def test_the_hint_for_a_missing_file_names_the_others(folder):
     (folder / "1.rdb").unlink()
-    assert refusal(folder).advice.endswith(f"name their files: {folder}/2.rdb")
+    assert refusal(folder).advice.endswith(f"pass their files: {folder}/2.rdb")
 
 
 def test_the_same_slots_twice_and_sources_that_are_not_backups(folder, tmp_path):

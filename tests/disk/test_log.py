@@ -65,7 +65,7 @@ def test_a_line_that_was_cut_short_ends_before_the_next(tmp_path: Path) -> None:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
     log(PING)
     log.end(0)
-    assert log.lost() == f"{path} cannot be written: there is no room for a whole line"
+    assert log.lost() == f"{path} cannot be written: not enough space for a whole line"
     earlier, start, cut, ping, end = path.read_text().splitlines()
     assert (earlier, len(cut)) == ('{"time": "2', 20)
     assert "clusterboot" in json.loads(start)

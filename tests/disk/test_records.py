@@ -133,7 +133,7 @@ def test_a_full_disk_loses_nothing_and_is_reported(
             patch.setattr(os, "fsync", full)
             with pytest.raises(UsageError) as caught:
                 write()
-        message = f"the state folder {state_folder} cannot be used: no space left on device."
+        message = f"the state directory {state_folder} cannot be used: no space left on device."
         assert str(caught.value) == message
     assert records.read("x") == {"value": "old"}
     assert list(state_folder.rglob("*.tmp")) == []
@@ -188,7 +188,7 @@ def test_a_link_in_place_of_a_folder_inside_is_refused(name: str, state_folder: 
     state_folder.mkdir(mode=0o700)
     (tmp_path / "target").mkdir()
     (state_folder / name).symlink_to(tmp_path / "target")
-    with pytest.raises(Refused, match="not a folder but a link or a file"):
+    with pytest.raises(Refused, match="is a link or a file, not a directory"):
         put("x", {}) if name == "spawned" else records.make_servers_folder("x")
     assert list((tmp_path / "target").iterdir()) == []
 
@@ -202,7 +202,7 @@ def test_a_link_in_the_place_of_a_record_is_neither_read_nor_written_through(tmp
         planted.unlink(missing_ok=True)
         planted.symlink_to(target)
         if ending == ".json":
-            with pytest.raises(Refused, match="it is a link"):
+            with pytest.raises(Refused, match="it is a symbolic link"):
                 records.read("x")
         put("x", {"mine": True})
         assert records.read("x") == {"mine": True}
@@ -216,9 +216,9 @@ def test_an_open_folder_is_closed_unless_it_holds_files_of_others(state_folder: 
     assert stat.S_IMODE(state_folder.stat().st_mode) == 0o700
     state_folder.chmod(0o755)
     (state_folder / "letter.txt").touch()
-    with pytest.raises(Refused, match="open to other users and holds other files") as caught:
+    with pytest.raises(Refused, match="other users can access it, and it contains unrelated files") as caught:
         put("y", {})
-    assert caught.value.problems[0].hint == "set CLUSTERBOOT_STATE to a new folder of your own"
+    assert caught.value.problems[0].hint == "set CLUSTERBOOT_STATE to a new directory that you own"
     assert stat.S_IMODE(state_folder.stat().st_mode) == 0o755
 
 
@@ -229,12 +229,12 @@ def test_an_open_folder_is_closed_unless_it_holds_files_of_others(state_folder: 
         (b'{"schema": 1, "key": "x", "da', "not JSON"),
         (b"\xff\xfe", "not JSON"),
         (b"[" * 100_000, "not JSON"),
-        (b"[]", "not a record"),
-        (b'{"schema": "1", "key": "x", "data": {}}', "not a record"),
-        (b'{"schema": 1, "key": 7, "data": {}}', "not a record"),
-        (b'{"schema": 1, "key": "x", "data": []}', "not a record"),
+        (b"[]", "not a clusterboot record"),
+        (b'{"schema": "1", "key": "x", "data": {}}', "not a clusterboot record"),
+        (b'{"schema": 1, "key": 7, "data": {}}', "not a clusterboot record"),
+        (b'{"schema": 1, "key": "x", "data": []}', "not a clusterboot record"),
         (b'{"schema": 2, "key": "x", "data": {}}', "newer version"),
-        (None, "not a plain file"),  # a FIFO, where a read would hang
+        (None, "not a regular file"),  # a FIFO, where a read would hang
     ],
 )
 def test_an_unreadable_record_is_reported_with_the_next_step(content: bytes | None, why: str) -> None:
@@ -262,7 +262,7 @@ def test_the_lock_has_one_holder_at_a_time_though_its_file_is_removed_each_time(
         list(threads.map(work, range(3)))
     assert records.read("x") == {"count": 45}
     with records.locked("x", wait=0), records.locked("y", wait=0):
-        message = rf"another clusterboot \(process {os.getpid()}\) is at work on x"
+        message = rf"x is in use by another clusterboot process \({os.getpid()}\)"
         with pytest.raises(Refused, match=message), records.locked("x", wait=0.05):
             pass
     assert len(list((state_folder / "spawned").iterdir())) == 1
@@ -283,7 +283,7 @@ def test_a_lock_file_that_was_removed_is_not_the_lock(monkeypatch: pytest.Monkey
     monkeypatch.setattr(fcntl, "flock", flock_after_release)
     with records.locked("x", wait=5):
         assert len(calls) == 2
-        with pytest.raises(Refused, match="is at work"), records.locked("x", wait=0):
+        with pytest.raises(Refused, match="is in use by another"), records.locked("x", wait=0):
             pass
 
 

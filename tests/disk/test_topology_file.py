@@ -25,7 +25,7 @@ retire:
   - 0f3bfa9ea8a4dcd4aeb0d02dd59ad0e7a4ab3f36
 """
 
-NOT_REGULAR = "it is not a regular file; save the topology to one, or pipe it to -"
+NOT_REGULAR = "it is not a regular file; save the topology to a file, or pipe it to -"
 
 
 def problem_at(path: str | Path) -> Problem:
@@ -59,10 +59,10 @@ def test_the_hint_for_a_missing_file_names_the_one_with_the_other_ending(tmp_pat
         ("missing.yaml", "there is no such file"),
         ("a" * 300, "its name is too long"),
         ("file/t.yaml", "there is no such file"),
-        ("loop", "its symbolic links go in a circle"),
-        ("", "it is a directory; name the file in it"),
-        ("nul\0", "its name has characters that no file name can have"),
-        ("half\ud800", "its name has characters that no file name can have"),
+        ("loop", "its symbolic links form a loop"),
+        ("", "it is a directory; pass a file inside it"),
+        ("nul\0", "its name contains characters that are not allowed in file names"),
+        ("half\ud800", "its name contains characters that are not allowed in file names"),
         ("fifo", NOT_REGULAR),
         ("zero", NOT_REGULAR),  # a device that never reaches EOF
         ("socket", "No such device or address"),
@@ -86,7 +86,10 @@ def test_a_path_that_cannot_be_read_is_reported_with_the_reason(
 @pytest.mark.parametrize(
     ("call", "code", "reason"),
     # Root can read any file, so file modes cannot trigger these errors.
-    [("open", errno.EACCES, "you may not read it"), ("fstat", errno.EIO, "Input/output error")],
+    [
+        ("open", errno.EACCES, "you do not have permission to read it"),
+        ("fstat", errno.EIO, "Input/output error"),
+    ],
 )
 def test_an_error_while_reading_is_reported(
     call: str, code: int, reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -41,12 +41,12 @@ def test_refused_commands_are_counted_after_the_first_reply(counts: tuple[str, .
     assert (lost is None) == (safe is None) == (not refused)
     if lost and safe:
         assert lost.message == (
-            f"b refused {refused} of the commands that brought slots 0-9 from a, which has deleted their "
-            "keys: they are lost."
+            f"b rejected {refused} of the commands that moved slots 0-9 from a. The keys are lost because "
+            "a has already deleted them."
         )
         assert safe.message == (
-            f"b refused {refused} of the commands that brought slots 0-9 from a, which still has all keys: "
-            "the move was cancelled in time."
+            f"b rejected {refused} of the commands that moved slots 0-9 from a. "
+            "The move was canceled in time, so a still has all its keys."
         )
 
 
@@ -54,8 +54,8 @@ def test_refused_commands_are_counted_after_the_first_reply(counts: tuple[str, .
     ("counts", "message"),
     [
         (("0 4 90 0 100", "0 4 99 0 100"), ""),
-        (("0 4 90 0 100", "0 6 99 0 100"), "b has reached its maxmemory and evicted 2 of its keys while"),
-        (("0 4 90 0 100", "0 4 101 0 100", "0 4 90 0 100"), "b has reached its maxmemory while"),
+        (("0 4 90 0 100", "0 6 99 0 100"), "b reached its maxmemory and evicted 2 of its keys while"),
+        (("0 4 90 0 100", "0 4 101 0 100", "0 4 90 0 100"), "b reached its maxmemory while"),
         (("0 4 90 0 100", "0 4 101 5 100"), ""),  # data that replicas have not received yet does not count
         (("0 4 90 0 0", "0 4 900 0 0"), ""),
     ],

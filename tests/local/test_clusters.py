@@ -288,7 +288,9 @@ def test_servers_have_what_the_file_says(make: Make, file: Path, monkeypatch: py
         wait_until(lambda: the_cluster().nodes[0].running, "the server is found")
         assert [node.version for node in the_cluster().nodes] == ["", first.version]
         [message] = warnings(topology._replace(servers=Settings("/bin/true")))
-        assert message.startswith(f"1 spawned server runs {first.binary}, and servers.command is /bin/true")
+        assert message.startswith(
+            f"1 spawned server runs {first.binary}, but servers.command is now /bin/true"
+        )
         assert stop(topology, file) == (names(topology), ())
     finally:
         by_hand.kill()
@@ -379,7 +381,7 @@ def test_keys_that_are_kept_outlive_all_but_a_plain_down(
 
     # Keys that were kept once also survive a crash.
     kill(the_cluster().nodes[0])
-    with pytest.raises(NodeFailed, match="has them only in its append-only file"):
+    with pytest.raises(NodeFailed, match="they exist only in its append-only file"):
         spawn(topology, file, password="other")
     spawn(changed, file, password="other")
     assert (ask("CLUSTER", "MYID"), ask("DBSIZE")) == (own_id, 2)
@@ -397,7 +399,7 @@ def test_up_says_that_keys_were_kept_and_how_they_stay(
     for kept in (False, True):
         started = run("up", file, "--spawn").err.partition("\n")[0]
         assert started.startswith("started 1 local server")
-        assert ("with the keys that were saved" in started) == kept
+        assert ("with the saved keys" in started) == kept
         assert "1 spawned server stopped, its key" in run("down", file, "--keep-data").out
 
     def interrupt(work: Coroutine[object, object, object]) -> None:
@@ -435,7 +437,7 @@ def test_a_server_that_is_killed_while_it_saves_has_not_saved(
     [
         (("role:master", "role:slave", "role:master"), True, "b, a c"),
         (("role:master", "role:slave\nmaster_link_status:down"), False, "b, a"),
-        (("role:master", "role:slave\nmaster_link_status:down"), True, "b .* may have their only copy"),
+        (("role:master", "role:slave\nmaster_link_status:down"), True, "b .* may have the only copy of them"),
         (("role:master", "role:master\nloading:1"), False, "b .* still loading"),
         (("role:master", "-LOADING Redis is loading the dataset in memory"), False, "b .* still loading"),
         (("role:master", "-BUSY … call SCRIPT KILL or SHUTDOWN NOSAVE."), False, "b .* busy with a script"),
@@ -470,7 +472,9 @@ def test_a_stopped_process_is_reported_not_restarted_and_down_ends_it(
     spawn(topology, file)
     stuck = the_cluster().nodes[0].process
     os.kill(stuck.pid, signal.SIGSTOP)
-    with pytest.raises(NodeFailed, match=rf"but its spawned server runs \(process {stuck.pid}\)\.") as caught:
+    with pytest.raises(
+        NodeFailed, match=rf"but its spawned server is running \(process {stuck.pid}\)\."
+    ) as caught:
         spawn(topology, file)
     assert f"'kill -CONT {stuck.pid}'" in str(caught.value.problems[0].hint)
     monkeypatch.setattr(shutdown, "_ANSWER", 0.1)
@@ -634,7 +638,7 @@ def test_a_record_of_the_wrong_shape_is_reported_by_every_command(file: Path) ->
     ):
         put(file, **change)
         for act in (lambda: stop(ONE, file), lambda: spawn(ONE, file)):
-            with pytest.raises(Refused, match="cannot be understood") as caught:
+            with pytest.raises(Refused, match=r"the record .* cannot be used") as caught:
                 act()
             assert "then remove the file" in (caught.value.problems[0].hint or "")
         assert spawned_clusters() == ((), caught.value.problems)
@@ -670,7 +674,7 @@ def test_a_cluster_is_found_by_its_name_the_path_of_a_file_that_is_gone_or_its_n
     for args, message in (
         ((tmp_path / "none.yaml",), "is neither a topology file nor the name of a spawned cluster."),
         ((first, "--reset", "--yes"), "there is no such file"),
-        ((first, "--reset", "--keep-data"), "they contradict each other"),
+        ((first, "--reset", "--keep-data"), "cannot be combined with --reset"),
     ):
         outcome = clusterboot("down", *args, env={"COLUMNS": "300"})
         assert (outcome.exit, message in outcome.err) == (2, True), outcome

@@ -140,10 +140,10 @@ def test_a_port_in_time_wait_is_not_reported_as_listening() -> None:
             server.close()  # The side that closes first is in TIME-WAIT afterwards.
             assert client.recv(1) == b""
     waiting = Server("a", "127.0.0.1", port, Path("/nowhere"), bus_port=free_ports(1)[0])
-    with pytest.raises(NodeFailed, match="nothing listens on its port") as caught:
+    with pytest.raises(NodeFailed, match="nothing is listening on its port") as caught:
         check_ports([waiting])
     (problem,) = caught.value.problems
-    assert (problem.code, problem.hint) == ("port-in-use", "try again in a minute, or choose another port")
+    assert (problem.code, problem.hint) == ("port-in-use", "retry in a minute, or choose another port")
 
 
 @pytest.mark.about("starting")
@@ -180,7 +180,7 @@ def test_a_port_that_is_taken_at_the_last_moment_is_named_and_nothing_is_left(
         ),
         # Like a real server, this one prints the line that it rejects.
         ("cat server.conf; echo bad password ge/heim; exit 1", r"requirepass \*+ / .*bad password \*+\.$"),
-        ('[ "$1" = --version ] || { echo still loading; sleep 100; }', r"after 0.1 s; .*: still loading"),
+        ('[ "$1" = --version ] || { echo still loading; sleep 100; }', r"in 0.1 s; .*: still loading"),
     ],
     ids=["exits", "prints its password", "never answers"],
 )
@@ -224,11 +224,11 @@ def test_settings_that_a_server_cannot_have_are_refused() -> None:
     server = Server("a", "127.0.0.1", 7001, Path(), bus_port=7002, settings=settings)
     with pytest.raises(UsageError, match="line break") as caught:
         check_able(Binary("", "Redis", "6.2.14"), [server])
-    assert "cannot use the bus port 7002: before Redis 7.0" in caught.value.problems[1].message
-    assert caught.value.problems[1].hint == "leave bus_port out, or use a newer server"
+    assert "cannot use bus port 7002. Before Redis 7.0" in caught.value.problems[1].message
+    assert caught.value.problems[1].hint == "remove bus_port, or use a newer server"
     assert caught.value.exit is Exit.USAGE
     # Above 55535, port + 10000 is not a valid port.
-    with pytest.raises(UsageError, match="cannot use the bus port 7002") as caught:
+    with pytest.raises(UsageError, match="cannot use bus port 7002") as caught:
         check_able(Binary("", "Redis", "6.2.14"), [replace(server, port=56001, settings=())])
     assert caught.value.problems[0].hint == "use a port up to 55535, or use a newer server"
 
@@ -285,4 +285,4 @@ def test_a_log_has_no_password_and_a_full_disk_a_hint(
     assert "'requirepass *****'" in exited(server, 1).message
     assert "servers.config" in str(exited(server, 1).hint)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=4096))
-    assert exited(server, 1).hint == f"make room: the disk with {tmp_path} is full"
+    assert exited(server, 1).hint == f"free up space, because the disk that holds {tmp_path} is full"

@@ -96,9 +96,9 @@ async def test_marks_that_differ_are_not_reported_and_loading_with_swapdb_is_not
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
-        (lambda b: b.config.update({DELAY: "32"}), f"b has {DELAY} 32, which a mark cannot keep"),
-        (lambda b: b.config.pop(TIMEOUT), f"b has {TIMEOUT} hidden, which a mark cannot keep"),
-        ("refuses", f"b refused CONFIG SET {BARRIER}: ERR no"),
+        (lambda b: b.config.update({DELAY: "32"}), f"b has {DELAY} 32, which a run cannot restore"),
+        (lambda b: b.config.pop(TIMEOUT), f"b has {TIMEOUT} hidden, which a run cannot restore"),
+        ("refuses", f"b rejected CONFIG SET {BARRIER}: ERR no"),
         ("silent", "b is away."),
     ],
     ids=["too large", "hidden", "refuses", "silent"],
@@ -127,7 +127,7 @@ async def test_a_node_that_takes_the_mark_and_some_settings_has_to_be_restored()
     boost, views = await new_boost(fleet)
     set_by_hand(fleet, {DELAY: "5"})
     assert (await boost.lower(views)) == 0.337
-    assert (boost.report().nodes, boost.report().reason) == (2, f"b refused CONFIG SET {DELAY}")
+    assert (boost.report().nodes, boost.report().reason) == (2, f"b rejected CONFIG SET {DELAY}")
 
 
 @pytest.mark.parametrize("old", [False, True])
@@ -179,8 +179,8 @@ async def test_without_lowered_nodes_that_have_keys_a_run_without_boost_changes_
     boost, views = await new_boost(fleet)
     boost.find_lowered(views)
     boost.find_lowered({})  # earlier findings are not forgotten
-    assert (await boost.skip("switched off", views)) == (0.337 if low else 15.0)
-    assert (boost.report().reason, boost.must_restore) == ("switched off", low)
+    assert (await boost.skip("turned off", views)) == (0.337 if low else 15.0)
+    assert (boost.report().reason, boost.must_restore) == ("turned off", low)
     assert fleet.changes == []
 
 
@@ -290,7 +290,8 @@ async def test_restoring_for_another_run_is_a_warning_also_for_members_outside_t
     assert (restored.code, restored.node, restored.exit) == ("lowered-timers-found", "a", Exit.DONE)
     assert restored.kind is Kind.SETTINGS_LOWERED
     assert restored.message == (
-        "2 nodes had settings of another run, active or interrupted; they are restored on a and z."
+        "2 nodes had temporary settings from another run (active or interrupted). "
+        "Restored the original values on a and z."
     )
 
 
@@ -306,10 +307,10 @@ async def test_settings_that_cannot_be_restored_are_an_error_that_names_the_next
     assert raised.value.problems == (problem,)
     assert (problem.code, problem.node, problem.exit) == ("not-given-back", "b", Exit.NODE)
     assert problem.kind is Kind.NOT_RESTORED
-    why = f"b refused CONFIG SET {TIMEOUT}: ERR no"
+    why = f"b rejected CONFIG SET {TIMEOUT}: ERR no"
     assert problem.message == f"b may still have lowered settings, with elections off: {why}."
-    assert problem.hint.startswith("wait for a helper process") == helped
-    assert problem.hint.endswith("run 'clusterboot up TOPOLOGY', which restores them")
+    assert problem.hint.startswith("wait while a helper process retries") == helped
+    assert problem.hint.endswith("run 'clusterboot up TOPOLOGY' to restore the settings")
     assert helper is None or helper.dismissed == []
 
 
@@ -381,7 +382,7 @@ async def test_on_an_old_server_a_partial_change_is_undone_with_the_timeout_firs
     fleet.refuse("a", "CONFIG", "SET", DELAY, "0")
     boost, views = await new_boost(fleet)
     assert (await boost.lower(views)) == 15.0
-    assert boost.report().reason == f"a refused CONFIG SET {DELAY}: ERR no"
+    assert boost.report().reason == f"a rejected CONFIG SET {DELAY}: ERR no"
     assert not boost.must_restore
     assert [key for _, _, key, _ in fleet.settings] == [
         *(BARRIER, NO_FAILOVER, LOAD, TIMEOUT),
@@ -465,8 +466,8 @@ async def test_settings_that_cannot_be_held_are_a_warning_and_nothing_is_to_be_r
         ("not-held", "a", Exit.DONE),
         ("not-held", "b", Exit.DONE),
     ]
-    why = f"it has {BARRIER} 1200000000, which a mark cannot keep"
-    assert boost.warnings[0].message == f"a cannot switch replica migration off for a while: {why}."
+    why = f"it has {BARRIER} 1200000000, which is too high to save and restore"
+    assert boost.warnings[0].message == f"could not temporarily turn off replica migration on a: {why}."
 
 
 async def test_load_is_counted_until_the_node_is_released_and_then_as_before() -> None:
@@ -486,7 +487,9 @@ async def test_load_is_counted_until_the_node_is_released_and_then_as_before() -
     fleet.refuse("b", "CONFIG", "SET")
     with pytest.raises(NodeFailed) as failed:
         await boost.release("b")
-    assert failed.value.problems[0].message.startswith("b may still have load counted by slot: ")
+    assert failed.value.problems[0].message.startswith(
+        "b may still have per-slot load statistics turned on: "
+    )
     before["b"] = fleet.nodes["b"].config
     assert {name: node.config for name, node in fleet.nodes.items()} == before
     assert boost.warnings == []
@@ -499,7 +502,7 @@ async def test_a_node_that_cannot_count_load_is_named() -> None:
     boost = Boost(fleet, fleet.nodes, None)
     await boost.hold("a", counting="cpu")
     [not_held] = boost.warnings
-    assert not_held.message.startswith("a cannot count load for a while: a refused CONFIG SET ")
+    assert not_held.message.startswith("could not temporarily track load on a: a rejected CONFIG SET ")
 
 
 async def test_without_a_helper_nodes_are_held_all_the_same_with_a_warning() -> None:
@@ -509,7 +512,7 @@ async def test_without_a_helper_nodes_are_held_all_the_same_with_a_warning() -> 
     assert held(fleet) == {"a": {NO_FAILOVER}}
     [no_helper] = boost.warnings
     assert no_helper.code == "no-helper"
-    assert no_helper.message.startswith("settings of nodes are changed for a while without a helper: ")
+    assert no_helper.message.startswith("this run temporarily changes node settings without a safeguard: ")
 
 
 async def test_a_node_that_falls_silent_keeps_what_is_held_and_is_named() -> None:
@@ -523,7 +526,7 @@ async def test_a_node_that_falls_silent_keeps_what_is_held_and_is_named() -> Non
     assert held(fleet) == {"b": {NO_FAILOVER}}
     (problem,) = failed.value.problems
     assert problem.code == "not-given-back"
-    assert problem.message.startswith("b may still have elections or replica migration off: ")
+    assert problem.message.startswith("b may still have elections or replica migration turned off: ")
 
 
 async def test_nodes_that_refuse_to_be_held_are_named_and_keep_later_changes_of_users() -> None:
@@ -532,7 +535,7 @@ async def test_nodes_that_refuse_to_be_held_are_named_and_keep_later_changes_of_
     await boost.hold("a", migration=True)
     [no_helper], boost.warnings = boost.warnings, []
     assert no_helper.code == "no-helper"
-    assert no_helper.hint == "should this run be killed, run 'clusterboot up TOPOLOGY': it restores them"
+    assert no_helper.hint == "if this run is killed, run 'clusterboot up TOPOLOGY' to restore the settings"
     fleet.refuse("a", "CONFIG", "SET")
     await boost.hold("a", elections=True)
     fleet.refuse("b", "CONFIG", "GET")
@@ -540,9 +543,9 @@ async def test_nodes_that_refuse_to_be_held_are_named_and_keep_later_changes_of_
     fleet.refuse("")
     *_, a, _, b = boost.warnings
     assert [(warning.code, warning.node) for warning in (a, b)] == [("not-held", "a"), ("not-held", "b")]
-    why = f"a refused CONFIG SET {BARRIER}: ERR no"
-    assert a.message == f"a cannot switch elections off for a while: {why}."
-    assert b.message == "b cannot switch elections off for a while: it does not answer CONFIG GET."
+    why = f"a rejected CONFIG SET {BARRIER}: ERR no"
+    assert a.message == f"could not temporarily turn off elections on a: {why}."
+    assert b.message == "could not temporarily turn off elections on b: it does not answer CONFIG GET."
     fleet.nodes["a"].config |= {NO_FAILOVER: "yes", BARRIER: "1"}  # by a user
     await boost.release("ab")
     assert fleet.nodes["a"].config == {**OWN, NO_FAILOVER: "yes", BARRIER: "1"}

@@ -117,10 +117,10 @@ async def test_another_process_with_its_id_is_a_clone(listed: list[str], linked:
     [problem], took = await search(Pair(listed, linked, ("a", "run-2")))
     assert took < 1.1
     assert (problem.code, problem.node, problem.peer, problem.exit) == ("same-id", "a", OTHER, Exit.REFUSED)
-    assert f"a (runs for 2 hours, 0 keys) and {OTHER} (runs for 2 hours, 0 keys)" in problem.message
+    assert f"a (up for 2 hours, 0 keys) and {OTHER} (up for 2 hours, 0 keys)" in problem.message
     # Clients wrote to both.
     assert problem.commands == (f"redis-cli -h {OTHER.replace(':', ' -p ')} SHUTDOWN SAVE",)
-    assert str(problem.unless).startswith("make sure that this stops the copy")
+    assert str(problem.unless).startswith("make sure that the command below stops the copy")
 
 
 @pytest.mark.parametrize("after", range(0, 100, 7))
@@ -145,7 +145,7 @@ async def test_a_clone_out_of_reach_shows_by_an_address_that_goes_back_and_forth
 
 def test_nothing_is_sent_to_a_cluster_with_a_clone(monkeypatch: pytest.MonkeyPatch) -> None:
     async def a_clone(*_: object) -> tuple[Problem, ...]:
-        return (Problem("same-id", "a and x have the same node id.", "a", exit=Exit.REFUSED),)
+        return (Problem("same-id", "a and x have the same node ID.", "a", exit=Exit.REFUSED),)
 
     fleet = Fleet()
     assert up(fleet, model.TOPOLOGY).result

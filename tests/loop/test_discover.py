@@ -94,5 +94,5 @@ def test_a_seed_that_is_away_or_alone_is_an_error(monkeypatch: pytest.MonkeyPatc
     with pytest.raises(NodeFailed, match="away"):
         discovered(Places({}), monkeypatch, "a:1")
     alone = World(Server("a")).view("a")
-    with pytest.raises(NodeFailed, match="is in no cluster"):
+    with pytest.raises(NodeFailed, match="is not part of a cluster"):
         discovered(Places({"a:1": alone}), monkeypatch, "a:1")

@@ -26,5 +26,5 @@ def test_another_run_is_seen_among_any_number_of_clients(state: str | None) -> N
         if state != "moves":
             asyncio.run(run(fake.address))
             return
-        with pytest.raises(Refused, match=r"is at work: from 10\.0\.0\.4:40000"):
+        with pytest.raises(Refused, match=r"is running from 10\.0\.0\.4:40000"):
             asyncio.run(run(fake.address))

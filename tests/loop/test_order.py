@@ -112,8 +112,8 @@ def test_the_helper_is_ready_before_anything_is_lowered_and_dismissed_when_all_i
 @pytest.mark.parametrize(
     ("fails", "boost", "reason"),
     [
-        (True, True, "no helper process can be started: Resource temporarily unavailable"),
-        (False, False, "switched off"),
+        (True, True, "cannot start the helper process: Resource temporarily unavailable"),
+        (False, False, "turned off"),
     ],
 )
 def test_without_a_helper_or_a_boost_no_setting_is_changed(fails: bool, boost: bool, reason: str) -> None:
@@ -241,4 +241,4 @@ def test_a_cluster_that_is_ready_too_late_is_reported_as_such(monkeypatch: pytes
 
     monkeypatch.setattr(form, "follow", late)
     [problem] = up(Fleet()).ended.problems
-    assert problem.message == "Ready only after the limit of 12 s."
+    assert problem.message == "the cluster became Ready, but only after the 12 s timeout."

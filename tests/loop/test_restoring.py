@@ -253,7 +253,7 @@ def test_a_node_that_refuses_is_named_and_stays_marked(old: bool, key: str) -> N
     )
     restoring = restore(fleet)
     assert list(restoring.not_restored) == ["c"]
-    assert restoring.not_restored["c"].startswith("c refused CONFIG SET ")
+    assert restoring.not_restored["c"].startswith("c rejected CONFIG SET ")
     assert all(fleet.nodes[name].config == OWN for name in "abdef")
     assert decode_mark(fleet.nodes["c"].config) == OWN, "the next run can still restore it"
 
@@ -264,7 +264,7 @@ def test_a_node_whose_mark_is_gone_and_that_refuses_is_named() -> None:
     fleet.refuse("c", "CONFIG", "SET")
     restoring = restore(fleet, lowered=dict.fromkeys(PRIMARIES, OWN))
     assert list(restoring.not_restored) == ["c"]
-    assert restoring.not_restored["c"].startswith("c refused CONFIG SET ")
+    assert restoring.not_restored["c"].startswith("c rejected CONFIG SET ")
     assert sorted(restoring.restored) == list("abdef")
 
 
@@ -306,7 +306,7 @@ def test_held_elections_wait_for_a_sync_no_longer_than_for_a_failing_primary() -
     restore(fleet)
     assert 2 * 5 + 1 <= fleet.when("d", NO_FAILOVER) < 2 * 5 + 1.3
     reasons = restore(holding("d", syncing={"d": ALWAYS}), within=2.0).not_restored
-    assert reasons == {"d": "the sync of d is not done"}
+    assert reasons == {"d": "d has not finished its sync"}
 
 
 def test_restoring_does_not_wait_for_the_sync_of_a_lowered_replica() -> None:

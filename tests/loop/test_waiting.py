@@ -72,8 +72,8 @@ def test_a_run_waits_for_nodes_that_start_one_by_one() -> None:
     assert ended.result
     assert 12 < ended.seconds < 16
     assert ended.notes == [
-        "waiting for b and d: connection refused; c: name does not resolve",
-        "waiting for b: loading data; c: name does not resolve; d: connection refused",
+        "waiting for b and d: connection refused; c: hostname does not resolve",
+        "waiting for b: loading data; c: hostname does not resolve; d: connection refused",
         "waiting for b: loading data; d: connection refused",
         "waiting for d: connection refused",
     ]
@@ -170,7 +170,7 @@ def test_a_start_that_takes_all_the_time_does_not_blame_the_nodes(monkeypatch: p
 def test_status_waits_for_nodes_and_a_moment_for_an_up_that_may_begin_then() -> None:
     ended = run(Late({"b": [(7, REFUSED)]}), 30, command="status")
     assert ended.ended.exit is Exit.NOT_READY
-    alone = "waiting: the nodes are 4 groups that do not know each other: a | b | c | d"
+    alone = "waiting: the nodes form 4 groups that do not know each other: a | b | c | d"
     assert ended.notes == ["waiting for b: connection refused", alone]
     assert 9 < ended.seconds < 12
 
@@ -234,7 +234,7 @@ def not_in_sync(code: str) -> Problem:
 @pytest.mark.parametrize(
     ("codes", "wait", "head"),
     [
-        ([_STAYS], 0, "not Ready after 3 s, all slots served: this does not pass by itself."),
+        ([_STAYS], 0, "not Ready after 3 s, all slots served. This will not clear on its own."),
         # A reason may be temporary, or with --wait the user may be fixing it.
         ([_STAYS, _PASSES], 0, "not Ready within 5 s, all slots served."),
         ([_STAYS], 3, "not Ready within 5 s, all slots served."),

@@ -44,28 +44,28 @@ def test_slots_are_copied_if_a_command_that_writes_is_renamed(node: str) -> None
     assert why({}) == ""
     for name in (*WRITE[:4], "select"):
         shown = name.upper().replace("|", " ")
-        assert why({(node, name): None}) == f"{node} has no {shown}, which atomic moves need"
+        assert why({(node, name): None}) == f"{node} lacks {shown}, which atomic slot migration needs"
     assert why({(node, name): None for name in WRITE[4:]}) == "", "no target gets these"
 
 
 def test_slots_are_copied_if_two_commands_have_swapped_names() -> None:
     swapped: dict[tuple[str, str], Reply] = {("b", "hset"): ["restore"], ("b", "restore"): ["hset"]}
-    assert why(swapped) == "b has no HSET and RESTORE, which atomic moves need"
+    assert why(swapped) == "b lacks HSET and RESTORE, which atomic slot migration needs"
 
 
 @pytest.mark.parametrize("reply", [None, "OK", 5, [], [None], [[]], Rejected("BUSY Redis is busy")])
 def test_slots_are_copied_if_a_node_gives_an_unexpected_reply(reply: Reply) -> None:
     assert why({("a", "ACL"): reply})
     for node in "ab":
-        assert why({(node, "COMMAND"): reply}).startswith(f"{node} has no HSET, NEWEST, ")
+        assert why({(node, "COMMAND"): reply}).startswith(f"{node} lacks HSET, NEWEST, ")
 
 
 def test_slots_are_copied_if_a_node_refuses_to_answer() -> None:
     for node, container in (("a", "ACL"), ("a", "COMMAND"), ("b", "COMMAND")):
         reason = why({(node, container): Rejected("NOPERM no", "ops", f"{container} X")})
         assert reason == (
-            f"{node} does not allow its user ops to run {container} X. "
-            "All members need +cluster|migration, +command|info and +acl|cat for atomic moves"
+            f"{node} does not allow the user ops to run {container} X. "
+            "All members need +cluster|migration, +command|info and +acl|cat for atomic slot migration"
         )
 
 
@@ -92,4 +92,4 @@ def test_versions_permissions_and_databases_are_named_at_once() -> None:
     codes = ["versions-cannot-move"] * 2 + ["too-few-databases"] + ["no-permission"] * 3
     assert [problem.code for problem in problems] == codes
     assert problems[2].message.startswith("b has keys in database 3, which c does not have")
-    assert str(problems[2].unless).startswith("set cluster-databases to 16 in the configuration of c,")
+    assert str(problems[2].unless).startswith("set cluster-databases to 16 in the config file of c,")

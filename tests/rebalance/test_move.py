@@ -232,7 +232,7 @@ def test_a_warning_names_keys_that_clients_deleted_after_a_migrate_without_an_an
 def test_a_cancelled_move_finishes_its_open_window(at: int) -> None:
     model, keys = filled(range(100), range(100, 200), ())
     events = run(model, ("n0", "n2", range(100)), ("n1", "n2", range(100, 200)), cancel_at=at)
-    assert Note("stopping: the slots that are on their way arrive first") in events
+    assert Note("stopping: finishing the slot moves in progress first") in events
     assert model.marks == 0
     assert model.data() == keys
     assert 0 < len(model.nodes["n2"].slots) < 200

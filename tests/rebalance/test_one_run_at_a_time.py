@@ -181,7 +181,7 @@ def test_the_refusal_names_the_run_that_holds_the_cluster() -> None:
         virtual.run(run())
     [problem] = refused.value.problems
     assert problem.code == "rebalance-running"
-    assert "from 192.0.2.9:5, connected to a for 7 s, last heard of 1 s ago" in problem.message
+    assert "from 192.0.2.9:5 (connected to a for 7 s, idle for 1 s)" in problem.message
     kill = "'CLIENT KILL ID 3' on a, 'CLIENT KILL ID 3' on b and 'CLIENT KILL ID 3' on c"
     assert str(problem.hint).endswith(f"if its machine is gone, run {kill}")
     assert 9 not in names, "it gives way"

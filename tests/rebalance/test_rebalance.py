@@ -57,7 +57,7 @@ def test_a_cluster_with_nothing_to_do_costs_as_much_as_without_the_flag() -> Non
 
 
 @pytest.mark.parametrize(
-    ("moved", "left"), [(0, "4,096 slots to b"), (4095, "1 slot to b"), (4096, "agreement on b")]
+    ("moved", "left"), [(0, "4,096 slots to b"), (4095, "1 slot to b"), (4096, "confirm the move to b")]
 )
 @pytest.mark.parametrize("lost", [False, True], ids=["cancelled", "a node is lost"])
 def test_a_run_that_ends_in_a_stage_lists_the_remaining_steps(
@@ -77,7 +77,7 @@ def test_a_run_that_ends_in_a_stage_lists_the_remaining_steps(
     ended = rebalance(serving(), cancelled=None if lost else 5).ended
     assert isinstance(ended, OutOfTime if lost else Interrupted)
     [message] = [problem.message for problem in ended.problems if problem.code == "not-rebalanced"]
-    assert message.endswith(f" planned: {left}.")
+    assert message.endswith(f" Still to do: {left}.")
 
 
 @pytest.mark.parametrize(

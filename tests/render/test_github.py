@@ -77,7 +77,7 @@ def test_a_log_folds_by_phases_but_no_warnings(actions: Path, capsys: pytest.Cap
         report(Warned(Problem("odd", "this is 50% odd")))
         report(Phase("ready"))
     assert [line for line in capsys.readouterr().err.splitlines() if line.startswith("::")] == [
-        "::group::look: 2 nodes",
+        "::group::poll: 2 nodes",
         "::warning title=odd::this is 50%25 odd",
         "::endgroup::",
         "::group::wait for Ready",
@@ -124,7 +124,7 @@ def test_a_summary_is_never_larger_than_github_takes(nodes: int, name: str) -> N
         listed = text.partition("|---")[2].count("\n| ")
         if listed < nodes:
             assert f"\n… and {nodes - listed} more node" in text
-        assert ("```mermaid" in text) != ("The diagrams are left out" in text)
+        assert ("```mermaid" in text) != ("The diagrams are omitted" in text)
         if listed < min(nodes, github.MAX_ROWS):  # rows are dropped only when no pictures are left
             assert "```mermaid" not in text
         assert len(text) <= len(everything)

@@ -109,7 +109,7 @@ def test_forced_colour_in_a_pipe_makes_no_screen() -> None:
     to = Console(file=stream, _environ={"TERM": "xterm", "FORCE_COLOR": "1"})
     tell(to, story())
     assert "\x1b[?25l" not in stream.getvalue()
-    assert "look: 6 nodes" in stream.getvalue()
+    assert "poll: 6 nodes" in stream.getvalue()
 
 
 def test_quiet_says_nothing() -> None:
@@ -121,10 +121,10 @@ def test_quiet_says_nothing() -> None:
 
 def test_every_stage_of_a_rebalance_has_its_line() -> None:
     to = console(terminal=False)
-    stages = [Phase("move", "b takes the place of a"), Phase("move", "10 slots to c"), Phase("mesh", "x")]
+    stages = [Phase("move", "b takes over from a"), Phase("move", "10 slots to c"), Phase("mesh", "x")]
     reporter = tell(to, [(1.0, stages[0]), (1.0, stages[1]), (2.0, stages[2]), (1.0, Phase("mesh", "y"))])
     lines = [line[10:] for line in written(to).splitlines()]
-    assert lines == ["rebalance: b takes the place of a", "rebalance: 10 slots to c", "wait for mesh: x"]
+    assert lines == ["rebalance: b takes over from a", "rebalance: 10 slots to c", "wait for mesh: x"]
     assert reporter.spent() == "rebalance 3.0s · mesh 1.0s"
 
 
@@ -193,7 +193,7 @@ def test_an_interrupted_move_tells_how_far_it_got() -> None:
                 reporter(event)
             raise error
         lines = screen(written(to), 80)[0]
-        assert lines[0] == "look 0.1s · rebalance 2.0s"
+        assert lines[0] == "poll 0.1s · rebalance 2.0s"
         assert lines[1:] == ["2,048 of 4,096 slots moved"] * told
 
 
@@ -254,7 +254,7 @@ def test_a_finished_run_leaves_one_line_with_its_times(width: int, color: bool) 
     reporter = tell(to, story())
     lines, cursor = screen(written(to), width)
     assert lines[:2] == ["warning: only two primaries. [few]", "  → use three"]
-    assert " ".join(lines[2:]) == "look 0.1s · meet 0.2s · mesh 1.1s · replicate 0.1s · Ready 0.4s"
+    assert " ".join(lines[2:]) == "poll 0.1s · meet 0.2s · mesh 1.1s · replicate 0.1s · Ready 0.4s"
     assert cursor
     assert reporter.warned[0] == WARNING
 
@@ -325,7 +325,7 @@ def test_events_in_any_order_are_shown(
 
 
 @pytest.mark.parametrize(
-    ("late", "first"), [(1, "every 1 s, last look 14:02:31"), (7, "every 1 s, last look 14:02:31, 7 s ago")]
+    ("late", "first"), [(1, "every 1 s, last check 14:02:31"), (7, "every 1 s, last check 14:02:31, 7 s ago")]
 )
 def test_watch_redraws_in_place_on_a_terminal(late: int, first: str) -> None:
     to = console(80, height=40)
@@ -348,7 +348,7 @@ def test_watch_shows_that_the_first_look_takes_its_time() -> None:
     to, clock = console(80, height=40), Clock()
     with live.watch(to, 1.0, clock):
         clock.now += 4
-    assert screen(written(to), 80, 40)[0][0] == "every 1 s, first look for 4 s"
+    assert screen(written(to), 80, 40)[0][0] == "every 1 s, first check running for 4 s"
 
 
 def test_watch_prints_the_verdict_first_where_it_cannot_redraw(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -176,7 +176,7 @@ def test_steps_are_shown_in_the_order_of_the_plan() -> None:
     move = MoveSlots("b", "a", Slots.of([(0, 99)]))
     shown = drawn([Replicate("c", "a"), Detach("d", "a", "RESET HARD"), move, Replicate("b", "a")])
     assert re.findall(r"^  1 (\w+)", shown, re.MULTILINE) == ["REPLICATE", "promotion", "slot", "REPLICATE"]
-    assert "d  drops its copy of a (RESET HARD)" in shown
+    assert "d  drops its copy of a's data (RESET HARD)" in shown
 
 
 @pytest.mark.parametrize("width", [40, 80, 100])

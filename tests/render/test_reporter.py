@@ -152,7 +152,7 @@ def test_a_terminal_is_left_clean_and_coloured() -> None:
     assert lines == [
         "warning: only two primaries. [few]",
         "  → use three",
-        "look 0.1s · meet 0.2s · mesh 1.1s · replicate 0.1s · Ready 0.4s",
+        "poll 0.1s · meet 0.2s · mesh 1.1s · replicate 0.1s · Ready 0.4s",
         "error: größer → kaputt. [x]",
     ]
     assert cursor

@@ -103,11 +103,11 @@ FRESH = "cluster_slots_assigned:0 cluster_known_nodes:1 "
     ("info", "other", "why"),
     [
         ("cluster_slots_assigned:0 cluster_known_nodes:2 ", "", "a already knows other nodes"),
-        ("cluster_slots_assigned:1 cluster_known_nodes:1 ", "", "a already serves slots"),
-        ("NOAUTH no.", "", "a answers CLUSTER INFO with: NOAUTH no."),
-        ("", "", "a answers CLUSTER INFO with: no answer"),
-        (FRESH, "ERR used", "a answers CLUSTER SET-CONFIG-EPOCH with: ERR used"),
-        (FRESH, "OK", "out of time: a sees 0 of 2 nodes; can the nodes reach each other's bus ports?"),
+        ("cluster_slots_assigned:1 cluster_known_nodes:1 ", "", "a already owns slots"),
+        ("NOAUTH no.", "", "a replied to CLUSTER INFO with: NOAUTH no."),
+        ("", "", "a replied to CLUSTER INFO with: no answer"),
+        (FRESH, "ERR used", "a replied to CLUSTER SET-CONFIG-EPOCH with: ERR used"),
+        (FRESH, "OK", "timed out: a sees 0 of 2 nodes; can the nodes reach each other's bus ports?"),
     ],
 )
 def test_gives_up_and_says_why(info: str, other: str, why: str, tmp_path: Path) -> None:
@@ -145,7 +145,7 @@ def test_an_unset_password_is_said_before_anything_is_sent() -> None:
     topology = Topology(tuple(node._replace(auth=auth) for node in local(2).nodes))
     outcome = run(made(topology), env={"REDIS_CLI": "false"})
     assert outcome.returncode != 0
-    assert "CLUSTERBOOT_TEST_UNSET: holds the password of 127.0.0.1:7001" in outcome.stderr
+    assert "CLUSTERBOOT_TEST_UNSET: must hold the password of 127.0.0.1:7001" in outcome.stderr
 
 
 def test_nothing_from_the_topology_becomes_code(tmp_path: Path) -> None:

@@ -76,7 +76,7 @@ PROBLEMS = (
 LATE = Problem(
     "out-of-time",
     "not Ready within 60 s, 5,461 slots not served.",
-    hint="run the same command again: it goes on from here; --timeout gives it longer",
+    hint="rerun the same command to resume; use --timeout to allow more time",
     exit=Exit.NOT_READY,
 )
 UNLUCKY = BoostReport(True, {"cluster-node-timeout": "700"}, 6, 5, "127.0.0.1:7003 does not answer")
@@ -142,7 +142,9 @@ SLOW_LOG = [
     [7, 1_800_000_000, 12_400, ["EVAL", "local n = 0\nfor i = 1, 1e6 do n = n + i end", "0"], "[::1]:80", ""],
 ]
 SLOW_LOGS = CallResult((Answer(("a",), SLOW_LOG), Answer(("b", "c"), []), Answer(("d",), [["odd", 1]])))
-KEPT = Problem("failed-over", "a is a replica of b now: a failover is kept.", hint="swap the roles back")
+KEPT = Problem(
+    "failed-over", "a is a replica of b. The roles from the failover are kept.", hint="swap the roles back"
+)
 ALIKE = [Problem("unreachable", f"n{index} cannot be reached.", hint="start it") for index in range(500)]
 ROWS = node_rows(local(2))
 # Slots in thousands of ranges, and a primary that is known only by its ID.
@@ -186,7 +188,7 @@ ALONE = report(
     ),
 )
 REPLICA = ALONE.reasons[0].with_hint(
-    "begin with its primary: 'clusterboot status 10.0.0.2:6379' has the steps"
+    "start with its primary: run 'clusterboot status 10.0.0.2:6379' for the steps"
 )
 ROLLED = RollResult(
     local(2),
@@ -316,9 +318,9 @@ def test_each_screen_is_the_golden_one(name: str) -> None:
 @pytest.mark.parametrize(
     ("width", "columns"),
     [
-        (80, "node role slots keys memory sees state"),
-        (79, "node role slots keys memory state"),
-        (73, "node role slots memory state"),
+        (79, "node role slots keys memory sees state"),
+        (78, "node role slots keys memory state"),
+        (72, "node role slots memory state"),
         (60, "node role slots state"),
     ],
 )
@@ -328,7 +330,7 @@ def test_memory_is_shown_where_there_is_room_and_stands_out_where_a_node_is_near
     lines = shown("status-loaded", console(width)).splitlines()
     assert columns.split() in [line.split() for line in lines]
     coloured = shown("status-loaded", console(width, color=True))
-    assert coloured.count("\x1b[33m9.5 GB (95 %)") == (2 if "memory" in columns else 0)
+    assert coloured.count("\x1b[33m9.5 GB (95%)") == (2 if "memory" in columns else 0)
 
 
 def test_names_in_errors_are_never_cut() -> None:
@@ -384,7 +386,7 @@ def test_reasons_that_share_a_hint_show_it_once_below_the_last(count: int, more:
     lines = lines_of(lambda to: text.status(to, result), 200)
     assert lines[1:3] == [f"  · n{number}: refused." for number in (0, 1)]
     end = lines.index("    → start it")
-    last = f"  · and {more} more like these; -o json lists all" if more else lines[count]
+    last = f"  · and {more} more like these; -o json lists them all" if more else lines[count]
     assert lines.count(lines[end]) == 1
     assert lines[end - 1] == last
     assert end == (problems.MAX_ALIKE + 2 if more else count + 1)
@@ -439,19 +441,20 @@ def test_a_long_list_of_reasons_ends_with_what_they_are_the_reasons_of() -> None
     assert lines_of(lambda to: problems.errors(to.console, alike), 5)[-1] == "error: 8. [x]"
 
 
-@pytest.mark.parametrize("count", [6, 36])
-def test_who_sees_whom_is_about_nodes_that_answer(count: int) -> None:
-    assert "who " in "\n".join(lines_of(lambda to: text.status(to, many(count)), 200))
-    assert "who " not in "\n".join(lines_of(lambda to: text.status(to, many(count, dead=True)), 200))
+@pytest.mark.parametrize(("count", "heading"), [(6, "who sees whom"), (36, "nodes not seen")])
+def test_who_sees_whom_is_about_nodes_that_answer(count: int, heading: str) -> None:
+    assert heading in "\n".join(lines_of(lambda to: text.status(to, many(count)), 200))
+    assert heading not in "\n".join(lines_of(lambda to: text.status(to, many(count, dead=True)), 200))
 
 
 @pytest.mark.parametrize(
     ("seconds", "moving_for", "shown"), [(1.0, 0.0, False), (30.0, 0.0, True), (30.0, 29.0, False)]
 )
 def test_a_slow_run_says_why_it_had_no_boost(seconds: float, moving_for: float, shown: bool) -> None:
-    boost = BoostReport(False, {}, reason="a already serves")
+    boost = BoostReport(False, {}, reason="a is already live")
     result = formed()._replace(boost=boost, seconds=seconds, moved=MoveReport(1, 0, moving_for))
-    assert ("  no boost: a already serves" in lines_of(lambda to: text.up(to, result), 200)) == shown
+    line = "  timers not lowered (no boost): a is already live"
+    assert (line in lines_of(lambda to: text.up(to, result), 200)) == shown
 
 
 def test_what_asks_for_nothing_has_one_line_for_the_whole_cluster() -> None:

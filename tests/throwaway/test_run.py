@@ -152,7 +152,7 @@ def test_a_topology_gives_names_roles_and_slots_no_addresses(at_once: dict[str, 
 def test_logs_are_kept_when_the_command_fails_and_only_then(at_once: dict[str, Ended], place: Path) -> None:
     [log] = (place / "kept").iterdir()
     assert "eady to accept connections" in log.read_text()
-    assert f"logs of the servers are in {place / 'kept'}".encode() in at_once["kept"].err
+    assert f"the server logs are in {place / 'kept'}".encode() in at_once["kept"].err
     assert not (place / "unkept").exists()
     assert (at_once["six"].err, at_once["six"].out.count(b"\n")) == (b"", 1)
 
@@ -171,11 +171,11 @@ def test_a_command_has_its_options_and_the_signals_that_are_ignored(at_once: dic
     [
         (("--", "no-such-command-here"), 127, "error: no-such-command-here: command not found. [command-not"),
         (("--", "./plain"), 126, "the command ./plain cannot be executed: permission denied."),
-        (("--", "./"), 126, "the command ./ cannot be executed: it is a folder."),
-        (("--primaries", "0", "--", "true"), 125, "0 primaries with 1 replica each do not make"),
+        (("--", "./"), 126, "the command ./ cannot be executed: it is a directory."),
+        (("--primaries", "0", "--", "true"), 125, "nodes from 0 primaries with 1 replica each"),
         (("no-such.yaml", "--", "true"), 125, "there is no such file"),
         (("no.yaml", "--primaries", "3", "--", "true"), 125, "topology file determines the number of nodes"),
-        (("--server", "no-such-server", "--", "true"), 125, "there is no no-such-server on PATH"),
+        (("--server", "no-such-server", "--", "true"), 125, "no-such-server was not found on PATH"),
         (("--set", "port=1", "--", "true"), 125, "port is set by clusterboot"),
         (("--nonsense", "--", "true"), 125, "No such option: --nonsense"),
         (("-o", "json", "--", "true"), 125, "'run' has no JSON output"),

@@ -75,7 +75,7 @@ def test_causes_that_form_a_circle_are_explained(error: Exception, cause: Except
 
 def test_the_hint_for_a_refused_connection_on_this_machine_has_a_command_that_starts_a_server() -> None:
     here = node("a", host="127.0.0.1")
-    assert "('clusterboot up TOPOLOGY --spawn' starts" in str(
+    assert "'clusterboot up TOPOLOGY --spawn' starts" in str(
         explain(ConnectionRefusedError(), here, "", None).hint
     )
 
@@ -86,17 +86,17 @@ def test_the_hint_for_a_refused_connection_on_this_machine_has_a_command_that_st
         (
             False,
             0,
-            "closed the connection, and nothing listens there any more.",
-            "look at its log, and start it",
+            "closed the connection and is no longer listening.",
+            "check its log to see whether it crashed or was stopped, and start it",
         ),
         (
             True,
             0,
             "closed the connection.",
-            "look at its log and check the port: bus ports close connections",
+            "check its log and the port number. A bus port closes client connections",
         ),
         # A node that has answered before has the right port.
-        (True, 1, "closed the connection.", "look at its log"),
+        (True, 1, "closed the connection.", "check its log"),
     ],
 )
 def test_a_node_that_closes_the_connection(stays: bool, answers: int, message: str, hint: str) -> None:
@@ -146,7 +146,7 @@ def test_a_bus_port_hangs_up_and_the_hint_says_so(server_kind: str, servers: Cal
             ask(port, ("INFO",), ("CLUSTER", "INFO"), tls=tls)
         (problem,) = caught.value.problems
         assert problem.code == "connection-lost"
-        assert "bus ports close connections" in (problem.hint or "")
+        assert "A bus port closes client connections" in (problem.hint or "")
 
 
 @pytest.mark.parametrize(
@@ -163,7 +163,7 @@ def test_the_problem_of_a_reply_that_is_too_long_names_its_command(reply: bytes,
 
 def test_members_that_leave_have_connections_too() -> None:
     async def work(fleet: Fleet) -> None:
-        with pytest.raises(NodeFailed, match="b cannot be reached: nothing listens"):
+        with pytest.raises(NodeFailed, match="b cannot be reached: nothing is listening"):
             await fleet.ask("b", PING)
         with pytest.raises(KeyError):
             fleet.ip("c")
@@ -219,7 +219,7 @@ def test_the_limit_on_open_files_is_raised_as_far_as_needed(
         allow_open_files(connections)
         assert limits_set == raised
         return
-    with pytest.raises(NodeFailed, match=r"1000 nodes need 1100 open files .* no more than 512") as caught:
+    with pytest.raises(NodeFailed, match=r"1000 nodes need 1100 open files, .* limited to 512") as caught:
         allow_open_files(connections)
     (problem,) = caught.value.problems
     assert (problem.code, problem.exit) == ("too-few-open-files", Exit.NODE)
@@ -234,18 +234,21 @@ _WRONG = Rejected("WRONGPASS invalid username-password pair")
     [
         (None, "hunter2", None),
         (None, 'it\'s "hunter2"!', None),
-        (None, "\ufeffhunter2", "the password has a byte-order mark in front"),
-        (None, "hunter2\r", "the password has one line break too many at its end"),
-        (None, "\thunter2 ", "the password has a space in front and a space at its end"),
+        (None, "\ufeffhunter2", "the password has a leading byte-order mark"),
+        (None, "hunter2\r", "the password has an extra trailing line break"),
+        (None, "\thunter2 ", "the password has a leading space and a trailing space"),
         (None, "hunter2\nhunter2", "the password has several lines"),
         (None, "'hunter2'", "the password has quotes around it"),
-        (None, "${hunter2}", "the password has the form of a variable that was not filled in"),
-        ("“ops”", "hunter2 ", "the user name has quotes around it and the password has a space at its end"),
+        (None, "${hunter2}", "the password has the form of an unexpanded variable"),
+        ("“ops”", "hunter2 ", "the username has quotes around it and the password has a trailing space"),
     ],
 )
 def test_flaws_of_a_refused_password_are_told(username: str | None, password: str, flaws: str | None) -> None:
     plain, loading = explain_reply(_WRONG, "a"), Rejected("LOADING")
-    for where, auth in (("", Auth(username)), (" in the variable PW", Auth(username, password_env="PW"))):
+    for where, auth in (
+        ("", Auth(username)),
+        (" in the environment variable PW", Auth(username, password_env="PW")),
+    ):
         login = node("a")._replace(auth=auth)
         problem = refused_login(_WRONG, login, password)
         assert "hunter2" not in repr(problem)
@@ -253,13 +256,13 @@ def test_flaws_of_a_refused_password_are_told(username: str | None, password: st
             assert problem == plain
         else:
             told = flaws.replace("the password", f"the password{where}")
-            assert problem.message == f"{plain.message[:-1]}: {told}."
+            assert problem.message == f"{plain.message[:-1]}. Note that {told}."
         assert refused_login(loading, login, password) == explain_reply(loading, "a")
 
 
 def test_the_hint_for_a_variable_as_a_password_is_password_env() -> None:
     login = node("a")._replace(auth=Auth(password=Secret("${REDIS}")))
-    hint = "write password_env: REDIS in the topology, in place of password"
+    hint = "replace 'password' with 'password_env: REDIS' in the topology"
     assert refused_login(_WRONG, login, "${REDIS}").hint == hint
 
 
@@ -382,7 +385,7 @@ def test_a_node_that_is_announced_under_a_name_is_met_at_an_address(
     topology = Topology((Node("a", "a.test", 6379, announce=announce),))
     resolving = resolve.resolve_announced(topology, {"a": ("redis-1", answered)})
     if expected == "name-not-resolved":
-        with pytest.raises(NodeFailed, match="the name redis-1, under which it is announced, does not"):
+        with pytest.raises(NodeFailed, match="its announced name redis-1 does not"):
             asyncio.run(resolving)
         return
     announced = asyncio.run(resolving).nodes[0].announce

@@ -82,9 +82,9 @@ def test_every_kind_of_error_reply(text: str, sent: Command, code: str) -> None:
         (
             "ERR unknown subcommand",
             ADDING,
-            "a has no CLUSTER ADDSLOTSRANGE: it was renamed or disabled, as on",
+            "a does not recognize CLUSTER ADDSLOTSRANGE. The command was renamed or disabled, as on",
         ),
-        ("CLUSTERDOWN Hash {slot}", INFO, "a says that the cluster is down: CLUSTERDOWN Hash {slot}"),
+        ("CLUSTERDOWN Hash {slot}", INFO, "a reports that the cluster is down: CLUSTERDOWN Hash {slot}"),
         (
             "ERR Something new {node}",
             ("CONFIG", "SET", "x"),
@@ -98,7 +98,7 @@ def test_a_message_names_the_command_or_quotes_the_reply(text: str, sent: Comman
     assert problem.message.startswith(message)
     assert (problem.code == "refused") == (" refused " in message)
     if problem.code == "refused":
-        hint = "correct this on the node, then run the same command again: it goes on from here"
+        hint = "fix this on the node, then rerun the same command to resume"
         assert problem == Problem("refused", message, node="a", hint=hint, exit=Exit.NODE)
 
 
@@ -119,8 +119,8 @@ def test_a_refused_setslot_says_by_its_kind_why(text: str, passes: bool, kind: s
 @pytest.mark.parametrize(
     ("only", "hint"),
     [
-        ("running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.", "or run 'SCRIPT KILL' there"),
-        ("running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE.", "or run 'FUNCTION KILL' t"),
+        ("running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.", "or run 'SCRIPT KILL' on it"),
+        ("running a script. You can only call FUNCTION KILL or SHUTDOWN NOSAVE.", "or run 'FUNCTION KILL' o"),
         ("running a module command.", ""),
     ],
 )
@@ -168,7 +168,7 @@ def test_refusals_that_another_look_explains_are_transient(text: str) -> None:
 
 def test_a_missing_permission_names_the_user() -> None:
     problem = explain(Rejected("NOPERM no permissions to run this command", "ann", "CLUSTER MEET"), "a")
-    assert problem.message == "a does not allow its user ann to run CLUSTER MEET."
+    assert problem.message == "a does not allow the user ann to run CLUSTER MEET."
     assert problem.advice.endswith('\nACL SETUSER ann "+cluster|meet"')
 
 
@@ -176,8 +176,8 @@ def test_nodes_that_answer_late_not_at_all_or_while_they_load() -> None:
     problems = slow("a"), stopped("a"), loading("a")
     assert [problem.code for problem in problems] == ["answers-slowly", "not-answering", "loading"]
     assert {(problem.node, problem.exit) for problem in problems} == {("a", Exit.NODE)}
-    assert slow("a").message == "a takes connections but did not answer everything in time."
-    assert stopped("a").message == "a answered earlier in this run but did not at its end."
+    assert slow("a").message == "a accepts connections but did not answer all queries in time."
+    assert stopped("a").message == "a answered earlier in this run but had stopped answering by the end."
     assert "--timeout" in str(slow("a").hint)
     assert "--timeout" in str(stopped("a").hint)
 
@@ -286,7 +286,7 @@ RUN, KEY = (
     [
         ({(*MEET, "x"): RUN, ("PING",): RUN}, "run CLUSTER MEET and PING", ["+cluster|meet", "+ping"]),
         ({("TYPE", "k"): RUN, ("MEMORY", "USAGE", "k"): RUN}, "run TYPE and MEMORY USAGE", ["+@read", "~*"]),
-        ({("PING",): RUN, ("DEL", "k"): KEY}, "run PING and to access all keys", ["+ping", "~*"]),
+        ({("PING",): RUN, ("DEL", "k"): KEY}, "run PING or to access all keys", ["+ping", "~*"]),
         ({("MIGRATE", "x"): RUN}, "run MIGRATE", ["+migrate", "~*"]),
         ({("DEL", "k"): "NOPERM no permissions to access one of the keys used"}, "access all keys", ["~*"]),
         ({("PUBLISH", "c", "x"): "NOPERM No permissions to access a channel"}, "access all channels", ["&*"]),
@@ -296,7 +296,7 @@ RUN, KEY = (
 )
 def test_all_missing_permissions_are_named(refused: dict[Command, str], lacks: str, rules: list[str]) -> None:
     problem = no_permission("a", [Rejected(text, "ops", name_of(sent)) for sent, text in refused.items()])
-    assert problem.message == f"a does not allow its user ops to {lacks}."
+    assert problem.message == f"a does not allow the user ops to {lacks}."
     assert shlex.split(problem.extra_lines[0]) == ["ACL", "SETUSER", "ops", *rules]
 
 

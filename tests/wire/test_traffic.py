@@ -106,7 +106,7 @@ def test_a_failed_connection_is_shown_with_the_reason() -> None:
         ask(1, ("PING",), tap=told.append)
     [only] = told
     assert (only.command, only.failed) == ("CONNECT 127.0.0.1:1", True)
-    assert only.reply == "a cannot be reached: nothing listens at 127.0.0.1:1."
+    assert only.reply == "a cannot be reached: nothing is listening at 127.0.0.1:1."
 
 
 def test_commands_without_a_reply_are_shown_with_the_reason() -> None:
@@ -114,7 +114,7 @@ def test_commands_without_a_reply_are_shown_with_the_reason() -> None:
     silent = {("PING",): b"+PONG\r\n", ("DBSIZE",): b"", ("DUMP",): b""}
     with Fake(silent) as fake, pytest.raises(NodeFailed):
         ask(fake.port, ("PING",), ("DBSIZE",), ("DUMP", "k"), timeout=0.2, tap=told.append)
-    late = "a takes connections but did not answer within 0.2 s."
+    late = "a accepts connections but did not answer within 0.2 s."
     assert [(exchange.command, exchange.reply) for exchange in told[1:]] == [
         ("PING", "PONG"),
         ("DBSIZE", late),
