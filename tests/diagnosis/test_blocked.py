@@ -92,13 +92,18 @@ def tried(host: str, port: int = 6379) -> dict[str, set[Endpoint]]:
 @pytest.mark.parametrize(
     ("handshakes", "port", "code", "words"),
     [
-        (tried("10.9.0.1"), "open", "announce-ip-missing", "a connects to b from 10.9.0.1, where it then"),
-        (tried("10.0.0.2"), "open", "announce-ip-missing", "a connects to b from 10.0.0.2, where it then"),
-        (tried("10.0.0.1"), "open", "bus-unreachable", "most likely a firewall or a missing route"),
-        (tried("10.0.0.3"), "open", "bus-unreachable", "from another address than 10.0.0.1, or a firewall"),
-        (tried("10.9.0.1", 7000), "open", "bus-unreachable", "or a firewall is between the nodes"),
-        ({}, "open", "bus-unreachable", "from another address than 10.0.0.1, or a firewall"),
-        ({}, "silent", "bus-unreachable", "most likely a firewall drops the packets"),
+        (tried("10.9.0.1"), "open", "announce-ip-missing", "a connects to b from 10.9.0.1. Because"),
+        (tried("10.0.0.2"), "open", "announce-ip-missing", "a connects to b from 10.0.0.2. Because"),
+        (tried("10.0.0.1"), "open", "bus-unreachable", "most likely there is a firewall or a missing route"),
+        (
+            tried("10.0.0.3"),
+            "open",
+            "bus-unreachable",
+            "from an address other than 10.0.0.1, or there is a firewall",
+        ),
+        (tried("10.9.0.1", 7000), "open", "bus-unreachable", "or there is a firewall between the nodes"),
+        ({}, "open", "bus-unreachable", "from an address other than 10.0.0.1, or there is a firewall"),
+        ({}, "silent", "bus-unreachable", "most likely a firewall is dropping packets"),
     ],
     ids=["elsewhere", "itself", "the right one", "another node", "another port", "unknown", "silent"],
 )
@@ -168,11 +173,11 @@ HEARD = {"stats_messages_ping_received": "9", "stats_messages_pong_sent": "9"}
 @pytest.mark.parametrize(
     ("cluster", "met", "words"),
     [
-        ({"current_epoch": "6", "my_epoch": "1"}, [], "somebody has run CLUSTER RESET there."),
+        ({"current_epoch": "6", "my_epoch": "1"}, [], "CLUSTER RESET was run."),
         ({"current_epoch": "3", "my_epoch": "3"}, [], "bus-outgoing-blocked"),
         ({"current_epoch": "6", "my_epoch": "1"}, [("a", "b")], "bus-outgoing-blocked"),
-        ({"current_epoch": "6", "my_epoch": "1", **HEARD}, [], "nodes.conf had no other node at the start."),
-        (HEARD, [], "nodes.conf had no other node at the start."),
+        ({"current_epoch": "6", "my_epoch": "1", **HEARD}, [], "nodes.conf listed no other node at startup."),
+        (HEARD, [], "nodes.conf listed no other node at startup."),
         # The node was told to meet other nodes but cannot reach them.
         ({"stats_messages_meet_received": "1", **HEARD}, [], "bus-outgoing-blocked"),
         ({"stats_messages_meet_sent": "1", **HEARD}, [], "bus-outgoing-blocked"),
@@ -184,5 +189,5 @@ def test_a_node_that_has_forgotten_its_cluster_is_distinguished_from_a_blocked_o
     nodes = views(3, b=missing_all("b", 3))
     nodes["b"] = replace(nodes["b"], cluster={f"cluster_{field}": value for field, value in cluster.items()})
     [(code, message)] = diagnosed(nodes, met=met)
-    assert words in (code, message.partition("(CLUSTER NODES): ")[2])
+    assert words in (code, message.partition(", because ")[2].partition(" The other nodes")[0])
     assert (code == "node-reset") == words.endswith(".")

@@ -43,8 +43,8 @@ def sent(problem: Problem) -> list[str]:
 def test_all_nodes_on_their_old_bus_port_are_named_at_once() -> None:
     problem = explained(cluster(ON, ON))
     assert problem.message == (
-        "a and b still listen on their old bus port (16379), not on the one that they announce (16380): "
-        "tls-cluster was changed without a restart."
+        "a and b still listen on their old bus port (16379) but announce a new one (16380), "
+        "because tls-cluster was changed without a restart."
     )
     assert sent(problem) == ["--node a --node b -- CONFIG SET cluster-announce-bus-port 16379"]
     assert problem.lasting is Lasting.SETTING

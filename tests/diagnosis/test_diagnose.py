@@ -165,11 +165,17 @@ def test_up_reconnects_nodes_that_were_started_again_at_new_addresses() -> None:
     # If a MEET at the new address has not helped, the old address is the cause.
     problems = diagnosed(after, met=[("a", "b")])
     assert [code for code, _ in problems] == ["announced-unreachable"] * 3
-    assert "at 10.0.0.1:16379, the address that the others have for it; clusterboot" in problems[0][1]
+    assert (
+        "at 10.0.0.1:16379, the address that the other nodes have for it, although clusterboot"
+        in problems[0][1]
+    )
     announcing = Views(
         {name: replace(view, config={"cluster-announce-ip": before[name].ip}) for name, view in after.items()}
     )
-    assert "at 10.0.0.1:16379, the address that it announces; clusterboot" in diagnosed(announcing)[0][1]
+    assert (
+        "at 10.0.0.1:16379, the address that it announces, although clusterboot"
+        in diagnosed(announcing)[0][1]
+    )
 
 
 def test_a_node_that_has_just_come_back_is_not_reported_as_blocked() -> None:
@@ -229,14 +235,22 @@ def test_a_node_is_not_reported_as_forgotten_if_that_is_unlikely(state: str, evi
 @pytest.mark.parametrize(
     ("evidence", "code", "words"),
     [
-        ({}, "replica-out-of-sync", "its link to 10.0.0.1:6379 is down"),
-        ({"sync_delay": {"a": 5}}, "replica-waits", "a begins a sync 5 s after it is asked for one"),
-        ({"sync_delay": {"a": 0}}, "replica-waits", "a has not begun its sync, as while another save is"),
-        ({"syncs": {"a": 1}}, "replica-waits", "waits for that (state=wait_bgsave in INFO replication of a)"),
-        ({"syncs": {"a": 2}}, "replica-out-of-sync", "full syncs start again and again and do not end (INFO"),
+        ({}, "replica-out-of-sync", "Its link to 10.0.0.1:6379 is down"),
+        ({"sync_delay": {"a": 5}}, "replica-waits", "a delays each sync by 5 s"),
+        (
+            {"sync_delay": {"a": 0}},
+            "replica-waits",
+            "a has not started the sync, which happens while another save is",
+        ),
+        ({"syncs": {"a": 1}}, "replica-waits", "It is waiting (state=wait_bgsave in INFO replication on a)"),
+        (
+            {"syncs": {"a": 2}},
+            "replica-out-of-sync",
+            "Full syncs keep starting over and never finish (sync_full",
+        ),
         ({"unsaved": {"a": False}}, "replica-out-of-sync", "a cannot save its data"),
         # Node a refuses another replica.
-        ({"denied": {"a": "WRONGPASS"}}, "replica-waits", "waits for that"),
+        ({"denied": {"a": "WRONGPASS"}}, "replica-waits", "It is waiting"),
     ],
 )
 def test_a_replica_out_of_sync_has_a_cause(evidence: dict[str, Any], code: str, words: str) -> None:
@@ -259,7 +273,7 @@ def readings(limit: str, syncs: tuple[int, int], closed: tuple[int, int] | None)
 
 
 SMALL, LARGE = "1048576 0 0", "0 1073741824 60"
-EXCEEDED, POSSIBLE = "exceed the client-output-buffer-limit of a", "client-output-buffer-limit of a may be"
+EXCEEDED, POSSIBLE = "exceed the client-output-buffer-limit on a", "client-output-buffer-limit on a may be"
 
 
 @pytest.mark.parametrize(
@@ -288,7 +302,7 @@ def test_the_buffer_for_replicas_is_blamed_only_if_a_counter_proves_it(
 
 def test_a_primary_that_rejects_connections_is_named() -> None:
     problem = behind(views(2), {}, Evidence(rejecting={"a"}))
-    assert "a has refused connections (INFO stats: rejected_connections grows)" in problem.message
+    assert "a has rejected connections (rejected_connections is rising in INFO stats)" in problem.message
     assert problem.advice.startswith("raise maxclients on a")
 
 
@@ -328,7 +342,7 @@ def test_a_primary_that_refuses_config_may_hold_its_copies_unseen(config: dict[s
     both = both.updated({"a": replace(both["a"], config=config)})
     evidence = Evidence(replication={"a": {"slave0": "ip=10.0.0.2,port=6379,state=wait_bgsave"}})
     problem = behind(both, {"master_host": "10.0.0.1", "master_port": "6379"}, evidence)
-    assert ("back up the data folder of b, then restart a" in problem.advice) == (not config)
+    assert ("back up the data directory of b, then stop a" in problem.advice) == (not config)
 
 
 @pytest.mark.parametrize(("syncs", "passes"), [(1, True), (2, False)])
@@ -338,13 +352,16 @@ def test_a_failed_save_may_succeed_next_time_unless_syncs_keep_failing(syncs: in
     assert problem.passes == passes
 
 
+WAITING = "b is not in sync with a yet. It is waiting (state=wait_bgsave"
+
+
 @pytest.mark.parametrize(
     ("lines", "link", "words"),
     [
-        (["ip=172.17.0.1,port=6379,state=wait_bgsave"], "down", "b waits for that (state=wait_bgsave"),
-        (["ip=10.0.0.2,port=16379,state=wait_bgsave"], "down", "b waits for that (state=wait_bgsave"),
-        (["ip=172.17.0.1,port=6379,state=online"], "down", "its link to 10.0.0.1:6379 is down"),
-        ([], "up", "b has just come into sync with a"),
+        (["ip=172.17.0.1,port=6379,state=wait_bgsave"], "down", WAITING),
+        (["ip=10.0.0.2,port=16379,state=wait_bgsave"], "down", WAITING),
+        (["ip=172.17.0.1,port=6379,state=online"], "down", "Its link to 10.0.0.1:6379 is down"),
+        ([], "up", "b has just finished syncing with a"),
     ],
 )
 def test_a_primary_lists_a_replica_elsewhere_or_not_at_all(lines: list[str], link: str, words: str) -> None:
@@ -352,14 +369,14 @@ def test_a_primary_lists_a_replica_elsewhere_or_not_at_all(lines: list[str], lin
     evidence = Evidence(replication={"a": of_a, "b": {"master_link_status": link}}, sync_delay={"a": 5})
     problem = behind(views(2), {"master_host": "10.0.0.1", "master_port": "6379"}, evidence)
     assert words in problem.message
-    assert (problem.code == "replica-waits") == ("its link to" not in words)
+    assert (problem.code == "replica-waits") == ("Its link to" not in words)
 
 
 @pytest.mark.parametrize(
     ("user", "hint"),
     [
         ("", 'clusterboot call TOPOLOGY -- CONFIG SET masterauth "${MASTERAUTH:?set it to the password}"'),
-        ("x", "set masterauth and masteruser on b; then run the same command again"),
+        ("x", "set masterauth and masteruser on b; then rerun the same command"),
     ],
 )
 def test_the_hint_for_a_replica_with_a_wrong_login_is_the_command_to_run(user: str, hint: str) -> None:
@@ -377,8 +394,10 @@ def test_a_replica_takes_over_from_a_primary_that_left_the_topology() -> None:
     nodes["b"] = replace(nodes["b"], databases={0: 1}, shard_keys=1)
     problem = behind(nodes, {}, Evidence())
     assert problem.code == "replica-waits"
-    assert problem.message.startswith("b has lost its primary, 10.0.0.3:6379, and is to take over once most")
-    assert "a little later than after 15 s" in str(problem.hint)
+    assert problem.message.startswith(
+        "b has lost its primary, 10.0.0.3:6379, and should take over once a majority"
+    )
+    assert "in a little over 15 s" in str(problem.hint)
     # No new node gets its slots.
     problems = diagnose(BusView(topology(2), nodes), lagging(nodes, ALL), Evidence())
     assert codes_of(problems) == ["replica-waits"]
@@ -406,7 +425,7 @@ def test_missing_connections_to_a_node_with_a_clone_are_not_reported() -> None:
     nodes = views(4, b={"a": "down"}, c={"a": "fail?", "d": "down"}, d={"a": "down"})
     top = topology(4)
     judge = Judge(place(top), nodes.ids)
-    clone = refusal("same-id", "a and x have the same node id.", "a", "x", urgency=Urgency.CLONE)
+    clone = refusal("same-id", "a and x have the same node ID.", "a", "x", urgency=Urgency.CLONE)
     findings = Findings(judge.verdict(nodes), judge, nodes, (clone,))
     first, *others = diagnose(BusView(top, findings.there), findings, Evidence())
     assert first == clone
@@ -445,12 +464,12 @@ MODULE = {"module": "module:name=ft,ver=2,api=1"}
 @pytest.mark.parametrize(
     ("evidence", "info", "words"),
     [
-        ({}, {}, "it lacks the module ft, and a sync with data of such a module ends its server"),
-        ({}, {"module": "module:name=ft,ver=1,api=1"}, "it lacks the module ft in version 2, and a sync"),
-        ({}, MODULE, "its link to"),
-        ({}, {"uptime_in_seconds": "10"}, "its link to"),
-        ({"sync_delay": {"a": 5}}, {"uptime_in_seconds": "10"}, "it lacks the module ft, and a sync"),
-        ({"denied": {"a": "WRONGPASS"}}, {}, "a has refused logins with WRONGPASS"),
+        ({}, {}, "It lacks the module ft, and it exits whenever a sync includes data from such a module"),
+        ({}, {"module": "module:name=ft,ver=1,api=1"}, "It lacks the module ft version 2, and it exits"),
+        ({}, MODULE, "Its link to"),
+        ({}, {"uptime_in_seconds": "10"}, "Its link to"),
+        ({"sync_delay": {"a": 5}}, {"uptime_in_seconds": "10"}, "It lacks the module ft, and it exits"),
+        ({"denied": {"a": "WRONGPASS"}}, {}, "a has rejected logins with WRONGPASS"),
         ({"unsaved": {"a": False}}, {}, "a cannot save its data"),
     ],
 )
@@ -463,9 +482,9 @@ def test_a_replica_may_lack_a_module(evidence: dict[str, Any], info: dict[str, s
 @pytest.mark.parametrize(
     ("code", "flags", "info", "words"),
     [
-        ("connection-refused", "master", {}, "since it lacks the module ft."),
-        ("connection-refused", "slave", {"master_link_status": "down"}, "since it lacks the module ft."),
-        ("connection-refused", "slave", {"master_link_status": "down", **MODULE}, "at its first sync."),
+        ("connection-refused", "master", {}, "because it lacks the module ft."),
+        ("connection-refused", "slave", {"master_link_status": "down"}, "because it lacks the module ft."),
+        ("connection-refused", "slave", {"master_link_status": "down", **MODULE}, "during its first sync."),
         ("connection-refused", "slave", {"master_link_status": "up"}, "nothing listens."),
         ("connection-refused", "master", MODULE, "nothing listens."),
         ("connect-timeout", "master", {}, "nothing listens."),

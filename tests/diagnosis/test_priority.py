@@ -11,7 +11,7 @@ EMPTIED = refusal("primary-emptied", "b is empty.", "b", hint="hold", urgency=Ur
 MISSING = not_ready(
     "slots-missing", "no node serves 5.", hint="run up", commands=(UP,), urgency=Urgency.SYMPTOM
 )
-STATE = not_ready("state-fail", "c says cluster_state:fail.", "c", urgency=Urgency.SYMPTOM)
+STATE = not_ready("state-fail", "c reports cluster_state:fail.", "c", urgency=Urgency.SYMPTOM)
 UNSEEN = not_ready("not-seen", "c does not see a.", "c", "a", urgency=Urgency.SYMPTOM)
 
 
@@ -21,7 +21,7 @@ def test_the_most_urgent_problem_is_first_and_equal_ones_keep_their_order() -> N
     told = warning("failed-over", "b is a replica now.", "b")
     assert in_order([told, UNSEEN, DOWN, other, clone, MISSING]) == (
         *(clone, other, DOWN, UNSEEN),
-        *(MISSING._replace(unless="correct what is named above first"), told),
+        *(MISSING._replace(unless="correct the problems above first"), told),
     )
     assert in_order([MISSING, UNSEEN, MISSING]) == (MISSING, UNSEEN)
 

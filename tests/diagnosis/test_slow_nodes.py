@@ -69,5 +69,5 @@ def test_of_many_suspects_the_slowest_are_sampled() -> None:
 def test_the_warning_has_both_times_and_the_next_command() -> None:
     [warning] = slow_nodes(named([SLOW, FAST]))
     assert (warning.code, warning.exit) == ("node-slow", Exit.DONE)
-    assert warning.message == "a answers far more slowly than the other nodes: 190 ms instead of 0.3 ms."
-    assert warning.hint == "look for slow commands with 'clusterboot call TOPOLOGY --node a -- SLOWLOG GET'"
+    assert warning.message == "a answers much more slowly than the other nodes: 190 ms instead of 0.3 ms."
+    assert warning.hint == "check for slow commands with 'clusterboot call TOPOLOGY --node a -- SLOWLOG GET'"

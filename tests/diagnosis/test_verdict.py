@@ -74,7 +74,7 @@ def lists_too(name: str, *peers: Peer, but: str = "-") -> Change:
 PORTS = dict(zip(NAMES, range(7001, 7007), strict=True))
 SHAKING = stranger(1, flags=("handshake",))
 DOWN = {"role": "slave", "master_link_status": "down"}
-UP = "\n  → run 'clusterboot up TOPOLOGY': it does what is missing"
+UP = "\n  → run 'clusterboot up TOPOLOGY' to make the missing changes"
 MISCONF, DENIED = "MISCONF Errors writing to the AOF file", "NOPERM this user has no permissions"
 REASONS: dict[str, Change] = {
     "one does not list another": lists_too("a", but="b"),
@@ -170,7 +170,7 @@ def halfway(*undone: str) -> World:
 def test_a_mesh_without_slots_and_replicas_has_two_reasons() -> None:
     views = halfway(*NAMES).views()
     assert shown(judged(judge(views), views).reasons) == (
-        f"not ready slots-missing: no node serves the slots 0-16383 (16384 of 16384).{UP}\n"
+        f"not ready slots-missing: no node serves slots 0-16383 (16384 of 16384).{UP}\n"
         "not ready replicas-missing of d: 3 nodes are not replicas of their primaries yet: "
         f"d of a, e of b and f of c.{UP}"
     )
@@ -182,8 +182,8 @@ def test_a_planned_primary_that_is_a_replica_is_reported_along_with_its_missing_
         me = {"myself"} if name == "a" else set()
         views[name] = relist(views[name], "a", flags=frozenset({"slave"} | me), slots=NONE)
     messages = [reason.message for reason in judged(judge(views), views).reasons]
-    assert "a has other roles or slots than planned for itself." in messages
-    assert "no node serves the slots 0-5460 (5461 of 16384)." in messages
+    assert "a lists roles or slots for itself that differ from the plan." in messages
+    assert "no node serves slots 0-5460 (5461 of 16384)." in messages
 
 
 def test_a_member_outside_the_file_is_a_stranger_unless_it_leaves_and_its_slots_are_served() -> None:
@@ -216,10 +216,10 @@ def test_nodes_that_differ_from_the_others_about_a_missing_replica_are_reported_
     views["d"] = relist(views["d"], "b", slots=slots("5461-10000"))
     views["f"] = replace(views["f"], cluster={"cluster_state": "fail"})
     assert [reason.message for reason in judged(judge(views), views).reasons] == [
-        "a has other roles or slots than planned for e.",
-        "d has other roles or slots than planned for b.",
+        "a lists roles or slots for e that differ from the plan.",
+        "d lists roles or slots for b that differ from the plan.",
         "e is not a replica of b yet.",
-        "f says cluster_state:fail.",
+        "f reports cluster_state:fail.",
     ]
 
 

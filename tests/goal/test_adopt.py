@@ -117,7 +117,7 @@ def test_a_replica_is_refused_unless_it_lists_its_primary() -> None:
     assert adopt(THREE, views).refusals == ()
     views["c"] = replace(views["c"], peers=(me._replace(primary=None),))
     [refusal] = adopt(THREE, views).refusals
-    assert refusal.message == "c is a replica and knows no primary."
+    assert refusal.message == "c is a replica but has no known primary."
     assert refusal.hint == "reset c, which has 0 keys:"
     assert refusal.commands[0].endswith("--node c -- CLUSTER RESET HARD")
 
@@ -173,7 +173,7 @@ def test_a_node_that_imports_its_first_slots_does_not_become_a_replica() -> None
     views["d"] = replace(views["d"], peers=(me, *views["d"].peers[1:]), databases={0: 3})
     refusals = adopt(SPELLED, views).refusals
     assert brief(refusals) == ["resharding d a"]
-    assert str(refusals[0].hint).startswith("wait until it is done")
+    assert str(refusals[0].hint).startswith("wait for the move to finish")
 
 
 def test_slots_that_their_owner_has_lost_are_refused_unless_another_node_imports_them() -> None:
@@ -183,7 +183,7 @@ def test_slots_that_their_owner_has_lost_are_refused_unless_another_node_imports
     views["a"] = replace(views["a"], peers=(views["a"].me, world.peer("c", "a"), old))
     [refusal] = adopt(THREE, views).refusals
     assert brief([refusal]) == ["slots-held a b"]
-    clear = "clear them with CLUSTER DELSLOTS on a; then run this again"
+    clear = "clear them with CLUSTER DELSLOTS on a, then retry"
     assert refusal.hint == f"assign them to b again with CLUSTER ADDSLOTS, or {clear}"
     assert "slots-held" not in codes_of(adopt(THREE, views, rebalance=True).refusals)
     moved = replace(views["b"], peers=(*views["b"].peers, stranger(1, slots=old.slots)))
@@ -193,7 +193,7 @@ def test_slots_that_their_owner_has_lost_are_refused_unless_another_node_imports
         me = views["c"].me._replace(importing=tuple((slot, "x") for slot in range(imported)))
         views["c"] = replace(views["c"], peers=(me, *views["c"].peers[1:]))
         refusals = adopt(THREE, views).refusals
-        assert ["the slot 5460," in refusal.message for refusal in refusals] == [True] * count
+        assert ["should own slot 5460," in refusal.message for refusal in refusals] == [True] * count
 
 
 def test_nodes_that_all_own_the_same_slots_are_only_compared_with_the_first() -> None:
@@ -272,8 +272,8 @@ def test_a_primary_that_cannot_read_the_others_data_is_upgraded_before_it_gets_s
     pins = {name: Spot("primary", None, slots(share)) for name, share in zip("abc", shares, strict=True)}
     [warning] = place(file("a b c d"), pins, dict.fromkeys("abc", 13) | {"d": old}).warnings
     assert warning.code == "primary-without-slots"
-    hint = "'clusterboot up TOPOLOGY --rebalance' moves slots there"
-    first = "upgrade d, which cannot read the data of the others; then "
+    hint = "run 'clusterboot up TOPOLOGY --rebalance' to move slots there"
+    first = "upgrade d, which cannot read the other nodes' data; then "
     assert warning.hint == first * upgrades + hint
 
 
@@ -288,7 +288,7 @@ def test_a_failing_member_forbids_only_a_rebalance_that_would_change_something()
 def test_without_a_rebalance_a_leaving_primary_still_counts_as_a_primary() -> None:
     top = file("a b c d e f g", replicas=1)._replace(leaving=frozenset("a"))
     [warning] = adopt(top, build(top, f"{FORMED} g>b", "abcdefg").views()).target.warnings
-    assert warning.message.startswith("there are 2 primaries, the topology asks for 3")
+    assert warning.message.startswith("there are 2 primaries, but the topology calls for 3")
 
 
 def test_a_failover_from_an_older_node_to_a_newer_one_causes_no_warning() -> None:
@@ -339,12 +339,12 @@ def test_most_primaries_in_one_place_cause_a_warning_if_a_failover_spreads_them(
     world = build(top, "a:0-5460 b:5461-10922 e:10923-16383 c>e d>b f>a", "abcdef")
     warnings = adopt(top, world.views()).target.warnings
     assert [
-        (warning.node, warning.peer, warning.message.partition(":")[0])
+        (warning.node, warning.peer, warning.message.partition(". ")[0])
         for warning in warnings
         if warning.code == "majority-at-risk"
     ] == expected
     swaps = [str(warning.hint) for warning in warnings if warning.code == "failed-over" and not keys]
-    assert all(hint.endswith("roles back" if expected else "; nothing has to be done") for hint in swaps)
+    assert all(hint.endswith("roles back" if expected else " (optional)") for hint in swaps)
     # A failover is not suggested if the old primary could not read the data of the new one.
     world["c"].info["redis_version"] = "8.6.0"
     assert "majority-at-risk" not in codes_of(adopt(top, world.views()).target.warnings)
@@ -375,10 +375,10 @@ def test_a_suggested_failover_spreads_the_primaries(primaries: str, replicas: st
         for name, letter in letters.items()
     }
     assert [
-        f"{warning.message.partition(':')[0]} → {str(warning.hint).removeprefix('run CLUSTER FAILOVER on ')}"
+        f"{warning.message.partition('. ')[0]} → {str(warning.hint).removeprefix('run CLUSTER FAILOVER on ')}"
         for warning in roles_differ(top, place(top), pins, {})
         if warning.code == "majority-at-risk"
-    ] == ([f"{expected}: the primaries are spread again then"] if expected else [])
+    ] == ([f"{expected} to spread the primaries out again"] if expected else [])
 
 
 def restored_shard() -> World:
@@ -418,7 +418,7 @@ def test_a_node_with_the_backup_of_a_node_that_is_back_is_refused() -> None:
         world[name].lines = (stranger(1, slots=slots("10923-16383")),)
     [refusal] = adopt(THREE, world.views()).refusals
     assert brief([refusal]) == ["slots-overlap 10.9.9.9:6379 c"]
-    assert str(refusal.hint).startswith("take c out of 'nodes'")
+    assert str(refusal.hint).startswith("remove c from 'nodes'")
 
 
 @pytest.mark.parametrize("epoch", [1, 9])
@@ -446,7 +446,7 @@ def test_a_rebalance_joins_parts_of_a_cluster(text: str, joined: str, node: str,
     [refusal] = adopt(THREE, views).refusals
     code = "slots-overlap" if peer else "two-clusters-with-keys"
     assert (refusal.code, refusal.node, refusal.peer) == (code, node, peer)
-    assert peer or str(refusal.unless).startswith("make sure that they are parts of one cluster")
+    assert peer or str(refusal.unless).startswith("make sure that these nodes belong to one cluster")
     assert codes_of(adopt(THREE, views, rebalance=True).refusals) == [code] * bool(peer)
 
 
@@ -456,7 +456,7 @@ def test_a_node_without_keys_is_not_to_be_reset_if_it_is_a_member_of_another_clu
     assert "CLUSTER RESET HARD on c" in str(refusal.hint)
     world["c"].lines = (stranger(1, slots=slots("5461-16383")),)
     [refusal] = adopt(THREE, world.views()).refusals
-    assert refusal.hint == "take it out of 'nodes'"
+    assert refusal.hint == "remove it from 'nodes'"
 
 
 @examples(100)

@@ -121,7 +121,7 @@ def test_replicas_alone_changes_nothing_and_the_hint_names_both_numbers(shards, 
     assert (adopted.stages, steps) == ((), ())
     [hint] = [warning.hint for warning in adopted.target.warnings if warning.code == "primaries-differ"]
     assert hint.startswith(
-        f"set 'primaries: {shards}' in the topology to keep them; or set 'primaries: {9 - shards}'"
+        f"to keep them, set 'primaries: {shards}' in the topology; or set 'primaries: {9 - shards}'"
     )
     assert assess(world, top._replace(primaries=shards))[0].stages == ()
 

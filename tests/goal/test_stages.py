@@ -165,7 +165,7 @@ def test_a_replica_leaves_only_after_a_drained_primary_has_taken_its_place() -> 
     world = running(4, 1)
     stay = ("p1", "p2", "p3", "p1-1", "p2-1", "p4")
     [refusal] = assess(world, file(world, stay, leave="p3-1 p4-1"))[0].refusals
-    assert str(refusal.hint).startswith("write 'role: replica' for a primary that stays; or add nodes")
+    assert str(refusal.hint).startswith("set 'role: replica' on one of the remaining primaries; or add nodes")
     top = file(world, stay, leave="p3-1 p4-1", p4=R)
     adopted, _ = assess(world, top)
     assert kinds([*adopted.stages[0]]) == ["slots-move"]
@@ -211,7 +211,7 @@ def test_half_of_the_primaries_or_needed_replicas_must_not_leave() -> None:
     assert assess(world, top, rebalance=False)[0].refusals == ()
     world = running(4, 0)
     too_many = assess(world, file(world, ["p4"], leave="p1 p2 p3")._replace(replicas=0))[0].refusals[0]
-    assert too_many.hint.startswith("for this run list p3 under 'nodes'")
+    assert too_many.hint.startswith("use two runs, and in the first, list p3 under 'nodes'")
     top = file(world, world.servers, p1=R, p2=R, p3=R)
     assert shown(assess(world, top)[0].refusals) == REFUSALS["most primaries become replicas"]
     world = running(4, 1)

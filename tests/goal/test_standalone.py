@@ -18,7 +18,7 @@ TOPOLOGY = load("version: 1\nnodes: [10.0.0.1:6379]\n", "t.yaml")
 @pytest.mark.parametrize(
     ("server", "codes", "text"),
     [
-        (Standalone(INFO), [], "in /etc/redis.conf, and change nothing else there"),
+        (Standalone(INFO), [], "in /etc/redis.conf, and change nothing else"),
         (Standalone(INFO, config={"save": "", "appendonly": "no"}), [], "(its keys are only in memory)"),
         (Standalone(INFO, config={"save": "", "appendonly": "yes"}), [], "(this keeps its keys)"),
         (Standalone(INFO, config={BUS: "yes", "tls-cluster": "no"}), [], f"set {OPEN} in /etc/redis.conf"),
@@ -34,7 +34,11 @@ TOPOLOGY = load("version: 1\nnodes: [10.0.0.1:6379]\n", "t.yaml")
         ),
         # The user may not run CONFIG.
         (Standalone(REDIS_812), [], f"start empty servers with {OPEN}, add"),
-        (Standalone(f"{REDIS_812}connected_slaves:1\n"), ["replicas-stay"], f"again empty, with {OPEN}, but"),
+        (
+            Standalone(f"{REDIS_812}connected_slaves:1\n"),
+            ["replicas-stay"],
+            f"replica empty, with {OPEN} but",
+        ),
         (Standalone(f"{INFO}db2:keys=1234,expires=0\n"), ["other-databases"], "-n 2 --scan | sed"),
         (
             Standalone(f"{INFO}valkey_version:9.1.2\ndb2:keys=1,expires=0\n"),
@@ -46,10 +50,10 @@ TOPOLOGY = load("version: 1\nnodes: [10.0.0.1:6379]\n", "t.yaml")
             [],
             "'cluster-databases 16' in /etc/redis.conf",
         ),
-        (Standalone(INFO, sentinels=3), ["sentinel-watches"], "3 Sentinels watch 10.0.0.1:6379"),
-        (Standalone(f"{INFO}connected_slaves:2\n"), ["replicas-stay"], "2 replicas go on following"),
+        (Standalone(INFO, sentinels=3), ["sentinel-watches"], "3 Sentinels monitor 10.0.0.1:6379"),
+        (Standalone(f"{INFO}connected_slaves:2\n"), ["replicas-stay"], "2 replicas will keep replicating"),
         (Standalone(f"{INFO}module:name=search,ver=20,api=1\n"), ["modules-needed"], "modules: search."),
-        (Standalone(INFO, libraries=1), ["functions-needed"], "1 library of functions"),
+        (Standalone(INFO, libraries=1), ["functions-needed"], "1 function library"),
         (
             Standalone(
                 f"{INFO}cmdstat_get:calls=9,usec=1\ncmdstat_mget:calls=1200,usec=1\ncmdstat_eval:calls=3,u=1\n",
@@ -60,9 +64,13 @@ TOPOLOGY = load("version: 1\nnodes: [10.0.0.1:6379]\n", "t.yaml")
                 ],
             ),
             ["commands-limited"],
-            "clients use MGET (1,200) and EVAL (3): several keys",
+            "clients use MGET (1,200 calls) and EVAL (3 calls). In a cluster, all keys",
         ),
-        (Standalone(f"{INFO}cmdstat_keys:calls=1\n", [None]), ["commands-limited"], "KEYS (1): each primary"),
+        (
+            Standalone(f"{INFO}cmdstat_keys:calls=1\n", [None]),
+            ["commands-limited"],
+            "KEYS (1 call). In a cluster, each primary",
+        ),
     ],
 )
 def test_status_says_what_to_do_and_what_changes(server: Standalone, codes: list[str], text: str) -> None:
@@ -78,7 +86,7 @@ def test_status_says_what_to_do_and_what_changes(server: Standalone, codes: list
     [
         ("7.0.15", "'cluster-enabled yes' and 'cluster-port 50000' in /etc/redis.conf"),
         ("7.0.15", "'clusterboot init 10.0.0.1:60000@50000'"),
-        ("6.2.14", "before Redis 7.0 the bus port is always port + 10000"),
+        ("6.2.14", "before Redis 7.0, the bus port is always port + 10000"),
     ],
 )
 def test_a_port_above_55535_needs_its_own_bus_port(version: str, text: str) -> None:
@@ -90,7 +98,7 @@ def test_a_port_above_55535_needs_its_own_bus_port(version: str, text: str) -> N
 
 def test_the_suggested_commands_log_in_as_status_did() -> None:
     hint = report(TOPOLOGY, Standalone(INFO), login=" --password-env PW").reasons[0].advice
-    assert f"'clusterboot init {TOPOLOGY.nodes[0].address} --password-env PW' and" in hint
+    assert f"'clusterboot init {TOPOLOGY.nodes[0].address} --password-env PW', then" in hint
     assert "'clusterboot up topology.yaml --ask-pass'" in (
         report(TOPOLOGY, Standalone(INFO), ask_pass=True).reasons[0].advice
     )

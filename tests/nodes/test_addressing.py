@@ -27,7 +27,7 @@ def test_a_node_announces_its_own_bus_port_where_announce_has_none() -> None:
     views = fresh(top).views()
     (problem,) = contradictions(top, {"a": configured(views["a"], cluster_announce_ip="192.0.2.1")})
     assert problem.message.startswith(
-        "a announces 17001 as cluster-announce-bus-port, the topology says 9000:"
+        "a announces 17001 as cluster-announce-bus-port, but the topology says 9000."
     )
     assert list(contradictions(top, {})) == []
 
@@ -40,10 +40,10 @@ def test_a_node_at_loopback_is_not_met_there_by_other_hosts() -> None:
     (problem,) = met_at_loopback(top, meets, views)
     assert (problem.code, problem.node, problem.peer) == ("loopback-among-others", "a", "c")
     assert problem.message == (
-        "a would be met at 127.0.0.1, which only its own host reaches; c is at 10.0.0.1."
+        "a would be introduced as 127.0.0.1, which only its own host can reach, but c is at 10.0.0.1."
     )
     assert problem.exit is Exit.REFUSED
-    assert str(problem.hint).startswith("list it by an address that all nodes reach")
+    assert str(problem.hint).startswith("list it at an address that all nodes can reach")
     one_host = topology(node("a", host="127.0.0.1"), node("b", host="::1"))
     assert met_at_loopback(one_host, meets[:1], views) == ()
     views["b"] = configured(views["b"], cluster_announce_ip="192.0.2.2")
@@ -91,13 +91,16 @@ def test_without_views_a_node_is_met_at_its_address_in_the_file() -> None:
     assert meeting_point(node("a", host="redis-0.svc", bus_port=9001), None) == ("redis-0.svc", 7001, 9001)
 
 
-CLUSTER_PORT = ", or set cluster-port 9000 in its configuration, run 'SHUTDOWN SAVE' and start it again"
+CLUSTER_PORT = ", or set cluster-port 9000 in the config file, run 'SHUTDOWN SAVE' and restart the node"
 
 
 @pytest.mark.parametrize(
     ("info", "advice"),
     [
-        ({"redis_version": "6.2.14"}, ": before Redis 7.0 the bus port is always port + 10000, here 17002"),
+        (
+            {"redis_version": "6.2.14"},
+            ". Before Redis 7.0, the bus port is always port + 10000, in this case 17002",
+        ),
         ({"redis_version": "7.0.15"}, CLUSTER_PORT),
         ({"redis_version": ""}, CLUSTER_PORT),
         ({"redis_version": "6.2.14", "valkey_version": "8.0.1"}, CLUSTER_PORT),
@@ -109,8 +112,8 @@ def test_a_bus_port_that_differs_from_the_file_is_refused(info: dict[str, str], 
     world["b"].info |= info
     (problem,) = contradictions(top, Views({"b": world.view("b")}))  # a is unreachable
     assert (problem.code, problem.node, problem.exit) == ("bus-port-contradiction", "b", Exit.REFUSED)
-    assert problem.message == "b has its cluster bus at port 17002, the topology says 9000."
-    assert problem.hint == f"take bus_port out of the topology{advice}"
+    assert problem.message == "b uses bus port 17002, but the topology says 9000."
+    assert problem.hint == f"remove bus_port from the topology{advice}"
 
 
 SETTINGS = {key: f"cluster-announce-{key}" for key in ("ip", "port", "tls-port")}

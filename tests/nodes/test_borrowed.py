@@ -291,7 +291,7 @@ def test_a_node_whose_values_do_not_fit_into_a_mark_is_not_lowered(key: str, val
     assert borrowed.too_large(own) == key
     assert borrowed.to_lower(own, 537) is None
     reason = borrowed.why_no_boost(topology("a"), {"a": node(own)}, wanted=True, replicas=False)
-    assert reason == f"a has {key} {value}, which a mark cannot keep"
+    assert reason == f"a has {key} {value}, which is too high to save and restore"
 
 
 @pytest.mark.parametrize("barrier", ["1000000", "1200000000", "", "-1"])
@@ -329,11 +329,11 @@ OLD = {key: OWN[key] for key in (TIMEOUT, DELAY, BARRIER)}
         ([OWN], {}, None),
         ([lowered(OWN)], {}, None),
         ([OLD], {"replicas": False}, None),
-        ([OLD], {}, f"a cannot switch elections off ({NO_FAILOVER} came with Redis 5.0)"),
-        ([OWN], {"wanted": False}, "switched off"),
-        ([OWN, {**OWN, TIMEOUT: "x"}], {}, f"b has {TIMEOUT} x, which a mark cannot keep"),
-        ([OWN, {NO_FAILOVER: "no", BARRIER: "1"}], {}, "CONFIG GET is refused by b"),
-        ([OWN, {NO_FAILOVER: "no", TIMEOUT: "9"}], {}, "CONFIG GET is refused by b"),
+        ([OLD], {}, f"a cannot turn off elections ({NO_FAILOVER} requires Redis 5.0)"),
+        ([OWN], {"wanted": False}, "turned off"),
+        ([OWN, {**OWN, TIMEOUT: "x"}], {}, f"b has {TIMEOUT} x, which is too high to save and restore"),
+        ([OWN, {NO_FAILOVER: "no", BARRIER: "1"}], {}, "b rejects CONFIG GET"),
+        ([OWN, {NO_FAILOVER: "no", TIMEOUT: "9"}], {}, "b rejects CONFIG GET"),
     ],
 )
 def test_the_reason_for_no_boost_is_given(
@@ -342,14 +342,14 @@ def test_the_reason_for_no_boost_is_given(
     views = dict(zip("ab", map(node, configs), strict=False))
     asked = {"wanted": True, "replicas": True, **flags}
     assert borrowed.why_no_boost(topology("a"), views, **asked) == reason
-    assert borrowed.why_no_boost(topology("a", boost=False), views, **asked) == "switched off"
+    assert borrowed.why_no_boost(topology("a", boost=False), views, **asked) == "turned off"
 
 
 def test_there_is_no_boost_beside_nodes_that_serve_or_hold_keys() -> None:
     ok = {"cluster_state": "ok"}
     for b in (node(OWN, slots=Slots.parse("0-5"), cluster=ok), node(OWN, databases={0: 1})):
         views = {"a": node(OWN, cluster=b.cluster), "b": b}
-        assert borrowed.why_no_boost(topology("a"), views, wanted=True, replicas=True) == "b already serves"
+        assert borrowed.why_no_boost(topology("a"), views, wanted=True, replicas=True) == "b is already live"
 
 
 def test_elections_wait_for_a_sync_only_where_they_are_held() -> None:

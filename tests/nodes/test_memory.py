@@ -69,7 +69,11 @@ def test_a_primary_is_full_over_its_maxmemory_with_nothing_to_evict(
 @pytest.mark.parametrize(
     ("nodes", "sizes", "message"),
     [
-        ("a b c d", "a=95/100 b=40/100 c=60/100 d=95/100", "a uses 95 % … no other primary more than 60 %"),
+        (
+            "a b c d",
+            "a=95/100 b=40/100 c=60/100 d=95/100",
+            "a uses 95% … no other primary uses more than 60%",
+        ),
         # No primary is nearly full, only a replica.
         ("a b c d", "a=89/100 b=40/100 c=60/100 d=99/100", ""),
         # All are full, or would be.
@@ -82,7 +86,7 @@ def test_a_primary_is_full_over_its_maxmemory_with_nothing_to_evict(
         (
             "a b c*4 d",
             "a=95/100 b=40/100 c=200/400 d=95/100",
-            "a uses 95 % … no other primary more than 50 %",
+            "a uses 95% … no other primary uses more than 50%",
         ),
         ("a b c d", "a=95/100 b=95/100 c=200/400 d=95/100", ""),
     ],
@@ -92,7 +96,7 @@ def test_a_nearly_full_primary_is_a_warning_while_others_have_room(
 ) -> None:
     warnings = warnings_of(sketch(nodes), sizes)
     assert [problem.message for problem in warnings] == (
-        [f"{message.replace('…', 'of its maxmemory, and')}."] if message else []
+        [f"{message.replace('…', 'of its maxmemory, but')}."] if message else []
     )
 
 
@@ -104,14 +108,14 @@ def test_a_nearly_full_primary_is_a_warning_while_others_have_room(
         (sketch("a b", balance="memory"), "run"),
         (
             sketch("a:0-5460 b"),
-            "set 'balance: memory' in the topology file, without 'slots' at its nodes, then run",
+            "set 'balance: memory' in the topology file, remove 'slots' from its nodes, then run",
         ),
         (sketch("a b", slots="none"), None),
         (sketch("a b", leaving=frozenset("b")), None),
     ],
 )
 def test_the_hint_depends_on_the_file(topology: Topology, hint: str | None) -> None:
-    run = "'clusterboot up TOPOLOGY --rebalance', which shares out the memory evenly"
+    run = "'clusterboot up TOPOLOGY --rebalance' to balance memory use"
     assert [problem.hint for problem in warnings_of(topology, "a=95/100 b=40/100")] == (
         [f"{hint} {run}"] if hint else []
     )

@@ -61,7 +61,7 @@ def test_versions_replicate_and_move_slots_as_measured_on_real_servers() -> None
         if refused:
             assert versions.can_replicate_for_now(a, b) == (measured == "s")
             assert (refused.code, refused.node, refused.peer) == ("versions-cannot-move", "a", "b")
-            assert f"{reader} does not read the data format of {sender}." in refused.message
+            assert f"{reader} cannot read the data format of {sender}." in refused.message
 
 
 def test_a_redis_newer_than_all_known_ones_counts_as_newer_than_each() -> None:
@@ -82,9 +82,9 @@ def test_a_redis_newer_than_all_known_ones_counts_as_newer_than_each() -> None:
     [
         ("redis 7.4.1", "redis 6.2.14", "drops"),
         ("redis 7.2.0", "redis 5.0.3", "drops"),
-        ("redis 8.0.2", "valkey 8.0.1", "sends clients to wrong addresses because of"),
-        ("redis 8.10.1", "valkey 9.1.2", "sends clients to wrong addresses because of"),
-        ("redis 7.9.225", "valkey 8.0.0", "sends clients to wrong addresses because of"),
+        ("redis 8.0.2", "valkey 8.0.1", "redirects clients to wrong addresses because it misreads"),
+        ("redis 8.10.1", "valkey 9.1.2", "redirects clients to wrong addresses because it misreads"),
+        ("redis 7.9.225", "valkey 8.0.0", "redirects clients to wrong addresses because it misreads"),
         *(("redis 7.4.1", "redis 7.0.0", ""), ("redis 7.4.1", "", ""), ("redis 7.4.2", "redis 6.2.14", "")),
         *(("redis 7.2.7", "redis 6.2.14", ""), ("valkey 7.2.5", "redis 6.2.14", "")),
         *(("redis 8.0.2", "valkey 7.2.5", ""), ("redis 7.4.1", "valkey 9.1.2", "")),
@@ -96,7 +96,7 @@ def test_versions_that_misread_each_other_cannot_meet(sender: str, reader: str, 
     assert [(problem.code, problem.node, problem.peer, problem.exit) for problem in refusals] == (
         [("versions-cannot-meet", "b", "a", Exit.REFUSED)] if how else []
     )
-    assert all(f"{reader} {how} the bus messages of {sender}" in problem.message for problem in refusals)
+    assert all(f"{reader} {how} bus messages from {sender}" in problem.message for problem in refusals)
     assert all(str(problem.hint).startswith("upgrade one of them") for problem in refusals)
     assert not list(versions.cannot_meet(Views({"a": a, "b": b}), members=True))
     # If they have already met, this is no reason to refuse a change that separates them.
@@ -104,7 +104,7 @@ def test_versions_that_misread_each_other_cannot_meet(sender: str, reader: str, 
     assert not list(versions.cannot_meet(Views({"a": a, "b": met})))
     met_already = list(versions.cannot_meet(Views({"a": a, "b": met}), members=True))
     assert [problem.exit for problem in met_already] == [Exit.DONE] * len(refusals)
-    assert all(str(problem.hint).startswith("let the nodes of one version leave") for problem in met_already)
+    assert all(str(problem.hint).startswith("remove the nodes of one version") for problem in met_already)
     assert [
         problem
         for problem in warnings(Views({"a": a, "b": met}), {})
@@ -140,7 +140,7 @@ def test_slots_move_atomically_only_where_servers_and_modules_support_it(
 def test_on_redis_all_members_need_atomic_moves() -> None:
     """Its replicas are told to delete what has moved."""
     source, replica = running("redis 8.6.2"), running("redis 8.2.4")
-    missing = "a has redis 8.2.4, and atomic moves need Redis 8.4 on all members"
+    missing = "a runs redis 8.2.4, and atomic moves need Redis 8.4 on all members"
     assert versions.why_copied(source, source, [source, replica]) == missing
     assert versions.why_copied(replica, source) == "redis 8.2.4 cannot move slots atomically"
     assert versions.why_copied(source, running("", "b")) == "b cannot move slots atomically"
@@ -173,8 +173,8 @@ def test_untested_versions_have_the_format_of_their_release_line(server: str, nu
 @pytest.mark.parametrize(
     ("primary", "replica", "info", "why"),
     [
-        ("redis 7.0.15", "redis 6.2.14", {"master_sync_in_progress": "1"}, "does not read the data format"),
-        ("valkey 9.1.2", "valkey 8.0.1", {}, "reads what valkey 9.1.2 sends only until a hash field"),
+        ("redis 7.0.15", "redis 6.2.14", {"master_sync_in_progress": "1"}, "cannot read the data format"),
+        ("valkey 9.1.2", "valkey 8.0.1", {}, "can read data from valkey 9.1.2 only as long as no hash field"),
         ("valkey 9.1.2", "valkey 8.0.1", {"master_sync_in_progress": "1"}, None),
         ("redis 6.2.14", "redis 7.0.15", {}, None),
         ("redis 7.0.15", "", {}, None),
@@ -208,7 +208,7 @@ def test_replicas_that_cannot_follow_are_named_together(old: str) -> None:
         info = {**views[name].info, "master_link_status": "down", "master_link_down_since_seconds": "-1"}
         views[name] = replace(views[name], peers=(me,), info=info)
     [problem] = versions.cannot_follow(dict.fromkeys("bda", "c"), views)
-    assert str(problem.hint).startswith(f"upgrade {join_words(names)}, or list newer nodes")
+    assert str(problem.hint).startswith(f"upgrade {join_words(names)}, or add newer nodes")
     for name in names:
         views[name] = replace(views[name], info={**views[name].info, "master_link_status": "up"})
     [warning] = versions.failover_warnings(dict.fromkeys(names, "c"), views)

@@ -231,7 +231,7 @@ def test_load_is_counted_since_redis_8_2_and_valkey_8_0(
     view = View("a", "", (), {"redis_version": "7.2.4", "server_name": kind, **fields})
     assert load_word(view) == word
     problem = load_not_counted(view)
-    assert (problem.code, problem.exit, "the right to" in problem.message) == (
+    assert (problem.code, problem.exit, "permission to" in problem.message) == (
         *("load-not-counted", Exit.REFUSED),
         bool(word),
     )

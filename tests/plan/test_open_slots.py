@@ -162,7 +162,7 @@ def test_open_and_disputed_slots_are_settled(nodes: str, keys: str, expected: st
     assert described(settle(views(nodes), counted(keys))) == expected
 
 
-UNCLEAR = "and which keys count is not clear: b and c hold some too."
+UNCLEAR = "It is unclear which keys are valid, because b and c also hold some."
 
 
 @pytest.mark.parametrize(
@@ -170,25 +170,25 @@ UNCLEAR = "and which keys count is not clear: b and c hold some too."
     [
         (
             *("a 0-9 | b 7-<f 8-<f | c 7-<f 8-<f", "b7 b8 c7 c8", "open-slot-unclear"),
-            f"Slots 7-8 are half moved from a, {UNCLEAR}",
+            f"Slots 7-8 are open from an unfinished move off a. {UNCLEAR}",
         ),
         (
             *("a 0-9 7->f | b 10-19 | c 20-29", "b7 c7", "open-slot-unclear"),
-            f"Slot 7 is half moved from a, {UNCLEAR}",
+            f"Slot 7 is open from an unfinished move off a. {UNCLEAR}",
         ),
         (
             *("a 0-9 7->f | b 10-19", "a7", "open-slot-lost"),
-            f"Slot 7 is half moved from a to the node {'f' * 40}, which is not there any more: keys that it "
-            "has got are nowhere else.",
+            f"Slot 7 is open from an unfinished move from a to node {'f' * 40}, which is gone. Any keys that "
+            "were already moved exist only on that node.",
         ),
         (
             *("a 0-6 | b 10-19 7-<f", "", "open-slot-unclear"),
-            f"Slot 7 is half moved, and no node serves it: {'f' * 40} may have the keys, and does not "
-            "answer.",
+            f"Slot 7 is open from an unfinished move, and no node serves it. {'f' * 40} may have the keys "
+            "but does not answer.",
         ),
         (
             *("a 0-9 7->b v8.6.0 | b 10-19 7-<a", "a7 b7", "versions-cannot-move"),
-            "slots cannot move from a to b: redis 8.2.0 does not read the data format of redis 8.6.0.",
+            "slots cannot move from a to b: redis 8.2.0 cannot read the data format of redis 8.6.0.",
         ),
     ],
 )

@@ -39,19 +39,19 @@ def steps(views: Views, over: str = "") -> list[str]:
 
 def test_replicas_come_first_then_a_failover_then_the_former_primary() -> None:
     assert steps(shards()) == [
-        "move all slots away from c, and restart it",
+        "move all slots off c, then restart it",
         "restart d",
         "restart e",
-        "d takes the place of a",
+        "d takes over from a",
         "restart a",
         "restart f",
-        "f takes the place of b",
+        "f takes over from b",
         "restart b",
     ]
 
 
 def test_a_shard_that_is_half_done_comes_first() -> None:
-    assert steps(shards(), "cdef")[:2] == ["d takes the place of a", "restart a"]
+    assert steps(shards(), "cdef")[:2] == ["d takes over from a", "restart a"]
     assert steps(shards(), "bcde")[0] == "restart f"
     assert steps(shards(), "abcdef") == []
 
@@ -78,8 +78,8 @@ def test_named_nodes_restart_whatever_their_version() -> None:
 
 
 def test_the_oldest_replica_takes_over_so_that_the_others_can_follow_it() -> None:
-    assert steps(shards("777877"), "bcdef") == ["e takes the place of a", "restart a"]
-    assert steps(shards("777877"), "bcdf") == ["restart e", "d takes the place of a", "restart a"]
+    assert steps(shards("777877"), "bcdef") == ["e takes over from a", "restart a"]
+    assert steps(shards("777877"), "bcdf") == ["restart e", "d takes over from a", "restart a"]
 
 
 def test_min_replicas_to_write_matters_only_in_shards_that_restart() -> None:

@@ -201,7 +201,7 @@ def test_invalid_owners_and_wants_raise_value_error() -> None:
         moves({"a": slots("0-5")}, {"a": 1})
     with pytest.raises(ValueError, match="one owner"):
         moves({"a": ALL, "b": slots("7")}, {"a": 1})
-    with pytest.raises(ValueError, match="nobody wants 16284 of the slots"):
+    with pytest.raises(ValueError, match="no primary can be given 16284 of the slots"):
         moves({"a": ALL}, {"a": slots("0-99")})
     with pytest.raises(ValueError, match=r"\['c'\]"):
         moves({"a": ALL}, {"a": 1, "c": 1})
@@ -212,10 +212,14 @@ def test_the_warning_about_shares_names_the_differences_and_the_flag() -> None:
     (problem,) = slots_differ(three(d=NONE), dict.fromkeys("abcd", 1.0))
     assert (problem.code, problem.node) == ("shares-differ", "a")
     assert problem.message == (
-        "the slots do not lie as the topology says: a has 5461 slots instead of 4096, b has 5462 slots "
-        "instead of 4096, c has 5461 slots instead of 4096 and d has 0 slots instead of 4096. They are kept."
+        "slot distribution differs from the topology: a has 5461 slots instead of 4096, b has 5462 slots "
+        "instead of 4096, c has 5461 slots instead of 4096 and d has 0 slots instead of 4096. "
+        "No slots were moved."
     )
     assert "--rebalance" in (problem.hint or "")
     swapped = {"a": slots("0-8191"), "b": slots("8192-16383")}
     (problem,) = slots_differ(swapped, {"a": slots("8192-16383"), "b": slots("0-8191")})
-    assert "a has 8192 slots of others and b has 8192 slots of others." in problem.message
+    assert (
+        "a has 8192 slots meant for other nodes and b has 8192 slots meant for other nodes."
+        in problem.message
+    )

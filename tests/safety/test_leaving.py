@@ -135,7 +135,7 @@ def test_slots_of_a_dead_member_whose_replica_has_keys_are_not_given_up() -> Non
     world = gone(flags=frozenset({"master", "fail?"}))
     world["c"].slots, world["c"].primary = NONE, "x"
     (lost,) = leaving_of(world, at()).refusals
-    assert "if you can start old with its data" in str(lost.unless).partition("\nif there is a backup")[0]
+    assert "if you can start old with its data" in str(lost.unless).partition("\nif you have a backup")[0]
     assert lost.commands[0] == "clusterboot call TOPOLOGY --node c -- CLUSTER FAILOVER TAKEOVER"
     views = world.views("abc")
     views["c"] = replace(views["c"], databases={0: 1}, shard_keys=1)
@@ -147,8 +147,8 @@ def test_slots_of_a_dead_member_whose_replica_has_keys_are_not_given_up() -> Non
 def test_slots_of_a_dead_member_are_named_as_lost() -> None:
     (lost,) = leaving_of(gone(slots=Slots.parse("16000-16099")), at()).refusals
     assert lost.code == "slots-lost"
-    assert "16000-16099: no living node has their keys" in lost.message
-    assert "if you can start old with its data" in str(lost.unless).partition("\nif there is a backup")[0]
+    assert "16000-16099. No surviving node has their keys" in lost.message
+    assert "if you can start old with its data" in str(lost.unless).partition("\nif you have a backup")[0]
     assert lost.commands[0].endswith(f" --node a --node b --node c -- CLUSTER FORGET {running()['x'].id}")
 
 
@@ -160,11 +160,13 @@ def test_a_node_with_keys_of_lost_slots_may_not_have_all_of_them() -> None:
     views["a"] = replace(views["a"], peers=(me, *views["a"].peers[1:]), databases={0: 1})
     top = topology(*(node(name)._replace(port=world[name].port) for name in "abc"), retire=(at(),))
     (problem,) = find_leaving(top, views, Views(), {}).refusals
-    assert problem.message.endswith("the slots 16000-16099: a has keys of them, maybe not all.")
+    assert problem.message.endswith(
+        "owns slots 16000-16099. a has keys in these slots, but maybe not all of them."
+    )
     assert (
         problem.unless == "if you can start old with its data, list it under 'nodes' instead, and stop here"
     )
-    assert problem.hint == "give a these slots, without the keys that it lacks:"
+    assert problem.hint == "assign these slots to a, giving up any keys that it lacks:"
 
 
 def test_slots_that_a_living_primary_serves_are_not_lost_though_a_member_lists_them_as_before() -> None:

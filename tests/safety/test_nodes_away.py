@@ -94,8 +94,8 @@ def test_a_server_starts_only_once_all_copies_are_held_and_its_log_comes_before_
     for problem in way_out(world, dead, held(living(world))).values():
         start, options, log, empty = str(problem.unless).splitlines()
         assert (start[:6], options.strip()) == ("start ", OPTIONS)
-        assert "its log says why" in log
-        assert empty.startswith("only if the data of")
+        assert "check its log" in log
+        assert empty.startswith(f"only if {' or '.join(dead)} has lost its data")
         assert not problem.commands, "nothing gives up keys while a disk may have them"
 
 
@@ -110,7 +110,7 @@ def test_a_server_that_stops_during_a_run_is_not_just_started_again() -> None:
 
 
 def test_a_primary_without_a_living_copy_says_so() -> None:
-    assert "no living node has the keys of its slots 0-5460" in way_out(shards("aA"), "aA")["a"].message
+    assert "no surviving node has the keys in its slots 0-5460" in way_out(shards("aA"), "aA")["a"].message
 
 
 @pytest.mark.parametrize(("heard", "safe"), [(600, True), (8, False)])
@@ -137,15 +137,15 @@ def test_a_replica_that_does_not_list_the_slots_of_its_dead_primary_restarts_wit
 def test_a_server_that_is_stuck_is_killed_only_as_a_last_resort() -> None:
     world, silent = shards("aA"), Problem("not-answering", "it does not answer.")
     wait, kill, *_ = str(way_out(world, "aA", held(living(world)), silent)["a"].unless).splitlines()
-    assert wait.endswith("resume or wait for the process, and stop here")
-    assert kill.startswith("only if it stays stuck, kill a and A with 'kill -9'")
+    assert wait.endswith("resume the process or wait for it, and stop here")
+    assert kill.startswith("only if the process stays stuck, kill a and A with 'kill -9'")
 
 
 def test_a_former_primary_starts_last_and_without_nodes_conf() -> None:
     world = failed_over("aB")
     problems = way_out(world, "aB")
     assert [*problems] == ["B", "a"]
-    assert problems["a"].advice == "leave it as it is for now: the steps above come first"
+    assert problems["a"].advice == "leave it alone for now, and follow the steps above first"
     problem = way_out(failed_over("a"), "a")["a"]
     assert str(problem.unless).startswith("delete nodes.conf")
     assert (problem.retire, problem.commands) == ((world["a"].id,), (REBALANCE,))
@@ -160,14 +160,15 @@ def test_a_former_primary_stays_off_while_a_replica_follows_its_address() -> Non
 def test_a_member_without_cluster_support_is_restarted_and_not_given_up() -> None:
     world, standalone = shards("aA"), Problem("cluster-disabled", "it is not a cluster node.")
     problem = way_out(world, "aA", held(living(world)), standalone)["a"]
-    assert str(problem.unless).startswith("set 'cluster-enabled yes' in the configuration of a and A")
+    assert str(problem.unless).startswith("set 'cluster-enabled yes' in the config file of a and A")
     assert "empty" not in problem.advice
 
 
 def test_after_a_power_failure_all_start_with_their_copies_held() -> None:
     advice = way_out(shards("aAbBcC"), "aAbBcC")["a"].advice
     assert (
-        f"(on Redis 6.2 without the last one), which keep replicas from copying them:\n   {OPTIONS}" in advice
+        f"(on Redis 6.2, omit the last one), which keep replicas from syncing with them:\n   {OPTIONS}"
+        in advice
     )
     assert advice.endswith("4. if a node has no data, start it")
 
@@ -175,7 +176,7 @@ def test_after_a_power_failure_all_start_with_their_copies_held() -> None:
 def test_empty_nodes_are_held_before_a_server_with_data_starts_beside_them() -> None:
     views = fresh(FOUR).views("abc")
     first, hold, start, *_ = str(with_way_out({"d": _DOWN}, {"d": "?d"}, views)["d"].unless).splitlines()
-    assert first.startswith("if this node has data of a cluster")
+    assert first.startswith("if d has data from a cluster")
     assert (hold.strip(), start[:12]) == (on("abc", HOLD), "then start d")
 
 
@@ -183,7 +184,7 @@ def test_a_server_is_told_of_the_modules_of_the_others() -> None:
     world = shards("A")
     world["a"].info["module"] = "module:name=lua,ver=1\nmodule:name=ft,ver=2\nmodule:name=bf,ver=1"
     unless = way_out(world, "A", held(living(world)))["A"].unless
-    assert str(unless).startswith("load the modules bf and ft of the other nodes (loadmodule) on A too")
+    assert str(unless).startswith("load the modules bf and ft on A, as on the other nodes (loadmodule)")
 
 
 def test_a_node_that_the_others_see_keeps_its_own_hint() -> None:

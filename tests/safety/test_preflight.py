@@ -100,7 +100,7 @@ def test_a_ghost_that_may_have_keys_of_a_half_moved_slot_is_not_to_be_forgotten(
     assert problem.code == "ghost"
     assert "retire: [" in (problem.hint or "")
     assert not any("FORGET" in command for command in problem.commands)
-    assert str(problem.unless).startswith("if there is a backup of its data")
+    assert str(problem.unless).startswith("if you have a backup of its data")
 
 
 def test_a_ghost_with_a_replica_among_us() -> None:
@@ -176,9 +176,9 @@ def test_only_the_hint_about_living_members_lets_them_leave() -> None:
     tell(world, "abc", port=6380)
     gone, alive = node_refusals(THREE, world.views())
     assert (gone.code, alive.code) == ("ghost", "stranger")
-    assert f"""write 'retire: ["{stranger(1).id}"]' into""" in str(gone.hint)
-    assert f"""write 'retire: ["{stranger(1).id}", "10.9.9.9:6380"]' into""" in str(alive.hint)
-    assert alive.unless == "add it to 'nodes' if it should stay, and stop here"
+    assert f"""add 'retire: ["{stranger(1).id}"]' to""" in str(gone.hint)
+    assert f"""add 'retire: ["{stranger(1).id}", "10.9.9.9:6380"]' to""" in str(alive.hint)
+    assert alive.unless == "if the unlisted node should stay, add it to 'nodes' and stop here"
     others = THREE._replace(retire=(Retire(stranger(9).id),))
     assert not {gone.hint, alive.hint} & {problem.hint for problem in node_refusals(others, world.views())}, (
         "add them there"
@@ -315,9 +315,9 @@ def test_replicas_whose_keys_could_not_be_compared_are_a_warning() -> None:
         views[name] = replace(views[name], unchecked=f"{name} refuses to count its keys.")
     [unchecked] = warnings(views, {})
     assert (unchecked.code, unchecked.node) == ("keys-unchecked", "b")
-    lacking = "b and c may have keys that the primary lacks, and loses them when it copies it"
+    lacking = "b and c may have keys that the primary lacks, which a full sync would delete"
     assert unchecked.message == f"{lacking}: b refuses to count its keys."
-    assert str(unchecked.hint).startswith("allow the user of clusterboot to run CLUSTER COUNTKEYSINSLOT")
+    assert str(unchecked.hint).startswith("allow clusterboot's user to run CLUSTER COUNTKEYSINSLOT")
 
 
 def test_slots_on_the_move_are_a_warning() -> None:
@@ -416,16 +416,19 @@ def test_no_replica_lacks_a_database_in_which_there_are_keys() -> None:
     def lacking(target: Placement) -> list[tuple[str, str | None, bool]]:
         problems = [*too_few_databases(target.primary_of, views)]
         assert {problem.peer for problem in problems} <= {"a"}
-        where = "set 'cluster-databases 2' in the configuration of "
+        change = "set 'cluster-databases 2' in the config file, "
         empty = "run 'SHUTDOWN NOSAVE', delete dump.rdb and appendonlydir, "
-        hints = {"d": f"{where}d and e, and start each again", "c": f"{where}c, {empty}and start each again"}
+        hints = {
+            "d": f"on d and e, {change}and start the server again",
+            "c": f"on c, {change}{empty}and start the server again",
+        }
         assert all(problem.unless == hints[str(problem.node)] for problem in problems)
         return [(problem.code, problem.node, "dump.rdb" in str(problem.unless)) for problem in problems]
 
     [differ] = warnings(views, {})
     assert (differ.code, differ.node) == ("databases-differ", "b")
-    assert differ.message.startswith("b, c, d and e have fewer databases than other nodes: once clients use ")
-    assert differ.hint == "set 'cluster-databases 2' in the configuration of all nodes"
+    assert differ.message.startswith("b, c, d and e have fewer databases than other nodes. Once clients use ")
+    assert differ.hint == "set 'cluster-databases 2' in every node's config file"
     assert lacking(Placement(spots)) == []
     views["a"] = replace(views["a"], databases={0: 5, 1: 3})
     wrong = ("too-few-databases", "c", True)
@@ -440,4 +443,4 @@ def test_the_hint_names_the_most_databases_that_any_node_has(config: dict[str, s
     views["a"] = replace(views["a"], config=config, databases={1: 5, 3: 1})
     views["b"] = replace(views["b"], config={"cluster-databases": "1"})
     [problem] = too_few_databases({"b": "a"}, views)
-    assert str(problem.unless).startswith(f"set 'cluster-databases {needed}' in the configuration of b")
+    assert str(problem.unless).startswith(f"on b, set 'cluster-databases {needed}' in the config file")

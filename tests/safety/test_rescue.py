@@ -86,7 +86,7 @@ def test_a_takeover_for_dead_primaries_is_advised_first(
         assert problem.commands == commands
         assert problem.passes == (code == "failover-pending")
         # Only the operator knows whether a node that does not answer is dead.
-        assert ("make sure that a and b are off" in str(problem.unless)) == (dead == "ab")
+        assert ("make sure that a and b are stopped" in str(problem.unless)) == (dead == "ab")
 
 
 def test_keys_that_are_lost_in_seconds_come_before_dead_primaries() -> None:
@@ -117,11 +117,11 @@ def test_a_primary_that_one_node_does_not_miss_is_not_replaced() -> None:
         ({"repl-diskless-sync": "yes", "repl-diskless-sync-delay": "3600"}, ""),
         (
             {"repl-diskless-sync": "no", "repl-diskless-sync-delay": "5"},
-            " (old settings, to restore later: repl-diskless-sync no and repl-diskless-sync-delay 5)",
+            " (original settings, to restore later: repl-diskless-sync no and repl-diskless-sync-delay 5)",
         ),
         (
             {"repl-diskless-sync-delay": "3600", "repl-diskless-sync-max-replicas": "1"},
-            " (old settings, to restore later: repl-diskless-sync-max-replicas 1)",
+            " (original settings, to restore later: repl-diskless-sync-max-replicas 1)",
         ),
     ],
 )
@@ -130,7 +130,7 @@ def test_hints_that_hold_copies_have_the_old_settings(own: Mapping[str, str], se
     views = held(living(shards(emptied="a")))
     views["a"] = replace(views["a"], config=own)
     [problem] = urgent_problems(views, {})
-    assert f"promote A at once{settings}. Run this" in str(problem.hint)
+    assert f"promote A immediately{settings}. Run this" in str(problem.hint)
 
 
 def test_old_settings_that_differ_are_listed_with_their_nodes() -> None:
@@ -138,7 +138,7 @@ def test_old_settings_that_differ_are_listed_with_their_nodes() -> None:
     views["b"] = replace(views["b"], config={"repl-diskless-sync": "no"})
     [problem] = urgent_problems(views, {})
     settings = "repl-diskless-sync-delay 7 on a, A and B; repl-diskless-sync no on b"
-    assert f"(old settings, to restore later: {settings})" in str(problem.hint)
+    assert f"(original settings, to restore later: {settings})" in str(problem.hint)
 
 
 @pytest.mark.parametrize("replica", [{"aof_enabled": "1"}, {"master_link_down_since_seconds": "-1"}])

@@ -50,7 +50,7 @@ def test_keys_that_are_not_a_copy_may_belong_to_another_cluster() -> None:
     for version, command in (("7.0.15", "DELSLOTSRANGE 0 5 9 9"), ("6.2.14", "DELSLOTS 0 1 2 3 4 5 9")):
         world["c"].info["redis_version"] = version
         [overlap] = adopt(FOUR, world.views(), rebalance=True).refusals
-        assert str(overlap.unless).startswith("if the 8 keys of c belong to another cluster")
+        assert str(overlap.unless).startswith("if the data on c (8 keys) belongs to another cluster")
         assert overlap.commands[0] == f"clusterboot call TOPOLOGY --node c -- CLUSTER {command}"
 
 
@@ -71,8 +71,8 @@ def restoring(topology: Topology, *names: str) -> tuple[str, ...]:
 def test_the_hint_names_restore_as_the_way_to_merge_clusters_with_keys() -> None:
     overlap = refusal_of(build(FOUR, TWO_CLUSTERS, "ab cd"))
     assert overlap.hint == (
-        "take c and d out of 'nodes': each cluster needs a topology of its own. To merge the clusters, do "
-        "that first, then copy the keys into the cluster of a, which keeps its value if both have a key:"
+        "remove c and d from 'nodes', because each cluster needs its own topology. To merge the clusters, do "
+        "that first, then copy the keys into the cluster of a (its existing keys are not overwritten):"
     )
     assert overlap.extra_lines == restoring(FOUR, "c")
 
@@ -80,7 +80,7 @@ def test_the_hint_names_restore_as_the_way_to_merge_clusters_with_keys() -> None
 def test_all_other_clusters_are_named_at_once() -> None:
     six = sketch("a b c d e f")
     overlap = refusal_of(build(six, f"{TWO_CLUSTERS} e:0-9 f:10-16383 e*1", "ab cd ef"), six)
-    assert str(overlap.hint).startswith("take c, d, e and f out of 'nodes'")
+    assert str(overlap.hint).startswith("remove c, d, e and f from 'nodes'")
     assert overlap.extra_lines == restoring(six, "c", "e")
 
 
@@ -99,4 +99,4 @@ def test_keys_are_copied_into_the_cluster_that_can_read_them() -> None:
 
 def test_restore_is_not_named_for_a_cluster_that_lacks_slots() -> None:
     overlap = refusal_of(build(FOUR, "a:0-8191 b:8192-16383 c:0-9 d:10-19 a*9 c*8", "ab cd"))
-    assert overlap.advice == "take c and d out of 'nodes': each cluster needs a topology of its own"
+    assert overlap.advice == "remove c and d from 'nodes', because each cluster needs its own topology"
