@@ -78,7 +78,7 @@ def test_half_moved_slots_are_finished_while_clients_write(trio: Nodes, settled:
         trio.ok(2, "CLUSTER", "SETSLOT", slot, "IMPORTING", trio.id(0))
     trio.ok(0, "CLUSTER", "SETSLOT", 6005, "MIGRATING", trio.id(1))
     dry = trio.up(trio.file(), "--rebalance", "--dry-run")
-    assert " half-moved slots would be finished" in dry.out, dry
+    assert " open slots would be finished" in dry.out, dry
     numbers = count()
     with repeating(lambda: trio.call(0, "SET", only_marked[0], f"value of {next(numbers)}"), lambda: 0.1):
         assert settled(trio.addresses)

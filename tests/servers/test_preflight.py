@@ -70,7 +70,7 @@ def test_the_hint_restores_a_slot_that_only_its_owner_gave_away(nodes: Take) -> 
     # A second slot, which is open, does not hide this slot's problem.
     three.ok(0, "CLUSTER", "SETSLOT", 9, "MIGRATING", other)
     (hint,) = {problem["hint"] for problem in problems(three.up(file, "-o", "json", exit=3))}
-    assert hint == f"clear them with CLUSTER DELSLOTS on {three.addresses[0]}; then run this again"
+    assert hint == f"clear them with CLUSTER DELSLOTS on {three.addresses[0]}, then retry"
     three.ok(0, "CLUSTER", "DELSLOTS", 7)
     three.ready_up(file, "--rebalance")
 

@@ -225,7 +225,7 @@ def test_the_epoch_stays_while_another_node_has_a_key_in_any_slot_of_the_owner(n
         assert connection.call_all([("ASKING",), ("SET", key, "only here")]) == ["OK", "OK"]
     six.ok(2, "CLUSTER", "SETSLOT", 7, "STABLE")
     six.reset_slowlog()
-    with pytest.raises(NodeFailed, match="slot 7 too"):
+    with pytest.raises(NodeFailed, match="also apply to slot 7,"):
         with_views(six.addresses, lambda fleet, views: end_disputes(fleet, Actor(fleet, print), [*views]))
     assert six.changes() == {}
     # A full run first saves the key, which clients cannot reach.

@@ -30,7 +30,7 @@ def test_the_hint_helps_nodes_that_dial_from_another_address(kind: str, after: s
     outcome = three.up(file, "--timeout=3", "-o", "json", exit=None)
     assert outcome.codes() == ["out-of-time", "announce-ip-missing"], outcome
     assert "from 127.0.0.1" in outcome.json()["errors"][1]["message"]
-    assert "then run the same command again" in outcome.json()["errors"][1]["hint"], "with all its options"
+    assert "then rerun the same command" in outcome.json()["errors"][1]["hint"], "with all its options"
     solved = ["CONFIG SET cluster-announce-ip 127.0.0.2"]
     if after == "status" and kind.startswith("redis"):
         # Some servers try a handshake only once, and by now have forgotten both it and the address.
@@ -55,9 +55,9 @@ def test_the_hint_corrects_a_wrong_announced_bus_port(nodes: Take, own: int) -> 
     outcome = three.up(file, "-o", "json", exit=4)
     assert outcome.named()[1:] == [("announced-bus-port", three.addresses[1], None)], outcome
     timeout, message = (error["message"] for error in outcome.json()["errors"])
-    assert timeout.endswith("no slots served: this does not pass by itself."), outcome
+    assert timeout.endswith("no slots served. This will not clear on its own."), outcome
     assert f"cluster-announce-bus-port {port}" in message
-    assert f"its bus is at port {three.ports[1] + 10000}" in message
+    assert f"Its real bus port is {three.ports[1] + 10000}" in message
     assert _obey(outcome) == ["CONFIG SET cluster-announce-bus-port 0"]
     three.ready_up(file)
 
@@ -77,12 +77,12 @@ def test_a_run_that_is_stopped_says_what_it_waited_for(any_nodes: Take) -> None:
 
 # Faults on the replica, and the words that identify each cause.
 _FAULTS = (
-    ({"masterauth": "wrong"}, "refused logins with WRONGPASS"),
-    ({"masterauth": ""}, "refused logins with NOAUTH"),
-    ({"masteruser": "nobody"}, "refused logins with WRONGPASS"),
+    ({"masterauth": "wrong"}, "rejected logins with WRONGPASS"),
+    ({"masterauth": ""}, "rejected logins with NOAUTH"),
+    ({"masteruser": "nobody"}, "rejected logins with WRONGPASS"),
     (
         {"masteruser": "weak", "masterauth": "weak"},
-        "most likely b logs in as the user weak, which may not replicate",
+        "Most likely b logs in as the user weak, which is not allowed to replicate",
     ),
 )
 

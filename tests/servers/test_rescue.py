@@ -153,7 +153,7 @@ def test_values_of_every_size_and_order_are_compared_before_a_held_copy_begins(s
     assert nodes.ok(0, "SREM", large, "member 7") == nodes.ok(0, "SADD", large, "another") == 1
     newer = first_reason()
     assert newer["code"] == "replica-newer"
-    assert f"other values than {nodes.addresses[0]} for 1 key:" in newer["message"]
+    assert f"different values from {nodes.addresses[0]} for 1 key." in newer["message"]
     assert "delete nodes.conf" in newer["unless"]
 
 
@@ -201,7 +201,7 @@ def test_late_writes_of_a_former_primary_are_served_after_its_return_without_nod
     file.write_text(f"{file.read_text()}retire: {json.dumps(ghost['retire'])}\n")
     merged = nodes.ready_up(file, "--rebalance", "-o", "json", module="tests.servers.short_waits")
     [brought] = problems(merged, "warnings", "keys-brought-back")
-    assert brought["message"].startswith(f"20 keys came only from the data of {nodes.addresses[0]}")
+    assert brought["message"].startswith(f"recovered 20 keys that only {nodes.addresses[0]} had.")
     assert lost(nodes, values | late_writes | {changed: "newer"}) == []
 
 

@@ -77,7 +77,7 @@ def test_a_reset_asks_at_a_terminal(any_nodes: Take) -> None:
     file = two.file()
     two.ready_up(file)
     two.reset_slowlog()
-    question = f"This removes {' and '.join(two.addresses)} ({file}) from their cluster. Go on?"
+    question = f"This removes {' and '.join(two.addresses)} ({file}) from their cluster. Continue?"
     for text, status, message in (
         ("n\n", 3, "nothing was changed"),
         ("\n", 3, "nothing was changed"),

@@ -195,7 +195,7 @@ def test_outdated_keys_stay_out_and_single_files_are_checked(server_kind, cluste
     assert nodes.restore(folder / "1.rdb", folder / "2.rdb", exit=3).codes() == ["backup-overlaps"]
     (folder / "2.rdb").write_bytes((folder / "2.rdb").read_bytes().replace(b"outdated", b"OUTDATED"))
     [problem] = problems(nodes.restore(folder / "1.rdb", folder / "2.rdb", exit=3))
-    assert re.search(r"2\.rdb is damaged: Redis 7\.0\.\d+ says", problem["message"])
+    assert re.search(r"2\.rdb is damaged: Redis 7\.0\.\d+ reports", problem["message"])
     assert nodes.keys() == 0
 
 

@@ -73,7 +73,7 @@ def test_keys_follow_slots_that_move_during_a_restore(server_kind, cluster, tmp_
         nodes.ok(0, "CLUSTER", "SETSLOT", 9000, "IMPORTING", nodes.id(1))
         nodes.ok(1, "CLUSTER", "SETSLOT", 9000, "MIGRATING", nodes.id(0))
         release(process)
-        read_until(process, process.stderr, "some keys wait for slots")
+        read_until(process, process.stderr, "waiting for slots that are moving")
         nodes.up(nodes.file("other.yaml", nodes=nodes.entries(weight=[3, 1])), "--rebalance")
         assert finish(process).json()["keys"] == 8000
     assert data.compare(nodes.address) == []

@@ -80,7 +80,7 @@ def test_a_replica_takes_over_only_where_that_can_work(nodes: Take, monkeypatch:
                 six.servers.cont(index)
         [problem] = failed.value.problems
         assert problem.code == "failover-dropped"
-        assert str(problem.hint).startswith("run the same command again in 60 s: ")
+        assert str(problem.hint).startswith("rerun the same command in 60 s, ")
 
     six.configure({"cluster-node-timeout": "1000"})
     six.until(lambda: six.why_not_ready() is None, "the cluster is Ready again")
@@ -88,7 +88,7 @@ def test_a_replica_takes_over_only_where_that_can_work(nodes: Take, monkeypatch:
         waited = fail_over(six, (3, 0), (0, 3), (3, 0))
     assert writers.problems() == []
     # Redis delays a replica's second election. Valkey 8.1 and later does not.
-    waited_for_election = any(f"two elections of {six.addresses[3]}" in why for why in waited)
+    waited_for_election = any(f"until {six.addresses[3]} can be elected again" in why for why in waited)
     assert waited_for_election == (six.kind not in ("valkey81", "valkey91"))
     assert six.why_not_ready() is None
     assert {shards.owners(address)[0] for address in six.addresses} == {six.addresses[3]}
@@ -103,7 +103,7 @@ def test_a_sync_without_progress_is_given_up(
     """The primary's sync delay is added to the limit. The start of the sync also counts as progress."""
 
     async def sync(fleet: Asker, step: Replicate, primary_id: str) -> tuple[str, list[int]]:
-        return "its link to it is not up", [next(received)]
+        return "the replication link is not up", [next(received)]
 
     monkeypatch.setattr(module, "_sync", sync)
     primary = replace(fresh(topology("a")).view("a"), config={"repl-diskless-sync-delay": "120"})
@@ -112,7 +112,7 @@ def test_a_sync_without_progress_is_given_up(
         virtual.run(
             module._synced(cast(Asker, None), Replicate("b", "a"), primary, lambda: progress.append(None))
         )
-    assert "nothing has moved for 180 s" in failed.value.problems[0].message
+    assert "there has been no progress for 180 s" in failed.value.problems[0].message
     assert len(progress) == steps
 
 

@@ -235,7 +235,7 @@ def test_a_node_that_does_not_return_stops_roll_and_the_next_run(start: Start) -
         unit.restart = four.servers.wipe
         empty = run("roll", file, "-o", "json", *unit.command, exit=5)
         assert empty.codes() == ["restarted-empty"]
-        assert "write 'retire: [\"" in empty.json()["errors"][0]["hint"]
+        assert "add 'retire: [\"" in empty.json()["errors"][0]["hint"]
 
 
 def test_roll_stops_when_another_server_restarts_or_the_version_is_wrong(start: Start) -> None:
@@ -345,14 +345,14 @@ def test_roll_refuses_wrong_commands_and_clusters_before_the_first_restart(start
     looked = run("roll", file, "--dry-run", *command)
     dry = looked.out
     assert "Redis 8.12 and later start only with" in looked.err
-    assert f"1. restart {b}\n      sh -c 'exit 7' {two.ports[1]}\n   2. {b} takes the place of {a}\n" in dry
+    assert f"1. restart {b}\n      sh -c 'exit 7' {two.ports[1]}\n   2. {b} takes over from {a}\n" in dry
     assert run("roll", file, "-o", "json", *command, exit=5).codes() == ["restart-failed"]
     killing = ("--", "sh", "-c", 'kill -9 "$0" && exit 1 # $1', two.servers.processes[1].pid, "{port}")
     assert "Redis 8.12 and later" in run("roll", file, *map(str, killing), exit=5).err
     for words, message in (
-        (("--",), "there is no command."),
+        (("--",), "no command was given."),
         (("--", "true"), "the command is the same for several nodes."),
         (("--", "no-such-program", "{port}"), "no-such-program: command not found."),
-        (("--since", "noon", *command), "--since noon is no time."),
+        (("--since", "noon", *command), "--since noon is not a valid time."),
     ):
         assert run("roll", file, *words, exit=2).err.startswith(f"error: {message}")

@@ -68,7 +68,7 @@ def test_a_job_log_that_a_killed_run_has_left_short_is_reported_and_restored(ful
     # Simulate the state that remains if the helper is also killed.
     nodes.ok(0, "CONFIG", "SET", JOB_LOG, 10, BARRIER, 620_000_004)
     warnings = nodes.up(file, "--dry-run", "-o", "json").json()["warnings"]
-    assert any(f"1 node has a lower {JOB_LOG}, set by a run" in warning["message"] for warning in warnings)
+    assert any(f"1 node has a lowered {JOB_LOG}, set by a run" in warning["message"] for warning in warnings)
     nodes.up(file)
     assert job_log(nodes, 0) == ("1000", "1")
 

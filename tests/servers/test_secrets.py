@@ -155,7 +155,7 @@ def test_a_password_that_is_not_text_is_named_by_its_source(tmp_path: Path) -> N
     file.write_text("version: 1\nnodes: [127.0.0.1:1]\nauth: {password_env: CANARY}\n")
     env = {"CANARY": os.fsdecode(RIGHT.encode() + b"\xff")}
     outcome = run("up", file, "--debug", env=env, exit=2)
-    assert "the environment variable CANARY for a password is not UTF-8 text." in outcome.err
+    assert "the password environment variable CANARY is not UTF-8 text." in outcome.err
     clean(outcome.out + outcome.err, "up")
 
 

@@ -78,7 +78,7 @@ def test_spawned_servers_are_listed_and_stopped(server_kind: str, start: Start, 
     file.write_text(file.read_text().replace("}}", ', "config": {"maxmemory": "99mb"}}}'))
     again = run("up", file, "--spawn", "-o", "json")
     [warning] = problems(again, "warnings", "spawned-otherwise")
-    assert "3 spawned servers run with other settings" in warning["message"]
+    assert "3 spawned servers run with settings that differ from the topology" in warning["message"]
     assert "(maxmemory)" in warning["message"]
     assert f"clusterboot down {file}" in warning["hint"]
     assert [node["id"] for node in again.json()["nodes"]] == [node["id"] for node in document["nodes"]]

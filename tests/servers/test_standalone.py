@@ -55,9 +55,12 @@ def test_the_steps_from_one_server_to_a_cluster_keep_every_key(
     steps, *obstacles = status.json()["reasons"]
     stay = "'cluster-databases 16'" in steps["hint"]
     assert stay == (server_kind == "valkey91")
-    assert ["(4,000)" in obstacle["message"] for obstacle in obstacles] == ([] if stay else [True])
+    assert ["4,000 keys outside database 0" in obstacle["message"] for obstacle in obstacles] == (
+        [] if stay else [True]
+    )
     limited = " ".join(warning["message"] for warning in status.json()["warnings"])
-    assert {"MGET (2)", "EVAL (3)", "MULTI (1)", "SELECT (2)"} <= {*re.findall(r"[A-Z]+ \(\d+\)", limited)}
+    used = {*re.findall(r"[A-Z]+ \(\d+ calls?\)", limited)}
+    assert {"MGET (2 calls)", "EVAL (3 calls)", "MULTI (1 call)", "SELECT (2 calls)"} <= used
     assert "its keys are only in memory" in run("status", address, exit=5).out
     stop(node)
     options[:] = []
@@ -87,5 +90,5 @@ def test_status_of_a_standalone_replica_names_its_primary(
     pair = servers(any_server, 2, extra=["--cluster-enabled", "no"])
     a, b = pair.addresses
     pair.call(1, "REPLICAOF", *a.split(":"))
-    assert f"'clusterboot status {a}' has the steps" in run("status", b, exit=5).out
-    assert "1 replica goes on following" in run("status", a, exit=5).out
+    assert f"run 'clusterboot status {a}' for the steps" in run("status", b, exit=5).out
+    assert "1 replica will keep replicating" in run("status", a, exit=5).out

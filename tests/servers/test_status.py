@@ -32,7 +32,7 @@ def test_fresh_nodes_are_not_ready_and_every_reason_is_given(nodes: Take) -> Non
     assert "✗ Not Ready, no slots served" in output
     assert three.changes() == {}
     # Run the command from the hint verbatim.
-    _, up, *words = shlex.split(output.partition("→ run '")[2].partition("': ")[0])
+    _, up, *words = shlex.split(output.partition("→ run '")[2].partition("' to ")[0])
     run(up, *words)
 
 
@@ -43,7 +43,7 @@ def test_the_address_of_one_member_is_enough_for_status(start: Start) -> None:
     three.join([0, 1], [(0, 100)])
     joined = run("status", b, exit=4)
     assert "run 'clusterboot up TOPOLOGY'" in joined.out
-    assert f"TOPOLOGY is the file that 'clusterboot init --from {b}' writes" in joined.err
+    assert f"TOPOLOGY stands for the file written by 'clusterboot init --from {b}'" in joined.err
     three.ok(0, "ACL", "SETUSER", "ops", "on", ">secret", "~*", "&*", "+@all")
     three.ok(1, "ACL", "SETUSER", "ops", "on", ">secret", "~*", "&*", "+@all")
     login = f"{b} --username ops --password-env OPS"
@@ -51,7 +51,7 @@ def test_the_address_of_one_member_is_enough_for_status(start: Start) -> None:
     connects = [line for line in joined.err.splitlines() if " CONNECT " in line]
     assert {line.split()[0] for line in connects} == {a, b}
     assert all(" AUTH ops (hidden) → " in line for line in connects)
-    assert f"'clusterboot init --from {login}' writes" in joined.err
+    assert f"written by 'clusterboot init --from {login}'" in joined.err
     assert "--username needs a password" in run("status", b, "--username", "ops", exit=2).err
     three.ready_up(file)
     status = run("status", b, "-o", "json").json()
@@ -60,7 +60,7 @@ def test_the_address_of_one_member_is_enough_for_status(start: Start) -> None:
     three.servers.kill(2)
     ended = run("status", b, exit=5)
     assert f"{c} cannot be reached" in ended.out
-    assert "TOPOLOGY is the file" in ended.err, "the advice has commands that need it"
+    assert "TOPOLOGY stands for the file" in ended.err, "the advice has commands that need it"
     assert run("status", c, "-o", "json", exit=5).codes() == ["connection-refused"]
 
 

@@ -137,7 +137,7 @@ def test_slots_without_a_living_copy_wait_for_their_data(start: Start) -> None:
     for index in (3, 0, 1):
         seven.servers.kill(index)
     ended = seven.up(seven.file(replicas=1), "--rebalance", "-o", "json", *take_over(seven, 0, 1), exit=5)
-    assert "no living node has the keys of its slots 0-5460" in str(problems(ended))
+    assert "no surviving node has the keys in its slots 0-5460" in str(problems(ended))
     assert lost(seven, 2, keys[50:]) == []
     for index in (0, 3):
         seven.servers.restart(index)
@@ -162,7 +162,7 @@ def test_an_interrupted_take_over_says_what_is_left_to_do(start: Start) -> None:
     assert ended.waiting == "waiting until all members agree"
     [problem] = ended.problems
     assert problem.code == "not-rebalanced"
-    assert f"{six.addresses[4]} takes the place of" in problem.message
+    assert f"{six.addresses[4]} takes over from" in problem.message
 
 
 def test_primaries_that_may_be_alive_are_not_replaced(start: Start) -> None:

@@ -82,7 +82,7 @@ def test_keys_that_a_target_of_redis_cannot_take_stay_at_their_source(start: Sta
 
     # This node has its own module but no RESTORE. Copying works because it uses RESTORE-ASKING.
     copied = measured(nodes, HARDENED, "0-99")
-    why = f"{nodes.addresses[HARDENED]} has no ARMSET and RESTORE, which atomic moves need"
+    why = f"{nodes.addresses[HARDENED]} lacks ARMSET and RESTORE, which atomic slot migration needs"
     assert copied.why_copied == why
     nodes.ready_up(nodes.file(nodes=nodes.entries(slots=("100-16383", "none", "0-99"))), "--rebalance")
     assert nodes.ok(HARDENED, "DBSIZE") == 200
@@ -95,7 +95,7 @@ def test_keys_that_a_target_of_redis_cannot_take_stay_at_their_source(start: Sta
     with pytest.raises(Refused) as refused:
         measured(nodes, PLAIN, "1049-1099")
     assert (reason := problem(refused)).code == "module-missing"
-    assert "has keys of the type trietype0" in reason.message
+    assert "has keys of type trietype0" in reason.message
     assert measured(nodes, HARDENED, "1049-1099")
 
     # Act as if a client had written the keys after the checks.
@@ -104,7 +104,7 @@ def test_keys_that_a_target_of_redis_cannot_take_stay_at_their_source(start: Sta
         moved(nodes, PLAIN, "1000-1099")
     nodes.ok(SOURCE, "CONFIG", "SET", "rdb-key-save-delay", 0)
     assert (reason := problem(failed)).code == "keys-refused"
-    assert "which still has all keys" in reason.message
+    assert f"so {nodes.addresses[SOURCE]} still has all its keys" in reason.message
     assert [nodes.ok(index, "DBSIZE") for index in (SOURCE, PLAIN)] == [10_500, 0]
     assert moved(nodes, PLAIN, "1050-1099") == 5_000
     assert nodes.ok(PLAIN, "DBSIZE") == 5_000

@@ -111,11 +111,15 @@ WRONG: dict[str, tuple[dict[str, Any], str, str]] = {
     "another CA": ({"ca": "other-ca.pem"}, "tls-unknown-ca", "a CA in tls.ca ({pki}/other-ca.pem)."),
     "no CA": ({"ca": None}, "tls-unknown-ca", "a CA that this system trusts."),
     "another name": ({"server_name": "other.example"}, "tls-wrong-name", "not valid for other.example."),
-    "no certificate": ({"cert": None, "key": None}, "tls-client-certificate", "and the topology gives none."),
+    "no certificate": (
+        {"cert": None, "key": None},
+        "tls-client-certificate",
+        "but the topology does not specify one.",
+    ),
     "a certificate of another CA": (
         {"cert": "unknown.pem", "key": "unknown.key"},
         "tls-client-certificate",
-        "the client certificate {pki}/unknown.pem: it does not know the CA.",
+        "the client certificate {pki}/unknown.pem: unknown CA.",
     ),
     "a certificate that has expired": (
         {"cert": "expired.pem", "key": "expired.key"},
@@ -158,7 +162,7 @@ def test_a_plain_port_and_a_tls_port_are_told_apart(mutual: Secured) -> None:
     file.write_text(f"version: 1\nnodes: ['localhost:{mutual.tls[0]}']\n")
     (problem,) = problems(run("up", file, "-o", "json", exit=5))
     assert problem["code"] == "connection-lost"
-    assert "TLS ports without 'tls' in the topology" in problem["hint"]
+    assert "a TLS port if the topology has no 'tls'" in problem["hint"]
 
 
 def test_files_that_cannot_be_used_are_named_before_connecting(pki: Pki, tmp_path: Path) -> None:
@@ -170,13 +174,13 @@ def test_files_that_cannot_be_used_are_named_before_connecting(pki: Pki, tmp_pat
     }.items():
         (pki.folder / name).write_text(text)
     for tls, message in (
-        ({"ca": "none.pem"}, "there is no such file."),
+        ({"ca": "none.pem"}, "it does not exist."),
         ({"ca": "."}, "it is not a file."),
-        ({"ca": "garbage.pem"}, "it holds no certificate in PEM format."),
-        ({"ca": "broken.pem"}, "OpenSSL cannot use it:"),
-        ({"key": "client.key", "cert": "garbage.pem"}, "it holds no certificate in PEM format."),
-        ({"cert": "client.pem", "key": "client.pem"}, "it holds no private key in PEM format."),
-        ({"cert": "client.pem", "key": "node.key"}, "it does not belong to the certificate in tls.cert."),
+        ({"ca": "garbage.pem"}, "it contains no certificate in PEM format."),
+        ({"ca": "broken.pem"}, "OpenSSL rejected it ("),
+        ({"key": "client.key", "cert": "garbage.pem"}, "it contains no certificate in PEM format."),
+        ({"cert": "client.pem", "key": "client.pem"}, "it contains no private key in PEM format."),
+        ({"cert": "client.pem", "key": "node.key"}, "it does not match the certificate in tls.cert."),
         ({"cert": "client.pem", "key": "locked.key"}, ""),
     ):
         files = {name: str(pki.folder / path) for name, path in tls.items()}
@@ -186,4 +190,4 @@ def test_files_that_cannot_be_used_are_named_before_connecting(pki: Pki, tmp_pat
         (problem,) = problems(run("up", file, "-o", "json", exit=2))
         name, path = list(files.items())[-1]  # the last one is wrong
         assert problem["code"] == "tls-file"
-        assert problem["message"].startswith(f"tls.{name} cannot be used: {path}: {message}"), problem
+        assert problem["message"].startswith(f"tls.{name} ({path}) cannot be used: {message}"), problem

@@ -88,7 +88,7 @@ def test_a_standalone_server_keeps_all_its_databases_as_a_cluster_node(cluster: 
     server = cluster(1, *STANDALONE, kind="valkey91")
     write(server, 0, 1, "a")
     [problem] = problems(server.up(server.file(), "-o", "json", exit=5))
-    assert problem["unless"].startswith("set 'cluster-databases 16' too")
+    assert problem["unless"].startswith("also set 'cluster-databases 16'")
 
 
 def test_restore_names_the_databases_of_all_sources_at_once(cluster: Clusters) -> None:
@@ -137,7 +137,7 @@ def test_two_clusters_with_keys_are_merged_as_the_hint_says(
         nodes.configure({"requirepass": "hunter2"})
     file = ours.file("merged.yaml", nodes=ours.addresses + other.addresses, **login)
     refused = ours.up(file, exit=3, env={"COLUMNS": "1000"}).err
-    assert "take {} and {} out of 'nodes'".format(*other.addresses) in refused
+    assert "remove {} and {} from 'nodes'".format(*other.addresses) in refused
     assert "hunter2" not in refused
 
     ours.file("merged.yaml", **login)

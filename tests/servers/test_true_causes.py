@@ -128,7 +128,7 @@ def test_a_replica_that_got_tls_while_running_still_dials_the_plain_port(start: 
     cluster.nodes.ok(1, "CONFIG", "SET", "tls-replication", "yes")
     cluster.nodes.ok(0, "CLIENT", "KILL", "TYPE", "replica")
     write, stop, _, begin = cluster.reason("was changed to yes without a restart")["unless"].splitlines()
-    assert write.endswith("with 'tls-replication yes'")
+    assert write.endswith("including 'tls-replication yes'")
     assert (stop[:13], begin[-13:]) == ("save and stop", "with its data")
     cluster.restart(1, "--tls-replication", "yes")
     cluster.assert_ready()
@@ -151,7 +151,7 @@ def test_a_replica_buffer_that_is_too_small_is_named(start: Start, kind: str, co
     nodes.ok(0, "CONFIG", "SET", "rdb-key-save-delay", 10_000)
     nodes.ok(0, "CONFIG", "SET", "client-output-buffer-limit", "replica 32kb 0 0")
     with writing(nodes):
-        reason = cluster.reason("exceed the client-output-buffer-limit" if counted else "again and again")
+        reason = cluster.reason("exceed the client-output-buffer-limit" if counted else "keep starting over")
         assert (reason["node"], reason["peer"]) == (nodes.addresses[1], nodes.addresses[0])
         assert ("may be too small" in reason["hint"]) != counted
         assert "output buffer limits" in nodes.servers.log(0)
@@ -176,14 +176,14 @@ def test_a_server_that_refuses_its_nodes_conf_returns_without_it(start: Start, r
     nodes.until(lambda: idle in nodes.ok(cluster.replica, "INFO", "persistence"), "all is on disk")
     file = damage_nodes_conf(nodes, index)
     reason = cluster.reason("connection-refused")
-    assert "its log says why" in reason["hint"]
+    assert "check its log" in reason["hint"]
     if reason["commands"]:  # the commands put full syncs on hold
         obey(reason)
         reason = cluster.reason("connection-refused")
     cluster.options[index] += "".join(re.findall(r"\n +(--.*)", reason["unless"])).split()
     with pytest.raises(RuntimeError, match="died"):
         nodes.servers.restart(index)
-    [words] = re.findall(r"'([^']+)' \(delete nodes.conf, and nothing else\)", reason["unless"])
+    [words] = re.findall(r"'([^']+)', delete nodes.conf and nothing else", reason["unless"])
     assert words in nodes.servers.log(index)
     file.unlink()
     nodes.servers.restart(index)
