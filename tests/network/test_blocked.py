@@ -20,7 +20,7 @@ from tests.harness.netns import Hosts
 TIMEOUT = 4
 # How a node shows a peer that it cannot reach, and the result of connecting from this machine.
 LINKS, HANDSHAKE, FAIL = "CLUSTER LINKS", "handshake", "fail?"
-SILENT, OPEN = " not answer ", " connections: "
+SILENT, OPEN = " not answer ", " connections, so "
 BUS = "tcp dport 16379"
 A, B, C, D = (f"10.213.0.{host}:16379" for host in (1, 2, 3, 4))
 

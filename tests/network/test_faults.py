@@ -78,4 +78,4 @@ def test_a_silent_name_server_does_not_delay_the_end_of_a_run(tmp_path: Path) ->
         )
     assert ended.returncode == 5, ended
     for name in ("a", "b"):
-        assert f"no name server answered for {name}.example.test in time." in ended.stderr, ended
+        assert f"the name server lookup for {name}.example.test timed out." in ended.stderr, ended

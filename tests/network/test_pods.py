@@ -56,7 +56,10 @@ def test_a_replica_that_dials_the_old_address_of_its_primary_is_repaired() -> No
         pods.start(3, at={3: moved[3]})
         pods.drop(3, f"ip saddr {moved[0]} tcp dport 16379")
         pods.start(0, at={0: moved[0]})
-        reason = "is not in sync with redis-0.redis:6379: it still looks for it at 10.213.0.1:6379"
+        reason = (
+            "is not in sync with redis-0.redis:6379 "
+            "because it still connects to the primary's old address, 10.213.0.1:6379"
+        )
         wait_until(
             lambda: reason in pods.contained("status", file, exit=None).out, "it looks at the old address", 60
         )

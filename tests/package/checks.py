@@ -103,10 +103,10 @@ def try_install(command: str, repository: Path, place: str, folder: Path) -> Non
     if "embedded" not in command:
         # clusterboot explains how to install a server.
         output = run(FORM, folder, fails=True, **env)
-        assert "name one with --server PATH" in output
+        assert "choose a server with --server PATH" in output
         run(output.splitlines()[-1], folder, **env)
     # `explain` reads the only docs page that is installed.
-    assert "nothing listens at" in run("clusterboot explain connection-refused", folder, **env)
+    assert "cannot be reached: nothing " in run("clusterboot explain connection-refused", folder, **env)
     assert FORMED.search(run(FORM, folder, **env))
     if place != ".":
         assert "3 passed" in run("pytest -W error", cwd, **env)

@@ -288,4 +288,4 @@ def test_status_names_the_slots_that_move(cluster: Cluster) -> None:
     [warning] = problems(outcome, "warnings", "slots-moving")
     source, target = cluster.addresses[SOURCE], cluster.addresses[TARGET]
     assert warning["node"] == target
-    assert f"{target} is getting slots 100-119 from {source}" in warning["message"]
+    assert f"{target} is receiving slots 100-119 from {source}" in warning["message"]

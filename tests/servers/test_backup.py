@@ -64,7 +64,8 @@ def test_replicas_send_the_files_and_a_dead_node_matters_only_if_it_has_slots(cl
     for index in range(6):
         source.servers.kill(index)
     assert all(
-        "before you start any" in problem["hint"] for problem in problems(source.backup("third", exit=5))
+        "before starting any of them" in problem["hint"]
+        for problem in problems(source.backup("third", exit=5))
     )
 
 
@@ -99,7 +100,7 @@ def test_slots_that_move_before_or_during_a_backup_refuse_it(cluster, tmp_path):
 
     source.ok(1, "CONFIG", "SET", "repl-diskless-sync-delay", 30)
     with launch("backup", source.path, tmp_path / "backup", "-o", "json") as process:
-        read_until(process, process.stderr, f"waiting for {source.addresses[1]} to begin")
+        read_until(process, process.stderr, f"waiting for {source.addresses[1]} to start sending")
         for index in (1, 0):
             source.ok(index, "CLUSTER", "SETSLOT", 7, "NODE", source.id(1))
         source.ok(1, "CONFIG", "SET", "repl-diskless-sync-delay", 0)
@@ -112,10 +113,10 @@ def test_an_interrupted_backup_leaves_no_file_under_its_final_name(cluster, tmp_
     source, folder = cluster(3).form(), tmp_path / "new" / "backup"
     source.ok(2, "CONFIG", "SET", "repl-diskless-sync-delay", 3600)
     late = run("backup", source.path, folder, "--timeout", "5", "-o", "json", exit=4)
-    assert f"{source.addresses[2]} to begin (repl-diskless-sync-delay is 3600 s)" in late.out
+    assert f"{source.addresses[2]} to start sending (repl-diskless-sync-delay is 3600 s)" in late.out
     for number, left in ((signal.SIGTERM, None), (signal.SIGKILL, [f"{name}.partial" for name in FILES[:3]])):
         with launch("backup", source.path, folder) as process:
-            read_until(process, process.stderr, f"waiting for {source.addresses[2]} to begin")
+            read_until(process, process.stderr, f"waiting for {source.addresses[2]} to start sending")
             assert run("backup", source.path, folder, "-o", "json", exit=3).codes() == ["backup-exists"]
             process.send_signal(number)
             finish(process)
@@ -189,7 +190,7 @@ def test_a_node_that_only_has_older_data_is_not_asked_forever(cluster, tmp_path)
         with NewBackup(tmp_path / "backup") as folder:
             await Snapshot(session, before, [], folder.create("1.rdb")).receive()
 
-    with pytest.raises(NodeFailed, match="only offers data from before"):
+    with pytest.raises(NodeFailed, match="offers only data from before"):
         with_views(nodes.addresses, lambda fleet, views: receive(fleet, views[nodes.address]))
     assert not (tmp_path / "backup").exists()
 

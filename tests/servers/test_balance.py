@@ -174,7 +174,7 @@ def test_the_next_run_switches_off_the_counting_of_a_killed_one(nodes: Take) -> 
     status = cluster.nodes.file("status.yaml")
     dry_run = cluster.nodes.up(status, "--dry-run", "-o", "json")
     [warning] = problems(dry_run, "warnings", "lowered-timers-found")
-    assert "load counted by slot" in warning["message"]
+    assert "per-slot load statistics turned on" in warning["message"]
     cluster.nodes.up(status)
     assert cluster.changed_settings() == []
 

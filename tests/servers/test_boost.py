@@ -80,7 +80,7 @@ def test_a_signal_at_any_command_restores_all(any_nodes: Take, name: str, moment
         assert three.all_timers() == [OLD] * 3, ended
         assert ended.exit == 128 + signal.Signals[name], ended
         assert f"error: stopped by {name}" in ended.err
-        assert "; no setting of any node is left changed." in ended.err
+        assert "; no node settings were left changed." in ended.err
         assert "Traceback" not in ended.err
         three.ready_up(three.file())
         assert three.all_timers() == [OLD] * 3

@@ -36,7 +36,7 @@ def test_equal_answers_are_printed_once_and_errors_exit_with_5(nodes: Take) -> N
     assert "hunter2" not in run("call", file, "--", "CONFIG SET requirepass hunter2", exit=2).err
 
     [silent] = with_views([a], lambda fleet, _: call(fleet, [a], ("WAIT", "9", "0"), 0.05)).errors
-    assert "WAIT may take longer: allow more time with --timeout" in (silent.hint or "")
+    assert "if WAIT needs more time, raise --timeout" in (silent.hint or "")
 
 
 def test_the_hint_for_a_busy_node_loses_no_keys() -> None:
@@ -46,8 +46,8 @@ def test_the_hint_for_a_busy_node_loses_no_keys() -> None:
 
     [busy] = asyncio.run(call(Busy(), ["a"], ("DBSIZE",), 1.0)).errors
     assert busy.code == "call-refused"
-    assert "or run 'SCRIPT KILL' there" in (busy.hint or "")
-    assert busy.message == "a refuses DBSIZE: BUSY Redis is busy. You can only call SCRIPT KILL."
+    assert "or run 'SCRIPT KILL' on it" in (busy.hint or "")
+    assert busy.message == "a rejects DBSIZE: BUSY Redis is busy. You can only call SCRIPT KILL."
 
 
 def test_a_password_that_a_server_repeats_is_not_shown(start: Start) -> None:
@@ -56,14 +56,14 @@ def test_a_password_that_a_server_repeats_is_not_shown(start: Start) -> None:
     assert "unknown command 'CONFIG'" in refused
     assert "hunter2" not in refused
     refused = run("call", file, "-o", "json", "--", "CONFIG", "SET", "maxmemory", "1gb", exit=5)
-    assert "this lasts until a server restarts" not in refused.err
+    assert "this change lasts until a server restarts" not in refused.err
 
 
 def test_a_dead_node_is_an_error_and_the_others_answer(start: Start) -> None:
     two = start(2, password="a secret")
     file = two.file(auth={"password": "a secret"})
     changed = run("call", file, "--", "CONFIG", "SET", "masterauth", "another")
-    assert "CONFIG REWRITE keeps it" in changed.err
+    assert "CONFIG REWRITE makes it permanent" in changed.err
     for setting in ("requirepass", "masterauth"):
         outcome = run("call", file, "--", "CONFIG", "GET", setting)
         assert outcome.out == f"2 nodes\n{setting}\n*****\n"
@@ -79,7 +79,7 @@ def test_a_dead_node_is_an_error_and_the_others_answer(start: Start) -> None:
     )
     # A successful SHUTDOWN has no reply, and the next call cannot connect.
     first_node = ("call", file, "--node", two.addresses[0])
-    assert "refuses SHUTDOWN" in run(*first_node, "--", "SHUTDOWN", "SOON", exit=5).err
+    assert "rejects SHUTDOWN" in run(*first_node, "--", "SHUTDOWN", "SOON", exit=5).err
     assert run(*first_node, "--", "shutdown", "nosave").out == "(closed the connection)\n"
     assert run(*first_node, "-o", "json", "--", "SHUTDOWN", exit=5).codes() == ["connection-refused"]
 
@@ -87,12 +87,12 @@ def test_a_dead_node_is_an_error_and_the_others_answer(start: Start) -> None:
 @pytest.mark.parametrize(
     ("words", "message"),
     [
-        ("--", "there is no command."),
-        ("PING", "the two dashes before the command are missing."),
-        ("-- monitor", "MONITOR has no single answer."),
-        ("-- client reply off", "CLIENT REPLY OFF has no single answer."),
-        ("-- REPLCONF ACK 0", "REPLCONF ACK has no single answer."),
-        ("--primaries --replicas -- PING", "--primaries, --replicas and --node contradict each other."),
+        ("--", "no command was given."),
+        ("PING", "'--' is missing before the command."),
+        ("-- monitor", "MONITOR does not return a single reply."),
+        ("-- client reply off", "CLIENT REPLY OFF does not return a single reply."),
+        ("-- REPLCONF ACK 0", "REPLCONF ACK does not return a single reply."),
+        ("--primaries --replicas -- PING", "--primaries, --replicas and --node cannot be combined."),
         ("--node x -- PING", "the topology has no node x."),
     ],
 )

@@ -48,7 +48,7 @@ def test_the_hint_stops_a_copied_server_and_saves_its_data(
         [problem] = problems(three.up(file, "-o", "json", exit=3))
         assert (problem["code"], problem["node"], problem["peer"]) == ("same-id", name, copy)
         assert re.search(
-            rf"{name} \(runs for .*, 50 keys\) and {copy} \(runs for .*, 1 key\)", problem["message"]
+            rf"{name} \(up for .*, 50 keys\) and {copy} \(up for .*, 1 key\)", problem["message"]
         )
         assert problem["commands"] == [f"redis-cli -h 127.0.0.1 -p {four.ports[3]} SHUTDOWN SAVE"]
     assert three.changes() == {}

@@ -50,7 +50,7 @@ def test_internal_errors_and_signals_are_one_document_in_every_command(tmp_path:
     file.write_text(FILE)
     words = [command, *([] if command == "ls" else [file]), *ASKING.get(command, ()), "-o", "json"]
     (error,) = holds(broken("defect", *words), command, 1)["errors"]
-    assert error["message"] == "this is a defect of clusterboot itself: RuntimeError."
+    assert error["message"] == "internal error (a bug in clusterboot): RuntimeError."
     assert "report" in error["hint"]
     name, status = ("SIGINT", 130) if command in ("up", "plan", "ls") else ("SIGTERM", 143)
     (error,) = holds(broken(name, *words), command, status)["errors"]
@@ -63,7 +63,7 @@ def test_an_internal_error_leaves_a_report_without_the_text_of_exceptions(
     errors = broken("defect", "ls").err
     assert "Traceback" not in errors
     file = state_folder / "defect.txt"
-    assert f"save {file}, and report it where you got clusterboot" in " ".join(errors.split())
+    assert f"save {file}, and report the bug where you got clusterboot" in " ".join(errors.split())
     assert (file.stat().st_mode & 0o777, state_folder.stat().st_mode & 0o777) == (0o600, 0o700)
     text = file.read_text()
     assert "\nRuntimeError\n" in text
@@ -71,7 +71,7 @@ def test_an_internal_error_leaves_a_report_without_the_text_of_exceptions(
     assert "a defect" not in text.replace('raise RuntimeError("a defect")', "")
     file.unlink()
     file.symlink_to(state_folder / "elsewhere")
-    assert "run it again with --debug, save what it prints" in broken("defect", "ls").err
+    assert "rerun with --debug, save the output" in broken("defect", "ls").err
     shown = broken("defect", "ls", "--debug", "-o", "json")
     assert ("RuntimeError: a defect" in shown.err, shown.json()["exit"]) == (True, 1)
 

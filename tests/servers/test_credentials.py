@@ -104,7 +104,7 @@ def test_looking_needs_fewer_rules_and_a_reset_needs_more(nodes: Take) -> None:
 def test_servers_that_have_info_and_config_renamed_are_ready(start: Start) -> None:
     three = start(3, extra=["--rename-command", "INFO", "", "--rename-command", "CONFIG", ""])
     outcome = three.up(three.file(), "-o", "json")
-    assert outcome.json()["boost"]["reason"] == f"CONFIG GET is refused by {three.addresses[0]}"
+    assert outcome.json()["boost"]["reason"] == f"{three.addresses[0]} rejects CONFIG GET"
     assert outcome.codes("warnings") == ["info-refused"]
     assert "cluster_state:ok" in three.ok(0, "CLUSTER", "INFO")
 
@@ -154,8 +154,11 @@ def test_a_password_is_sent_unchanged_and_flaws_of_a_refused_one_are_named(start
     assert run("status", file).err == ""
     secret.write_text(f'\ufeff"{SECRET}"\n\n')
     refused = run("status", file, "-o", "json", exit=5)
-    flaws = "a byte-order mark in front, one line break too many at its end and quotes around it"
-    assert f": the password in the file {secret} has {flaws}." in refused.json()["reasons"][0]["message"]
+    flaws = "a leading byte-order mark, an extra trailing line break and quotes around it"
+    assert (
+        f". Note that the password in the file {secret} has {flaws}."
+        in refused.json()["reasons"][0]["message"]
+    )
     assert SECRET not in refused.out + refused.err
 
 
@@ -249,7 +252,7 @@ def test_the_user_of_valkeys_jobs_gets_a_line_before_a_slot_moves(user: str, tri
             trio.ok(index, "CONFIG", "SET", "masteruser", "replication", "masterauth", SECRET)
         trio.up(file, "--rebalance", "--dry-run", exit=0 if user == "ops" else 5)
         outcome = trio.up(file, "--rebalance", exit=5)
-        assert "user replication to bring slots" in outcome.err
+        assert "user replication to migrate slots" in outcome.err
         assert all(slots in trio.ok(2, "CLUSTER", "NODES") for slots in ("0-8191", "8192-16383"))
         assert shlex.split(_paste(trio, outcome))[3:] == jobs.split()
         trio.ready_up(file, "--rebalance")

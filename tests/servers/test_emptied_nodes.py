@@ -31,7 +31,7 @@ def test_the_hints_repair_a_cluster_whose_primary_lost_its_disk(start: Start, se
         ghost, *others = problems(outcome, kind)
         # No other hint mentions the replica's passwords or suggests `up`, which would be refused.
         assert not any(re.search("masterauth|^run ", problem["hint"] or "") for problem in others)
-    assert str(ghost["unless"]).startswith("if there is a backup of its data")
+    assert str(ghost["unless"]).startswith("if you have a backup of its data")
     four.follow(file)
     assert four.why_not_ready() is None
     assert old not in four.ok(A, "CLUSTER", "NODES")
@@ -52,8 +52,8 @@ def test_the_hints_repair_a_cluster_whose_primary_is_replaced_during_a_run(
         ended = finish(process)
     assert ended.named() == [("node-replaced", "b", None)], ended
     [error] = problems(ended)
-    change = f"{four.addresses[B]} answers with another node id now ({four.id(B)}, before {old})."
-    assert error["message"] == f"b was replaced during this run: {change}"
+    change = f"{four.addresses[B]} now answers with node ID {four.id(B)} instead of {old}."
+    assert error["message"] == f"b was replaced during this run. {change}"
     assert error["retire"] == [old]
     four.obey(file, error)
     four.follow(file)

@@ -30,10 +30,10 @@ def test_a_stopped_and_a_dead_node_are_named_within_any_timeout(start: Start, ti
     ended = three.up(file, "-o", "json", "--timeout", str(timeout), exit=5, timeout=timeout + 2 + 10)
     errors = {error["node"]: error for error in ended.json()["errors"]}
     stopped, dead = (errors[address] for address in three.addresses[1:])
-    silent = r".* takes connections but did not answer within [01]\.\d s\."
+    silent = r".* accepts connections but did not answer within [01]\.\d s\."
     assert re.fullmatch(silent, stopped["message"]), stopped
     assert ("allow more time with --timeout" in stopped["hint"]) == (timeout < 1)
-    assert (dead["code"], "nothing listens at" in dead["message"]) == ("connection-refused", True)
+    assert (dead["code"], "nothing is listening at" in dead["message"]) == ("connection-refused", True)
     assert not three.servers.changing(0)
 
 
@@ -45,7 +45,8 @@ def test_slow_nodes_are_not_said_to_be_behind_a_firewall(any_nodes: Take) -> Non
         if ended.exit:
             assert ended.exit == 4, ended
             first = ended.json()["errors"][0]
-            expected = f"(not Ready within|Ready only after the limit of) {timeout} s"
+            late = f"the cluster became Ready, but only after the {timeout} s timeout"
+            expected = f"not Ready within {timeout} s|{late}"
             assert re.match(expected, first["message"]), first
             assert "--timeout" in first["hint"]
         # This is what another user sees while the cluster is being formed.
@@ -70,8 +71,8 @@ def test_a_node_that_restarts_during_a_run_joins_with_lowered_settings(start: St
 @pytest.mark.parametrize(
     ("way", "code", "message"),
     [
-        ("kill", "connection-refused", "{0} cannot be reached: nothing listens at {0}."),
-        ("stop", "not-answering", "{0} answered earlier in this run but did not at its end."),
+        ("kill", "connection-refused", "{0} cannot be reached: nothing is listening at {0}."),
+        ("stop", "not-answering", "{0} answered earlier in this run but had stopped answering by the end."),
     ],
 )
 @pytest.mark.parametrize("flags", [["--no-boost"], pytest.param([], marks=pytest.mark.soak)])
@@ -109,7 +110,7 @@ def test_a_replica_whose_primary_delays_the_sync_is_said_to_wait(start: Start) -
     two = start(2, extra=["--repl-diskless-sync", "yes", "--repl-diskless-sync-delay", "30"])
     ended = two.up(two.file(replicas=1), "-o", "json", "--no-boost", "--timeout", "3", exit=4)
     assert ended.named()[1:] == [("replica-waits", *reversed(two.addresses))]
-    assert "a sync 30 s after it is asked for one" in ended.json()["errors"][1]["message"]
+    assert "delays each sync by 30 s" in ended.json()["errors"][1]["message"]
 
 
 @pytest.mark.soak

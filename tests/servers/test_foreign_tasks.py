@@ -47,7 +47,7 @@ class Tasks(FilledCluster):
 
     def follow(self, hint: str | None) -> None:
         """Follow a hint verbatim, and rebalance."""
-        match = re.search(r"'(CLUSTER [^']+)' on (.+?),", hint or "")
+        match = re.search(r"'(CLUSTER [^']+)' on (.+?) \(", hint or "")
         assert match is not None, hint
         self.nodes.ok(0, "CONFIG", "SET", "rdb-key-save-delay", 0)
         for name in match[2].split(" and "):

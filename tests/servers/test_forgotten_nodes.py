@@ -42,5 +42,5 @@ def test_a_node_that_the_others_were_told_to_forget_is_named_and_no_firewall(nod
     codes = [(code, peer) for code, _, peer in outcome.named()]
     assert codes == [("out-of-time", None), ("forgotten", four.addresses[3])], outcome
     assert (
-        " told to forget a node (INFO commandstats): most likely " in outcome.json()["errors"][1]["message"]
+        " told to forget a node (INFO commandstats), most likely " in outcome.json()["errors"][1]["message"]
     )

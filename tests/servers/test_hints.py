@@ -62,7 +62,7 @@ def refused(nodes: Nodes, file: Path, *flags: str) -> list[str]:
 def retire(file: Path, hint: str) -> Path:
     """Add a hint's line to the topology, and check that the hint includes the next command."""
     (line,) = re.findall(
-        r"write '(retire: \[.*?\])' into the topology and run 'clusterboot up [^']+ --rebalance'", hint
+        r"add '(retire: \[.*?\])' to the topology, then run 'clusterboot up [^']+ --rebalance'", hint
     )
     file.write_text(f"{file.read_text()}{line}\n")
     return file
@@ -99,13 +99,13 @@ def test_members_that_were_deleted_from_the_file_leave_as_the_hints_say(nodes: T
     status = run("status", file, "-o", "json", exit=4)
     assert hint in [reason["hint"] for reason in status.json()["reasons"]]
     assert "slots-missing" not in status.codes("reasons"), "they do serve them"
-    assert "two clusters" not in status.out
+    assert "two clusters" not in status.out.lower()
     assert retire(file, hint).read_text().count(five.addresses[3]) == 1
 
     leaving = five.addresses[3]
     (hint,) = refused(five, listing(five, (0, 1, 4), retire=[leaving]))
     (entry,) = re.findall(
-        r"""add '"([^']*)"' to 'retire' in the topology and run 'clusterboot up [^']+ --rebalance'""", hint
+        r"""add '"([^']*)"' to 'retire' in the topology, then run 'clusterboot up [^']+ --rebalance'""", hint
     )
     five.up(listing(five, (0, 1, 4), retire=[leaving, entry]), "--rebalance")
     assert lost(five, (0, 1, 4)) == []
@@ -123,10 +123,10 @@ def test_the_hint_resets_only_nodes_without_keys(any_nodes: Take) -> None:
     down = problems(run("down", file, "--reset", "--yes", "-o", "json", exit=3))
     assert {error["code"] for error in down} == {"has-keys"}
     for error in down:
-        assert error["hint"].startswith("if anybody needs these keys, leave the nodes as they are")
+        assert error["hint"].startswith("if these keys are still needed, do not reset the nodes")
         assert error["hint"].endswith(f"run CLUSTER RESET HARD on {strays}")
     (hint,) = refused(five, file)
-    assert f"run CLUSTER RESET HARD on {strays}, which have no keys, then run this again" in hint
+    assert f"run CLUSTER RESET HARD on {strays}, which have no keys, then rerun the same command" in hint
     for index in (3, 4):
         five.ok(index, "CLUSTER", "RESET", "HARD")
     five.ready_up(file)
@@ -146,7 +146,7 @@ def test_a_lost_shard_that_was_restored_keeps_all_keys(server_kind: str, start: 
     members = (0, 1, place)
     file = listing(nodes, members)
     (hint,) = refused(nodes, file)
-    assert hint.endswith(f"{nodes.addresses[place]} takes its place with all its keys")
+    assert hint.endswith(f"{nodes.addresses[place]} then takes its place and keeps all its keys")
     assert hint.startswith(f"1. if {nodes.addresses[2]} still has its data") is (place != 2)
     nodes.up(retire(file, hint), "--rebalance")
     assert lost(nodes, members) == []
@@ -185,7 +185,7 @@ def test_a_node_whose_slots_were_taken_away_serves_its_keys_after_a_restart(star
     nodes.ok(0, "CLUSTER", "DELSLOTS", *range(16384))
     file = nodes.file()
     (hint,) = refused(nodes, file)
-    assert hint.startswith(f"1. run SAVE on {nodes.addresses[0]} and start it again")
+    assert hint.startswith(f"1. run SAVE on {nodes.addresses[0]} and restart it")
     nodes.ok(0, "SAVE")
     nodes.servers.restart(0)
     nodes.ready_up(file)

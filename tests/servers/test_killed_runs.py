@@ -71,7 +71,7 @@ def _nothing_twice(six: Nodes, document: Any, story: str) -> None:
     if any(step["extra"] for step in meets):
         # The three primaries were already live, either before this run or when it replanned after a lost
         # handshake. The other nodes are therefore newcomers, and a pair may get an extra MEET twice.
-        served = "already serves" in (document["boost"]["reason"] or "")
+        served = "is already live" in (document["boost"]["reason"] or "")
         assert served or document["repaired"], f"{story}: {document}"
     # A MEET may be resent if its handshake had not finished, and resent again if that handshake was lost.
     planned = Counter((step["node"], step["peer"]) for step in meets if not step["extra"])

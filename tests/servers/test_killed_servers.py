@@ -143,7 +143,7 @@ def _wrong_end(outcome: Outcome, away: int | None) -> list[str]:
     errors = outcome.json()["errors"]
     others = {error["node"] for error in errors} - {None, f"n{away}"}
     # Restarted from an older file, the server would overwrite its replica's keys.
-    others |= {error["node"] for error in errors if re.match("start |look at its log", error["hint"] or "")}
+    others |= {error["node"] for error in errors if re.match("start |check its log", error["hint"] or "")}
     if outcome.exit == (0 if away is None else 4) and not others:
         return []
     return [f"exit {outcome.exit}: " + " ".join(f"{error['code']}: {error['message']}" for error in errors)]

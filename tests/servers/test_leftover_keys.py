@@ -110,7 +110,7 @@ def test_a_leftover_key_does_not_reappear_when_its_slot_moves(trio: Nodes) -> No
         codes = clusterboot(command, trio.file(), "-o", "json").codes("warnings")
         assert ("keys-unserved" in codes) == (trio.kind in DELETES_KEYS), (command, codes)
     outcome = trio.ready_up(layout(trio, *_ELSEWHERE), "--rebalance", "-o", "json", module=QUICK)
-    assert "there are keys that no client finds: watching" in outcome.err
+    assert "clients cannot reach some keys: checking" in outcome.err
     assert "values-kept" in outcome.codes("warnings"), outcome
     assert [trio.ok(1, "GET", key) for key in keys] == [f"value of {key}" for key in keys]
     assert [trio.ok(index, "DBSIZE") for index in range(3)] == [0, 5, 0]

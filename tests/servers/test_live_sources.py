@@ -92,7 +92,7 @@ def test_a_cluster_is_only_read_and_is_copied_into_other_shapes(server_kind, clu
     planned = target.restore(source.path, "--dry-run").json()
     assert (planned["keys"], planned["libraries"], target.keys()) == (6000, libraries, 0)
     text = run("restore", source.addresses[1], target.path).out
-    assert re.search(r"Restored in .*: 6,000 keys from 3 shards into 2.*\n  writes to the source", text)
+    assert re.search(r"Restored in .*: 6,000 keys from 3 shards into 2.*\n  writes made to the source", text)
     assert data.compare(target.address, replicas=True) == []
     assert commands_run(source) <= READS
     if libraries:
@@ -126,14 +126,14 @@ def test_each_side_has_its_own_login_and_the_users_of_the_docs_are_enough(server
     [problem, _] = problems(
         target.restore(source.path, "--existing", "keep", env=env | {"SOURCE": "x"}, exit=5)
     )
-    assert (problem["code"], "only for the target" in problem["hint"]) == ("wrong-password", True)
+    assert (problem["code"], "applies only to the target" in problem["hint"]) == ("wrong-password", True)
 
 
 def test_a_password_needs_a_topology_file_which_the_hint_has(cluster, tmp_path):
     source, target = cluster(1, *STANDALONE, password="a-secret"), cluster(1).form()
     source.ok(0, "SET", "key", "value")
     [problem] = problems(target.restore(source.address, exit=5))
-    assert problem["message"].startswith(f"the source {source.address} asks for a password")
+    assert problem["message"].startswith(f"the source {source.address} requires a password")
     (tmp_path / "old.yaml").write_text(problem["hint"].partition("\n")[2])
     target.restore(tmp_path / "old.yaml", env={"OLD_PASSWORD": "a-secret"})
     assert target.ok(0, "GET", "key") == "value"
@@ -196,7 +196,7 @@ def test_what_cannot_be_copied_is_refused_before_the_first_key(cluster):
     ):
         outcome = target.restore(*sources, exit=status)
         assert (outcome.codes()[0], outcome.json()["changed"], target.keys()) == (code, False, 0)
-    assert problems(outcome)[0]["hint"] == "name each standalone server as a source of its own"
+    assert problems(outcome)[0]["hint"] == "pass each standalone server as a separate source"
 
 
 def test_a_replica_can_be_the_source_and_is_named_if_it_is_not_in_sync(cluster):
@@ -249,7 +249,10 @@ def test_an_address_that_leads_to_several_servers_is_not_scanned_with_one_cursor
         Data(3000).fill(address, standalone=True)
     with load_balancer(servers.ports) as address:
         [problem] = problems(target.restore(address, exit=5))
-    assert (problem["code"], "leads to several servers" in problem["message"]) == ("primary-changed", True)
+    assert (problem["code"], "points to more than one server" in problem["message"]) == (
+        "primary-changed",
+        True,
+    )
 
 
 def test_a_cluster_that_was_never_formed_is_not_to_be_formed(cluster):

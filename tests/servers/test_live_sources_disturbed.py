@@ -115,7 +115,7 @@ def test_a_half_moved_slot_is_refused_at_the_start_and_waited_for_later(cluster)
     with target.held_restore(source.path) as process:
         move_some_keys()
         release(process)
-        read_until(process, process.stderr, "waiting for the slot 9000 of")
+        read_until(process, process.stderr, "waiting for slot 9000 of")
         arguments = target.restoring(source.path, "--existing", "keep")
         [problem] = problems(run(*arguments, exit=3, module="tests.servers.short_waits"))
         assert (problem["code"], problem["commands"]) == ("slots-open", [f"clusterboot status {source.path}"])

@@ -71,10 +71,10 @@ def test_the_first_hint_is_the_only_one(start: Start, tmp_path: Path) -> None:
     [
         ({"password_env": "ORDERS"}, ""),
         ({"username": "default", "password_file": "pass word"}, ""),
-        ({"password": SECRET}, "put the password into the variable MASTERAUTH, "),
+        ({"password": SECRET}, "set the environment variable MASTERAUTH to the password, "),
         (
             {"username": "ops", "password_env": "PASSWORD"},
-            "put the password of the user default into the variable MASTERAUTH, ",
+            "set the environment variable MASTERAUTH to the password of the user default, ",
         ),
     ],
     ids=["variable", "file", "inline", "ACL user"],
@@ -107,7 +107,7 @@ def test_after_a_typed_password_the_line_asks_for_it_too(start: Start, tmp_path:
     file = only_requirepass(start, 2).file(replicas=1)
     typing = {"prompt": "Password: ", "text": f"{SECRET}\n"}
     status, shown = answered("up", file, "--ask-pass", **typing)
-    assert (status, "into the variable MASTERAUTH" in shown) == (3, True), shown
+    assert (status, "set the environment variable MASTERAUTH" in shown) == (3, True), shown
     line = re.findall(r"clusterboot call .*\"", shown)[0]
     (tmp_path / "typed").write_text(SECRET)
     lines = script(f'hint\nMASTERAUTH="$(cat {tmp_path}/typed)"\n{line}', tmp_path)
