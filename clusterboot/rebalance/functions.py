@@ -64,7 +64,7 @@ def conflicts(source: View, incoming: Libraries, target: View, present: Librarie
         what, hint = "", f"load the same code on both, with 'FUNCTION LOAD REPLACE' on {target.name}"
         if name in present:
             if present[name].script != library.script:
-                what = f"different code in the library {name} than {target.name} has"
+                what = f"a version of the library {name} that differs from the one on {target.name}"
         elif both := sorted(library.functions & libraries_by_function.keys()):
             other = libraries_by_function[both[0]]
             what = f"{join_words(both)} in the library {name}, but {target.name} has {it_or_them(both)} in "

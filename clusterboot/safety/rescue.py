@@ -39,7 +39,7 @@ from clusterboot.safety.held_copies import (
 )
 from clusterboot.safety.newer_replicas import costs_keys, danger, replicas_in_danger
 from clusterboot.topology import Auth
-from clusterboot.wording import agree, clause, count, duration, it_or_them, join_words
+from clusterboot.wording import agree, clause, count, duration, it_or_them, join_words, shortened
 
 # The cluster-migration-barrier that keeps replicas in their shards: a replica migrates only if its primary
 # keeps this many other replicas. A run cannot save and restore a higher barrier (see `nodes/borrowed`).
@@ -301,7 +301,7 @@ def _replace_or_start(gone: Sequence[LostPrimary], views: Views, names: Mapping[
 
 def _failover_pending(gone: Sequence[str], heirs: Sequence[View]) -> Problem:
     names, wait = [heir.name for heir in heirs], duration(2 * heirs[0].node_timeout + 2)
-    message = f"{clause(gone, 'is')} gone, and {clause(names, 'takes')} over within about {wait}."
+    message = f"{clause(gone, 'is')} gone, and {shortened(names)} should take over within about {wait}."
     hint = f"do not start any server yet. Wait for the failover, then {LOOK_AGAIN}"
     return danger("failover-pending", message, gone[0], names[0], hint, passes=True)
 

@@ -36,7 +36,7 @@ def has_keys(views: Views) -> Iterator[Problem]:
     """Yield a refusal if the cluster has keys."""
     if holders := [view for view in owners(views) if view.keys]:
         keys, first = sum(view.keys for view in holders), holders[0].name
-        message = f"the cluster already has {keys:,} {'key' if keys == 1 else 'keys'}, including on {first}."
+        message = f"the cluster already has {keys:,} {'key, on' if keys == 1 else 'keys, some on'} {first}."
         hint = (
             "check that this is the right cluster. Then add '--existing keep' to restore only the keys that "
         )

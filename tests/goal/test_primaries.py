@@ -120,9 +120,8 @@ def test_replicas_alone_changes_nothing_and_the_hint_names_both_numbers(shards, 
     adopted, steps = assess(world, top)
     assert (adopted.stages, steps) == ((), ())
     [hint] = [warning.hint for warning in adopted.target.warnings if warning.code == "primaries-differ"]
-    assert hint.startswith(
-        f"to keep them, set 'primaries: {shards}' in the topology; or set 'primaries: {9 - shards}'"
-    )
+    assert hint.startswith(f"to stay at {shards}, set 'primaries: {shards}' in the topology. ")
+    assert f"To change to {9 - shards}, set 'primaries: {9 - shards}'" in hint
     assert assess(world, top._replace(primaries=shards))[0].stages == ()
 
 

@@ -258,6 +258,8 @@ def test_up_stops_some_seconds_after_the_last_change_if_the_reason_lasts(
     ended = up(fleet, timeout=5.0, wait=float(wait))
     assert ended.codes == ["out-of-time", *codes]
     assert ended.ended.problems[0].message == head
+    # `roll` always waits, and has no such option.
+    assert ("--wait" in ended.ended.problems[0].hint) == (codes == [_STAYS] and not wait)
     assert not fleet.lowered
 
 

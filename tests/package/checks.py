@@ -106,7 +106,7 @@ def try_install(command: str, repository: Path, place: str, folder: Path) -> Non
         assert "choose a server with --server PATH" in output
         run(output.splitlines()[-1], folder, **env)
     # `explain` reads the only docs page that is installed.
-    assert "cannot be reached: nothing " in run("clusterboot explain connection-refused", folder, **env)
+    assert "nothing is listening at" in run("clusterboot explain connection-refused", folder, **env)
     assert FORMED.search(run(FORM, folder, **env))
     if place != ".":
         assert "3 passed" in run("pytest -W error", cwd, **env)

@@ -123,7 +123,7 @@ def test_the_hint_resets_only_nodes_without_keys(any_nodes: Take) -> None:
     down = problems(run("down", file, "--reset", "--yes", "-o", "json", exit=3))
     assert {error["code"] for error in down} == {"has-keys"}
     for error in down:
-        assert error["hint"].startswith("if these keys are still needed, do not reset the nodes")
+        assert error["hint"].startswith("if you still need these keys, do not reset the nodes")
         assert error["hint"].endswith(f"run CLUSTER RESET HARD on {strays}")
     (hint,) = refused(five, file)
     assert f"run CLUSTER RESET HARD on {strays}, which have no keys, then rerun the same command" in hint
