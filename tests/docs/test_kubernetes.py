@@ -149,7 +149,7 @@ def test_after_ctrl_c_the_job_of_run_sh_continues(tmp_path: Path, shell: str) ->
     _, errors = process.communicate(timeout=120)
     name = control.created["metadata"]["name"]
     assert process.returncode == 130
-    assert re.search(f"{name} goes on.*kubectl delete job {name}", errors)
+    assert re.search(f"{name} is still running.*kubectl delete job {name}", errors)
 
 
 class Pods(Containers):

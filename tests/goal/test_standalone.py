@@ -30,7 +30,7 @@ TOPOLOGY = load("version: 1\nnodes: [10.0.0.1:6379]\n", "t.yaml")
         (
             Standalone(REDIS_812, config={BUS: "no"}),
             [],
-            "start empty servers with 'cluster-enabled yes', add",
+            "start empty servers with 'cluster-enabled yes'. Add",
         ),
         # The user may not run CONFIG.
         (Standalone(REDIS_812), [], f"start empty servers with {OPEN}, add"),
