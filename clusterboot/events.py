@@ -1,6 +1,6 @@
 """The events that a run reports while it works. Pure.
 
-Other rooms are imported for types alone, as in `results`.
+As in `results`, other subpackages are imported only for type checking.
 """
 
 from __future__ import annotations
@@ -34,21 +34,21 @@ PhaseName = Literal[
 
 
 class Phase(NamedTuple):
-    """A new phase has begun; `detail` is "6 nodes" or "5 MEETs around a", for example."""
+    """A new phase has begun; `detail` is, for example, "6 nodes" or "5 MEETs, star around a"."""
 
     name: PhaseName
     detail: str = ""
 
 
 class Planned(NamedTuple):
-    """The target and the missing steps, known after the first look at all nodes."""
+    """The target layout and the missing steps, which are known once all nodes have been polled."""
 
     target: Placement
     plan: Plan
 
 
 class Done(NamedTuple):
-    """A node accepted a step; `again` when a lost one is repeated, `extra` when not in the plan."""
+    """A node accepted a step. `again` is set if it was resent after being lost, `extra` if not planned."""
 
     step: Step
     again: bool = False
@@ -56,14 +56,14 @@ class Done(NamedTuple):
 
 
 class Looked(NamedTuple):
-    """All nodes were asked once more; `away` are the nodes that did not answer."""
+    """All nodes were polled again; `away` lists the nodes that did not answer."""
 
     verdict: Verdict
     away: tuple[str, ...] = ()
 
 
 class Moved(NamedTuple):
-    """How far moving slots has got: `slots` of `all_slots` and `keys` of about `all_keys`, in `seconds`."""
+    """The slots and keys moved in the first `seconds` of a move, and the totals (`all_keys` is estimated)."""
 
     slots: int
     all_slots: int
@@ -73,7 +73,10 @@ class Moved(NamedTuple):
 
 
 class Copied(NamedTuple):
-    """How far a backup or a restore has got: `keys` of about `all_keys`, with `size` bytes, in `seconds`."""
+    """The keys and bytes (`size`) copied in the first `seconds` of a backup or restore.
+
+    `all_keys` is the estimated total.
+    """
 
     keys: int
     all_keys: int
@@ -88,7 +91,7 @@ class Warned(NamedTuple):
 
 
 class Note(NamedTuple):
-    """One sentence for the user, as in "waiting for b: loading data"."""
+    """A one-line note for the user, such as "waiting for b: loading data"."""
 
     text: str
 
@@ -97,4 +100,4 @@ Event = Phase | Planned | Done | Looked | Moved | Copied | Warned | Note
 
 
 Reporter = Callable[[Event], None]
-"""Shows a run to the user: takes one event, quickly and without raising."""
+"""Shows a run to the user, one event at a time. It must return quickly and never raise."""

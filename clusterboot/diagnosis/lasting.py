@@ -1,4 +1,4 @@
-"""How long it takes until it is certain that the reasons stay, so that nobody waits in vain. Pure."""
+"""How long to wait before concluding that the reasons for not being Ready will persist. Pure."""
 
 from __future__ import annotations
 
@@ -7,21 +7,26 @@ from math import inf
 
 from clusterboot.errors import Exit, Lasting, Problem
 
-# Seconds without any change; a replica, for instance, tries again every second.
+# For each kind of problem, how many seconds must pass without any change before it counts as persistent.
+# For comparison, a replica retries its connection every second.
 _SECONDS = {Lasting.NETWORK: 10.0, Lasting.SETTING: 2.0, Lasting.COSTS_KEYS: 0.0}
 
 
 def all_stay_after(reasons: Iterable[Problem], handshake: float = 0.0) -> float:
-    """Return after how many seconds without any change `up` can do nothing more; inf if a reason may pass.
+    """Return how many seconds without change show that all `reasons` persist, so that `up` can give up.
 
-    A lost MEET is sent again after the time of a `handshake`.
+    Returns inf if any reason may still clear. `handshake` is the seconds until a lost MEET is sent again.
     """
     return max((_stays_after(reason, handshake) for reason in reasons), default=inf)
 
 
 def one_stays_after(reasons: Sequence[Problem]) -> float:
-    """Return after how many seconds it is certain that a cluster does not become Ready by itself, or inf."""
-    # While a node is away, another one may take over what it has.
+    """Return how many seconds without change show that at least one of `reasons` persists.
+
+    After that time, the cluster will not become Ready on its own. Returns inf if every reason may clear.
+    """
+    # A problem that normally needs `up` may still clear while a node is unreachable, because another node may
+    # take over from that node.
     away = any(reason.exit is Exit.NODE for reason in reasons)
     for_up = inf if away else _SECONDS[Lasting.SETTING]
     return min(

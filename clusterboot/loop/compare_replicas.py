@@ -1,6 +1,7 @@
-"""Comparing the keys of waiting replicas with those of the servers that they will copy.
+"""Compares the keys of out-of-sync replicas with those of the servers that they are about to sync from.
 
-Numbers of keys do not show which copy is newer: new writes hide lost keys, and changed values never show.
+Key counts alone do not show which side is newer: new keys can make up for lost ones, and a changed value does
+not change the count.
 """
 
 from __future__ import annotations
@@ -19,16 +20,16 @@ from clusterboot.nodes.waiting_replicas import is_held, may_be_newer, newest, wa
 from clusterboot.slots import Slots
 from clusterboot.wire.ask import Asker, ask_or_raise, now
 
-# Max seconds for a comparison while the copy may begin at any moment.
+# Max seconds for a comparison if the full sync could start at any moment.
 _HURRIED_SECONDS = 1.0
-# The share of a time limit that a comparison may take.
+# The fraction of the time limit that a comparison may use.
 _SHARE = 0.6
 
 
 async def with_differences(fleet: Asker, views: Views, until: float) -> Views:
-    """Return the views with the `difference` of each replica that may have newer data than its source.
+    """Return the views with `difference` set for each replica that may have newer data than its source.
 
-    Where the copy is held, the comparison may take most of the time `until` the limit.
+    If the full sync is on hold, the comparison may use most of the time that is left before `until`.
     """
 
     async def compare_shard(source: View, replicas: list[View]) -> list[View]:
@@ -42,7 +43,7 @@ async def with_differences(fleet: Asker, views: Views, until: float) -> Views:
             covered = covered or (await _compare(fleet, replica, best, end)).harmless
             return replace(replica, difference=difference._replace(in_newest=covered))
 
-        # One at a time: a replica is compared with the source and with another replica.
+        # Compare one replica at a time, because all comparisons query the same source and newest replica.
         return [await compare(replica) for replica in replicas]
 
     shards = [
@@ -56,7 +57,10 @@ async def with_differences(fleet: Asker, views: Views, until: float) -> Views:
 
 
 async def _compare(fleet: Asker, replica: View, other: View, end: float) -> Difference:
-    """Return what `replica` has in the slots of its shard and `other` lacks, as far as is known at `end`."""
+    """Return the keys that `replica` has in its shard's slots and `other` lacks or has with another value.
+
+    If the comparison is not done by `end` (loop time), the result is partial.
+    """
     comparison = _Comparison(fleet, replica, other)
     try:
         with suppress(TimeoutError):
@@ -69,7 +73,7 @@ async def _compare(fleet: Asker, replica: View, other: View, end: float) -> Diff
 
 
 class _Comparison:
-    """One comparison; its `result` is kept up to date, because the time may end at any moment."""
+    """One comparison. `result` is always up to date, because time may run out at any moment."""
 
     def __init__(self, fleet: Asker, replica: View, other: View) -> None:
         self._fleet, self._replica, self._other = fleet, replica, other
@@ -78,11 +82,11 @@ class _Comparison:
     async def run(self) -> None:
         fleet, replica, other = self._fleet, self._replica, self._other
         primary = replica.knows(replica.me.primary or "")
-        # Its other keys do not count: it may just have come from another shard.
+        # Keys in other slots do not count, because the replica may have just come from another shard.
         slots = primary.slots if primary else Slots()
         counts = await by_database(fleet, replace(replica, peers=(replica.me._replace(slots=slots),)), slots)
         if any(counts.values()):
-            # Otherwise a replica redirects every read to its primary.
+            # Without READONLY, a replica redirects every read to its primary.
             await asyncio.gather(
                 *(ask_or_raise(fleet, view.name, ("READONLY",)) for view in (replica, other))
             )
@@ -96,7 +100,7 @@ class _Comparison:
 
     async def _add(self, database: int, keys: list[str]) -> None:
         fleet, replica, other = self._fleet, self._replica, self._other
-        # A replica keeps expired keys until its primary deletes them, but answers that they do not exist.
+        # A replica keeps expired keys until its primary deletes them, but reports that they do not exist.
         here, there = [
             await ask_each(fleet, view.name, database, "EXISTS", keys) for view in (replica, other)
         ]

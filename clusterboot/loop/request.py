@@ -1,4 +1,4 @@
-"""What a run of `up` is asked to do. Imports nothing heavy: commands create a Request before they connect."""
+"""The parameters of an `up` run. Has no heavy imports, because commands build a Request before connecting."""
 
 from __future__ import annotations
 
@@ -17,18 +17,21 @@ if TYPE_CHECKING:
     from clusterboot.wire.ask import Asker
 
 Keep = Callable[[Mapping[str, object]], str]
-"""Writes a value into a file and returns its path; ClusterbootError when that is not possible."""
+"""Writes a value to a file and returns the path. Raises ClusterbootError on failure."""
 
 
 @dataclass(frozen=True)
 class Request:
-    """What a run of `up` is asked to do.
+    """The parameters of an `up` run.
 
-    The run waits up to `wait` seconds, but not beyond its `deadline`, for nodes that cannot be used yet. The
-    `helper` restores the settings that a killed run leaves lowered; without one the next run does.
-    `take_over` names nodes that are permanently lost. `warnings` are reported first. `keep` saves conflicting
-    values before they are deleted. A dry run warns of lowered nodes that an earlier version has `recorded`
-    (`borrowed.with_marks`). `lock` is given if the caller holds the lock of the cluster.
+    `wait`: max seconds to wait for nodes that are not usable yet. The wait never extends past `deadline`.
+    `helper`: the process that restores settings if this run is killed. Without it, the next run does.
+    `take_over`: the nodes that the user declared permanently lost.
+    `warnings`: warnings to report before anything else.
+    `keep`: saves a key's conflicting value to a file before the value is deleted.
+    `recorded`: the original settings of nodes that an earlier version of clusterboot left lowered
+        (`borrowed.with_marks`). A dry run warns about these nodes.
+    `lock`: the cluster's lock, if the caller already holds it.
     """
 
     topology: Topology

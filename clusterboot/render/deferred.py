@@ -1,4 +1,4 @@
-"""A reporter whose screen opens a moment later: rich is imported while the nodes shake hands."""
+"""A reporter that delays opening its screen, so that rich is imported during the nodes' handshakes."""
 
 from __future__ import annotations
 
@@ -9,21 +9,22 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING
 
-import rich  # noqa: F401 - if it is missing, nothing must be changed; its modules are what takes long
+import rich  # noqa: F401 - fail before any change if rich is missing; only its submodules are slow to import
 
 from clusterboot.events import Event, Looked, Reporter
 
 if TYPE_CHECKING:
     from clusterboot.render.reporter import Clock, RunReporter
 
-# Seconds after which a user may wonder. Mostly the first look at the nodes comes earlier: the screen opens a
-# moment after it, when the next steps are sent.
+# The screen opens after at most `_LATER` seconds, when a user may start to wonder if the run is stuck.
+# Usually the first poll of the nodes finishes sooner. The screen then opens `_MOMENT` seconds after that
+# poll, while the next steps are being sent.
 _LATER, _MOMENT = 1.0, 0.01
 
 
 @contextmanager
 def deferred_reporter(opens: Callable[[Clock], RunReporter]) -> Iterator[Reporter]:
-    """Yield a reporter that keeps its events, with their times, for the one that `opens` returns later."""
+    """Yield a reporter that buffers events with their times, until it calls `opens` to create the screen."""
     events: deque[tuple[float, Event]] = deque()
     screen: RunReporter | None = None
     loop = asyncio.get_running_loop()
@@ -37,7 +38,7 @@ def deferred_reporter(opens: Callable[[Clock], RunReporter]) -> Iterator[Reporte
             events.popleft()
 
     def show_early() -> None:
-        with suppress(ImportError):  # of a broken installation: the end raises it
+        with suppress(ImportError):  # a broken installation; the final `show` raises it
             show()
 
     timer = loop.call_later(_LATER, show_early)

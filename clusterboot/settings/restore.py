@@ -1,10 +1,16 @@
-"""Restoring what a boost has lowered, from the marks in the nodes alone: after a run, and after a killed one.
+"""Restores the settings that a run changed on nodes, both after a normal run and after a killed one.
 
-With a low timeout a replica that may be elected replaces a slow primary. So restoring waits briefly for calm,
-then restores the timeouts, then the rest of each node in one step; for a replica, once no node finds its
-primary failing. A primary still failing after twice its timeout is dead, and a failover is right.
+All it needs is each node's mark, the number that stores the node's original values (`nodes.borrowed`).
 
-Elections that were held (`nodes.borrowed`) wait for the sync of their node too, for as long at most.
+The order matters: if elections came back on while timeouts are low, a replica would replace a primary that is
+merely slow. So there are three steps:
+
+1. Wait briefly until the cluster is calm, which means that no node reports failing slots.
+2. Restore the timeouts.
+3. Restore each node's other settings in one command. A replica waits until no node reports its primary as
+   failing, but only for twice the timeout. A primary that is still failing then is dead and should fail over.
+
+If a run turned off a live node's elections, step 3 also waits for that node's sync, up to the same limit.
 """
 
 from __future__ import annotations
@@ -22,26 +28,29 @@ from clusterboot.wire.ask import CLUSTER_INFO, CLUSTER_NODES, REPLICATION, Asker
 from clusterboot.wire.replies import Command, Rejected, Reply, items
 from clusterboot.wire.replies import settings as settings_in
 
-# In the error reply of all servers that take one setting in a command.
+# Appears in the error reply of every server that accepts only one setting per command.
 _TOO_MANY = "number of arguments"
 
 
 class Configurator:
-    """Reads and sets the settings in `borrowed.SETTINGS` of a node in one step: all of them, or none.
+    """Reads and sets a node's `borrowed.SETTINGS` in one step, all or nothing.
 
-    Redis 7.0 and later take several settings in one CONFIG GET or CONFIG SET. Older servers take one per
-    command, so MULTI and EXEC keep other clients out. If they refuse one setting, they still set the others,
-    which are then restored here. Where a user may not run MULTI, the commands run one by one.
+    Redis 7.0 and later accept several settings in one CONFIG GET or CONFIG SET. Older servers accept one per
+    command, so MULTI and EXEC keep other clients out. If such a server rejects one setting, it still applies
+    the rest, which this class then rolls back. If the user may not run MULTI, the commands run one by one.
     """
 
     def __init__(self, fleet: Asker) -> None:
         self._fleet = fleet
-        self._old: set[str] = set()  # nodes that take one setting in a command
+        self._old: set[str] = set()  # nodes that accept only one setting per command
 
     async def read(
         self, name: str, *more: Command, ahead: Sequence[Command] = ()
     ) -> tuple[dict[str, str], list[Reply]]:
-        """Return the settings, and the replies to `ahead` (sent before) and `more`; raises as `Asker.ask`."""
+        """Return a node's settings, and the replies to any extra commands. Raises like `Asker.ask`.
+
+        The commands in `ahead` are sent before the settings are read, and those in `more` afterward.
+        """
         gets: Sequence[Command] = [("CONFIG", "GET", *borrowed.SETTINGS)]
         one_each = name in self._old
         if one_each:
@@ -55,9 +64,9 @@ class Configurator:
         return _pairs(replies[begin:end]), replies[:begin] + replies[end:]
 
     async def put(self, name: str, settings: Mapping[str, str]) -> tuple[dict[str, str], str | None]:
-        """Set `settings`; returns the values of all settings then, and why these are not set, or None.
+        """Set `settings`; return all current values, and the reason if the change failed (otherwise None).
 
-        A node that was never read counts as Redis 7.0 or later. Raises as `Asker.ask` does.
+        Until `read` shows otherwise, a node is assumed to run Redis 7.0 or later. Raises like `Asker.ask`.
         """
         before: Mapping[str, str] = {}
         sets: Sequence[Command] = [("CONFIG", "SET", *(word for pair in settings.items() for word in pair))]
@@ -68,16 +77,16 @@ class Configurator:
         wrong = next((key for key, value in settings.items() if current.get(key) != value), None)
         if wrong is None:
             return current, None
-        # A value that was set by hand at this moment stays.
+        # Find the values that this call changed. Leave alone any that a user set at the same moment.
         taken = [
             key for key, value in settings.items() if current.get(key) == value != before.get(key, value)
         ]
         if taken:
-            # An older server took a part: it is restored in reverse order, so that the mark goes last.
+            # An older server applied some settings. Roll them back in reverse, so that the mark goes last.
             changed = {key: before[key] for key in reversed(taken)}
             current, _ = await self.read(name, ahead=_sets(changed))
         refused = next((reply for reply in replies if isinstance(reply, Rejected)), None)
-        return current, f"{name} refused CONFIG SET {wrong}" + (f": {refused}" if refused else "")
+        return current, f"{name} rejected CONFIG SET {wrong}" + (f": {refused}" if refused else "")
 
 
 def _sets(settings: Mapping[str, str]) -> tuple[Command, ...]:
@@ -89,25 +98,27 @@ def _together(commands: Sequence[Command]) -> tuple[Command, ...]:
 
 
 def _pairs(replies: Sequence[Reply]) -> dict[str, str]:
-    """Return the settings in replies to CONFIG GET, also those that EXEC has put into one reply."""
+    """Return the settings in CONFIG GET replies, including replies nested in an EXEC reply."""
     answers = [answer for reply in replies for answer in (reply, *items(reply))]
     return {key: value for key, value in settings_in(*answers).items() if key in borrowed.SETTINGS}
 
 
-# Max seconds of waiting for calm while timers are low.
+# Max seconds to wait for the cluster to be calm while timers are low.
 CALM_SECONDS = 1.5
 _MIN_PAUSE, _MAX_PAUSE = 0.1, 1.0
-# Max seconds for an answer, and for that of a node that did not answer the last time.
+# Max seconds to wait for a reply: normally, and from a node that did not answer last time.
 _ANSWER_SECONDS, _SILENT_SECONDS = 1.0, 0.3
-# How many nodes answer in a second on a busy machine, and the pause after each round for as many.
+# The reply timeout and the pause between rounds grow with the cluster. A busy machine gets about
+# _ANSWERS_PER_SECOND replies per second, and the pause is one second for every _NODES_PER_PAUSE nodes.
 _ANSWERS_PER_SECOND, _NODES_PER_PAUSE = 200, 500
 _FAILING = frozenset({"fail", "fail?"})
 
 
 class _State(NamedTuple):
-    """What a node said: its settings, whether no slots fail by its view, and its peers if asked for.
+    """A node's reply: its settings, whether it sees no failing slots (`calm`), and its peers if requested.
 
-    `synced`: its link to its primary is up, or it is a primary, or it does not say.
+    `synced` is true if the node's link to its primary is up. It is also true for a primary, and for a node
+    that does not report the link.
     """
 
     settings: Settings
@@ -125,16 +136,17 @@ class _State(NamedTuple):
 
 
 class Restoring:
-    """One attempt to restore all nodes of a fleet that are marked.
+    """One attempt to restore the original settings on all nodes that have a mark.
 
-    `restored` are the nodes that have their own values again, `left` the others, with the reason; both hold
-    at any time, also after `run` was cancelled. `waited` says that not all was calm.
+    `restored` lists the nodes that have their original values again, and `not_restored` the rest, with the
+    reason. Both are valid at any time, even after `run` is canceled. `waited` means that it had to wait for a
+    node, for example because the cluster was not calm.
     """
 
     def __init__(
         self, fleet: Asker, names: Iterable[str], lowered: Mapping[str, Settings] | None = None
     ) -> None:
-        """Take the own values of the nodes that this run has `lowered`, whose marks may be gone by now."""
+        """`lowered` has the original values of the nodes that this run lowered, in case a mark is lost."""
         self._lowered = dict(lowered or {})
         self._configure = Configurator(fleet)
         self.names = tuple(names)
@@ -150,16 +162,16 @@ class Restoring:
     @property
     def not_restored(self) -> dict[str, str]:
         """The nodes that are not known to be restored, with the reason."""
-        why = "a primary is failing or was failing just before" if self._looked else "there was no time"
-        unsynced = {name: f"the sync of {name} is not done" for name in self._unsynced()}
+        why = "a primary is failing or was failing a moment ago" if self._looked else "time ran out"
+        unsynced = {name: f"{name} has not finished its sync" for name in self._unsynced()}
         owed = {name: self._refused.get(name, unsynced.get(name, why)) for name in self._owed()}
         return {**owed, **(self._silent if self._looked else dict.fromkeys(self.names, why))}
 
     async def run(self, *, calm: float = CALM_SECONDS, linger: float = 0.0) -> None:
-        """Restore all marked nodes; returns when none is left, or when more waiting would not help.
+        """Restore all marked nodes; return when none are left or when waiting longer would not help.
 
-        Waits up to `calm` seconds for calm before it restores timeouts. Tries again after a failure for twice
-        the longest timeout, and nodes that do not answer for at least `linger` seconds. Raises nothing.
+        Waits up to `calm` seconds for a calm cluster before restoring timeouts. Keeps retrying for twice the
+        longest timeout. Nodes that do not answer are retried for at least `linger` seconds. Never raises.
         """
         start = now()
         await self._ask(self.names)
@@ -170,7 +182,7 @@ class Restoring:
         dead_at, pause = None, self._pause
         while self._owed() or self._silent:
             await self._restore(self.names, borrowed.timeout_to_restore)
-            # Servers clear the fail flag of a primary after twice the timeout (clearNodeFailureIfNeeded).
+            # Servers clear a primary's fail flag after twice the timeout (clearNodeFailureIfNeeded).
             dead_at = dead_at or now() + 2 * self._longest_timeout() + 1.0
             if self._owed():
                 await self._ask(self.names, views=not self._calm())
@@ -180,7 +192,7 @@ class Restoring:
                 return
             if self._owed() or self._silent:
                 self.waited = True
-                # Once only silent nodes are left, only these are asked, less and less often.
+                # Once only silent nodes are left, query only those, at growing intervals.
                 pause = self._pause if self._owed() else min(1.5 * pause, _MAX_PAUSE)
                 await asyncio.sleep(pause)
                 await self._ask(self.names if self._owed() else tuple(self._silent))
@@ -190,7 +202,7 @@ class Restoring:
         return [name for name, state in self._states.items() if state.own is not None or name in lowered]
 
     def _longest_timeout(self) -> float:
-        """The longest own timeout of a marked node, in seconds."""
+        """The longest original timeout of any marked node, in seconds."""
         owns = [{**state.settings, **state.own} for state in self._states.values() if state.own is not None]
         return max([number(own.get(TIMEOUT, "")) / 1000 for own in owns], default=0.0)
 
@@ -198,7 +210,7 @@ class Restoring:
         return not self._silent and all(state.calm for state in self._states.values())
 
     def _unthreatened(self) -> Collection[str]:
-        """The nodes whose elections may be restored: those with their data, and without a failing primary."""
+        """The nodes whose elections can be turned back on: they have their data, and no failing primary."""
         unsynced = self._unsynced()
         if all(state.calm for state in self._states.values()):
             return [name for name in self.names if name not in unsynced]
@@ -212,7 +224,7 @@ class Restoring:
         ]
 
     def _unsynced(self) -> set[str]:
-        """The nodes whose elections are held, and that do not have the data of their shard yet."""
+        """The nodes whose elections a run has turned off, and that do not have their shard's data yet."""
         return {
             name
             for name, state in self._states.items()
@@ -220,7 +232,7 @@ class Restoring:
         }
 
     async def _ask(self, names: Iterable[str], *, views: bool = False) -> None:
-        """Ask nodes for their settings and whether anything fails; `views` asks for CLUSTER NODES too."""
+        """Query the nodes' settings and whether anything is failing; `views` adds CLUSTER NODES."""
         more: tuple[Command, ...] = (REPLICATION, CLUSTER_INFO, *((CLUSTER_NODES,) if views else ()))
 
         async def ask(name: str) -> None:
@@ -241,14 +253,14 @@ class Restoring:
         unmarked = {name: self._lowered[name] for name in lowered if self._states[name].own is None}
         marks = {name: renewed_mark(own, self._states[name].settings) for name, own in unmarked.items()}
         await self._put(marks)
-        # Nodes without any lowered value, as after a restart, need nothing.
+        # A node with no lowered values, for example after a restart, needs no change.
         for name, own in unmarked.items():
             if name not in self.restored and borrowed.is_restored(own, self._states[name].settings):
                 self.restored.append(name)
 
     def _fell_silent(self, name: str, why: str) -> None:
         self._silent[name] = why
-        # It may have been restarted.
+        # Discard the node's last state, because it may have been restarted.
         self._states.pop(name, None)
 
     async def _restore(self, names: Iterable[str], due: Callable[[Settings], Settings]) -> None:
@@ -275,7 +287,7 @@ def _synced(reply: Reply) -> bool:
 
 
 def _health(replies: list[Reply]) -> tuple[bool, tuple[Peer, ...]]:
-    """Return whether no slots fail by the view of a node, and its view; an unknown state is not calm."""
+    """Return whether a node sees no failing slots, and its peers. An unknown state does not count as calm."""
     fields = parse_fields(text(replies[0]))
     calm = "cluster_state" in fields and all(
         fields.get(f"cluster_slots_{what}", "0") == "0" for what in ("pfail", "fail")

@@ -1,8 +1,9 @@
-"""Topology files: `load` returns a frozen `Topology`, or raises every problem of the file.
+"""Topology files. `load` returns a frozen `Topology`, or raises an error that lists every problem.
 
-    bytes ─ document ─▶ values + places ─ reader ─▶ entries ─ node_list ─▶ drafts ─ rules ─▶ Topology
+    bytes ─ document ─▶ values + spans ─ reader ─▶ entries ─ node_list ─▶ drafts ─ rules ─▶ Topology
 
-`loader` has these stages in order, and `writer` makes the text of new files.
+`loader` runs these stages in order. A span is a position in the file, and a draft is a node that is still
+being validated. `writer` generates the text of new files.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from clusterboot.topology.model import Topology as Topology
 
 
 def load(text: str, file: str) -> Topology:
-    """Return what `loader.load` returns, which is imported here: the types alone need no yaml."""
+    """Call `loader.load`. The import is deferred, so that code that needs only the types avoids yaml."""
     from clusterboot.topology.loader import load
 
     return load(text, file)

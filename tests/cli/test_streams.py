@@ -1,4 +1,4 @@
-"""What a command reads and writes: files, stdin, pipes that nobody reads, a log; and its time limit."""
+"""A command's input and output (files, stdin, pipes that are not read, a log), and its timeout."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ _poll = select.poll
 
 
 class PollOfMacOS:
-    """select.poll of macOS (poll_nocancel in sys_generic.c): where no event is asked for, it sees nothing.
+    """select.poll as on macOS (poll_nocancel in sys_generic.c): it reports nothing unless asked for an event.
 
-    What it cannot watch is POLLNVAL, in older versions /dev/null.
+    It returns POLLNVAL for anything that it cannot watch, which includes /dev/null in older versions.
     """
 
     def register(self, stream: Any, events: int) -> None:
@@ -73,7 +73,7 @@ def test_only_a_closed_pipe_has_lost_its_reader(
         os.set_blocking(writer, False)
         while os.write(writer, b"x" * 4096) == 4096 and select.select([], [writer], [], 0)[1]:
             pass
-        gone.append(reader_gone())  # a reader that sleeps
+        gone.append(reader_gone())  # the reader is asleep
         os.close(reader)
         assert (gone, reader_gone()) == ([False] * 4, True)
 
@@ -102,13 +102,13 @@ def test_a_password_file_without_a_writer_ends_at_the_time_limit(piped: Path, co
     outcome = clusterboot(*command.split(), piped, "--timeout", "0.5", "-o", "json")
     assert outcome.exit == Exit.NOT_READY, outcome
     [error] = outcome.json()["errors"]
-    late = f"the password file {piped.parent}/pipe was not read to its end within the time limit."
+    late = f"timed out while reading the password file {piped.parent}/pipe."
     assert (error["code"], error["message"]) == ("out-of-time", late)
 
 
 def test_a_password_that_is_written_later_is_used(piped: Path) -> None:
     with launch("status", piped) as process:
-        (piped.parent / "pipe").write_text("secret\n")  # waits until it is read
+        (piped.parent / "pipe").write_text("secret\n")  # blocks until the pipe is read
         assert "connection-refused" in process.communicate(timeout=30)[0]
 
 
@@ -117,7 +117,7 @@ def test_stdin_that_is_never_closed_ends_at_the_time_limit() -> None:
         process.stdin.write(NODES)
         process.stdin.flush()
         assert process.wait(30) == Exit.NOT_READY
-        assert "error: the topology file <stdin> was not read to its end" in process.stderr.read()
+        assert "error: timed out while reading the topology file <stdin>" in process.stderr.read()
 
 
 @pytest.mark.parametrize("flags", [(), ("-o", "json")])
@@ -127,7 +127,7 @@ def test_a_result_that_nobody_reads_fails_at_the_time_limit(file: Path, flags: t
         fcntl.fcntl(process.stdout, fcntl.F_SETPIPE_SZ, 4096)
         assert process.wait(30) == Exit.NOT_READY
         said = process.stderr.read()
-        assert "error: cannot write the output: nobody has read it within the time limit." in said
+        assert "error: cannot write the output: it was not read before the timeout." in said
 
 
 def test_without_a_limit_a_result_waits_for_its_reader(
@@ -136,7 +136,7 @@ def test_without_a_limit_a_result_waits_for_its_reader(
     (tmp_path / "topology.yaml").write_text(NODES)
     reader, writer = os.pipe()
     fcntl.fcntl(writer, fcntl.F_SETPIPE_SZ, 4096)
-    monkeypatch.setattr(connect.ConnectOptions, "seconds", lambda *_: 0.0)  # the default is over
+    monkeypatch.setattr(connect.ConnectOptions, "seconds", lambda *_: 0.0)  # the default has expired
     with os.fdopen(writer, "w") as stream, os.fdopen(reader, "rb") as result:
         monkeypatch.setattr(sys, "stdout", process._output(stream))
         connect.read_access(tmp_path / "topology.yaml", connect.ConnectOptions())
@@ -162,7 +162,7 @@ def test_a_certificate_on_a_hanging_file_system_ends_at_the_time_limit(
     topology = load(f"{NODES}tls: {{ca: ca.pem}}\n", str(tmp_path / "topology.yaml"))
     there = threading.Event()
     monkeypatch.setattr(Path, "read_bytes", lambda _: there.wait())
-    with pytest.raises(OutOfTime, match=r"ca\.pem was not read to its end"):
+    with pytest.raises(OutOfTime, match=r"timed out while reading .*ca\.pem"):
         topology_file.read_passwords(topology, left=lambda: 0.1)
     there.set()
 
@@ -172,7 +172,7 @@ def test_a_topology_on_a_hanging_file_system_ends_at_the_time_limit(
 ) -> None:
     there = threading.Event()
     monkeypatch.setattr(topology_file, "_read", lambda _: there.wait())
-    with pytest.raises(OutOfTime, match=r"the topology file t\.yaml was not read to its end"):
+    with pytest.raises(OutOfTime, match=r"timed out while reading the topology file t\.yaml"):
         topology_file.read("t.yaml", 0.1)
     there.set()
 
@@ -239,7 +239,7 @@ def test_a_log_that_takes_no_more_is_told_once_and_changes_nothing(
 
     assert shell.guard("up", work) is Exit.DONE
     os.close(reader)
-    assert capfd.readouterr().err.count("clusterboot: the log is not complete: ") == 1
+    assert capfd.readouterr().err.count("clusterboot: the log is incomplete: ") == 1
 
 
 def test_the_log_names_options_and_files_but_no_values(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""TLS on the cluster bus that was switched on for some nodes only, or while they run."""
+"""TLS on the cluster bus, enabled on only some nodes or while they are running."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ OFF = ON | {"tls-cluster": "no"}
 
 
 def cluster(of_a: dict[str, str], of_b: dict[str, str], version: str = "8.0.0") -> Views:
-    """Two nodes with these settings; a looks for the bus of b at its tls-port + 10000, in vain."""
+    """Two nodes with these settings. Node a fails to reach b's bus at b's tls-port + 10000."""
     nodes = views(2, a={"b": "down"})
     nodes["a"] = relist(nodes["a"], lambda peer: not peer.myself, bus_port=NEW.port)
     info = {"role": "master", "tcp_port": "6379", "redis_version": version}
@@ -43,8 +43,8 @@ def sent(problem: Problem) -> list[str]:
 def test_all_nodes_on_their_old_bus_port_are_named_at_once() -> None:
     problem = explained(cluster(ON, ON))
     assert problem.message == (
-        "a and b still listen on their old bus port (16379), not on the one that they announce (16380): "
-        "tls-cluster was changed without a restart."
+        "a and b still listen on their old bus port (16379) but announce a new one (16380), "
+        "because tls-cluster was changed without a restart."
     )
     assert sent(problem) == ["--node a --node b -- CONFIG SET cluster-announce-bus-port 16379"]
     assert problem.lasting is Lasting.SETTING
@@ -71,7 +71,7 @@ def test_an_old_bus_port_needs_evidence(
 
 @pytest.mark.parametrize(("version", "replication"), [("7.0.0", True), ("7.2.0", False)])
 def test_nodes_keep_their_bus_ports_when_they_switch_together(version: str, replication: bool) -> None:
-    """Node b has switched while it ran, so its port is not the next obstacle."""
+    """Node b switched while running, so its port is not the next obstacle."""
     problem = explained(cluster(OFF, ON, version), tls={"a": False, "b": True})
     assert (problem.code, problem.unless) == ("bus-tls-differs", None)
     assert sent(problem) == [

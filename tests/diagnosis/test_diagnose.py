@@ -1,4 +1,4 @@
-"""The problems that follow from views and evidence. cases/diagnosis.txt has them in full."""
+"""The problems derived from views and evidence. tests/harness/cases/diagnosis.txt has their full text."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def line(name: str, flags: str, link: str = "connected", *, shaking: bool = Fals
 
 
 def views(count: int, **lists: Mapping[str, str]) -> Views:
-    """Views of `count` nodes. `a={"b": "fail?"}` is how a lists b; a node sees all others that are not given.
+    """Views of `count` nodes. `a={"b": "fail?"}` sets how a lists b. By default a node sees all others.
 
     "" means that b is not listed, "handshake" a handshake with its address, "down" a link that is down, and
     "back" a link that is up again while b is still flagged as failed.
@@ -81,7 +81,7 @@ def compare(name: str, problems: list[tuple[str, str]]) -> None:
 
 
 def with_own_line(view: View, **changes: Any) -> View:
-    """The view with changes in the line of the node about itself."""
+    """The view with `changes` applied to the node's own line."""
     peers = (peer._replace(**changes) if peer.myself else peer for peer in view.peers)
     return replace(view, peers=tuple(peers))
 
@@ -102,7 +102,7 @@ APART = {"b": {"c": "fail?"}, "c": {"b": "fail?"}}
 HALVES |= {"c": dict.fromkeys("ab", "fail?"), "d": dict.fromkeys("ab", "fail?")}
 
 
-# The number of nodes, what they list otherwise, the evidence, and whether a was told to meet b.
+# The number of nodes, how their lists differ, the evidence, and whether a was told to meet b.
 GAPS: dict[str, tuple[int, dict[str, dict[str, str]], dict[str, Any], str]] = {
     "all is well": (4, {}, {}, ""),
     "two halves": (4, HALVES, {}, ""),
@@ -165,19 +165,25 @@ def test_up_reconnects_nodes_that_were_started_again_at_new_addresses() -> None:
     # If a MEET at the new address has not helped, the old address is the cause.
     problems = diagnosed(after, met=[("a", "b")])
     assert [code for code, _ in problems] == ["announced-unreachable"] * 3
-    assert "at 10.0.0.1:16379, the address that the others have for it; clusterboot" in problems[0][1]
+    assert (
+        "at 10.0.0.1:16379, the address that the other nodes have for it, although clusterboot"
+        in problems[0][1]
+    )
     announcing = Views(
         {name: replace(view, config={"cluster-announce-ip": before[name].ip}) for name, view in after.items()}
     )
-    assert "at 10.0.0.1:16379, the address that it announces; clusterboot" in diagnosed(announcing)[0][1]
+    assert (
+        "at 10.0.0.1:16379, the address that it announces, although clusterboot"
+        in diagnosed(announcing)[0][1]
+    )
 
 
 def test_a_node_that_has_just_come_back_is_not_reported_as_blocked() -> None:
-    """The others are connected to it, d only since the evidence was taken, and still flag it as failed."""
+    """All nodes still flag it as failed but are connected to it, d only since the evidence was collected."""
     nodes = views(4, a={"b": "back"}, c={"b": "back"}, d={"b": "fail"})
     links = {name: {B: True} for name in "acd"}
     compare("one that has just come back", diagnosed(nodes, Evidence(ports={B: "open"}, links=links)))
-    # These links are only attempts to connect, which servers call connected too.
+    # These links are only connection attempts, which servers also report as connected.
     ((code, _),) = diagnosed(nodes, Evidence(links={name: {B: False} for name in "acd"}))
     assert code == "bus-unreachable"
 
@@ -193,7 +199,7 @@ def test_a_node_that_does_not_answer_is_the_only_problem_if_the_others_miss_it()
 
 
 def test_a_handshake_with_a_forgotten_node_is_not_reported_in_addition() -> None:
-    """The others meet it and drop it again about once a second."""
+    """The other nodes meet it and drop it again about once a second."""
     nodes = views(4)
     handshake = nodes["b"].peers[-1]._replace(id="f" * 40, flags=frozenset({"handshake"}))
     nodes["b"] = replace(nodes["b"], peers=(*nodes["b"].peers, handshake))
@@ -213,7 +219,7 @@ def test_a_node_that_briefly_lists_a_forgotten_node_is_not_blocked(lists: dict[s
 @pytest.mark.parametrize(
     ("state", "evidence"),
     [
-        ("", Evidence(forgot={"c"})),  # before 7.2 Redis does not pass on which nodes it was told to forget
+        ("", Evidence(forgot={"c"})),  # before 7.2, Redis does not gossip which nodes it was told to forget
         ("", Evidence(forgot={"a"}, ports={B: "silent"})),
         ("", Evidence(forgot={"a"}, closed={("a", "b")})),
         ("handshake", Evidence(forgot={"a"}, links={"a": {B: False}})),
@@ -229,14 +235,22 @@ def test_a_node_is_not_reported_as_forgotten_if_that_is_unlikely(state: str, evi
 @pytest.mark.parametrize(
     ("evidence", "code", "words"),
     [
-        ({}, "replica-out-of-sync", "its link to 10.0.0.1:6379 is down"),
-        ({"sync_delay": {"a": 5}}, "replica-waits", "a begins a sync 5 s after it is asked for one"),
-        ({"sync_delay": {"a": 0}}, "replica-waits", "a has not begun its sync, as while another save is"),
-        ({"syncs": {"a": 1}}, "replica-waits", "waits for that (state=wait_bgsave in INFO replication of a)"),
-        ({"syncs": {"a": 2}}, "replica-out-of-sync", "full syncs start again and again and do not end (INFO"),
+        ({}, "replica-out-of-sync", "Its link to 10.0.0.1:6379 is down"),
+        ({"sync_delay": {"a": 5}}, "replica-waits", "a delays each sync by 5 s"),
+        (
+            {"sync_delay": {"a": 0}},
+            "replica-waits",
+            "a has not started the sync, which happens while another save is",
+        ),
+        ({"syncs": {"a": 1}}, "replica-waits", "It is waiting (state=wait_bgsave in INFO replication on a)"),
+        (
+            {"syncs": {"a": 2}},
+            "replica-out-of-sync",
+            "Full syncs keep starting over and never finish (sync_full",
+        ),
         ({"unsaved": {"a": False}}, "replica-out-of-sync", "a cannot save its data"),
         # Node a refuses another replica.
-        ({"denied": {"a": "WRONGPASS"}}, "replica-waits", "waits for that"),
+        ({"denied": {"a": "WRONGPASS"}}, "replica-waits", "It is waiting"),
     ],
 )
 def test_a_replica_out_of_sync_has_a_cause(evidence: dict[str, Any], code: str, words: str) -> None:
@@ -259,7 +273,7 @@ def readings(limit: str, syncs: tuple[int, int], closed: tuple[int, int] | None)
 
 
 SMALL, LARGE = "1048576 0 0", "0 1073741824 60"
-EXCEEDED, POSSIBLE = "exceed the client-output-buffer-limit of a", "client-output-buffer-limit of a may be"
+EXCEEDED, POSSIBLE = "exceed the client-output-buffer-limit on a", "client-output-buffer-limit on a may be"
 
 
 @pytest.mark.parametrize(
@@ -288,7 +302,7 @@ def test_the_buffer_for_replicas_is_blamed_only_if_a_counter_proves_it(
 
 def test_a_primary_that_rejects_connections_is_named() -> None:
     problem = behind(views(2), {}, Evidence(rejecting={"a"}))
-    assert "a has refused connections (INFO stats: rejected_connections grows)" in problem.message
+    assert "a has rejected connections (rejected_connections is rising in INFO stats)" in problem.message
     assert problem.advice.startswith("raise maxclients on a")
 
 
@@ -308,7 +322,7 @@ def test_a_replica_may_dial_the_port_for_the_other_protocol(tls: str, dialled: s
     ("gone", "follows_it", "named"), [(True, False, True), (False, False, False), (True, True, False)]
 )
 def test_a_lost_owner_of_served_slots_is_forgotten(gone: bool, follows_it: bool, named: bool) -> None:
-    """Only b still lists c, which had the slots of a."""
+    """Only b still lists c, the former owner of a's slots."""
     nodes = views(3, a={"c": ""}, b={"c": "fail"})
     lost_id = nodes.pop("c").id
     nodes["a"] = with_own_line(nodes["a"], slots=ALL)
@@ -328,7 +342,7 @@ def test_a_primary_that_refuses_config_may_hold_its_copies_unseen(config: dict[s
     both = both.updated({"a": replace(both["a"], config=config)})
     evidence = Evidence(replication={"a": {"slave0": "ip=10.0.0.2,port=6379,state=wait_bgsave"}})
     problem = behind(both, {"master_host": "10.0.0.1", "master_port": "6379"}, evidence)
-    assert ("back up the data folder of b, then restart a" in problem.advice) == (not config)
+    assert ("back up the data directory of b, then stop a" in problem.advice) == (not config)
 
 
 @pytest.mark.parametrize(("syncs", "passes"), [(1, True), (2, False)])
@@ -338,13 +352,16 @@ def test_a_failed_save_may_succeed_next_time_unless_syncs_keep_failing(syncs: in
     assert problem.passes == passes
 
 
+WAITING = "b is not in sync with a yet. It is waiting (state=wait_bgsave"
+
+
 @pytest.mark.parametrize(
     ("lines", "link", "words"),
     [
-        (["ip=172.17.0.1,port=6379,state=wait_bgsave"], "down", "b waits for that (state=wait_bgsave"),
-        (["ip=10.0.0.2,port=16379,state=wait_bgsave"], "down", "b waits for that (state=wait_bgsave"),
-        (["ip=172.17.0.1,port=6379,state=online"], "down", "its link to 10.0.0.1:6379 is down"),
-        ([], "up", "b has just come into sync with a"),
+        (["ip=172.17.0.1,port=6379,state=wait_bgsave"], "down", WAITING),
+        (["ip=10.0.0.2,port=16379,state=wait_bgsave"], "down", WAITING),
+        (["ip=172.17.0.1,port=6379,state=online"], "down", "Its link to 10.0.0.1:6379 is down"),
+        ([], "up", "b has just finished syncing with a"),
     ],
 )
 def test_a_primary_lists_a_replica_elsewhere_or_not_at_all(lines: list[str], link: str, words: str) -> None:
@@ -352,14 +369,14 @@ def test_a_primary_lists_a_replica_elsewhere_or_not_at_all(lines: list[str], lin
     evidence = Evidence(replication={"a": of_a, "b": {"master_link_status": link}}, sync_delay={"a": 5})
     problem = behind(views(2), {"master_host": "10.0.0.1", "master_port": "6379"}, evidence)
     assert words in problem.message
-    assert (problem.code == "replica-waits") == ("its link to" not in words)
+    assert (problem.code == "replica-waits") == ("Its link to" not in words)
 
 
 @pytest.mark.parametrize(
     ("user", "hint"),
     [
         ("", 'clusterboot call TOPOLOGY -- CONFIG SET masterauth "${MASTERAUTH:?set it to the password}"'),
-        ("x", "set masterauth and masteruser on b; then run the same command again"),
+        ("x", "set masterauth and masteruser on b; then rerun the same command"),
     ],
 )
 def test_the_hint_for_a_replica_with_a_wrong_login_is_the_command_to_run(user: str, hint: str) -> None:
@@ -369,7 +386,7 @@ def test_the_hint_for_a_replica_with_a_wrong_login_is_the_command_to_run(user: s
 
 
 def test_a_replica_takes_over_from_a_primary_that_left_the_topology() -> None:
-    """The topology has another node in the place of c, its primary."""
+    """The topology lists another node in place of its primary, c."""
     nodes = views(3, b={"c": "fail"})
     primary_id = nodes.pop("c").id
     nodes["b"] = with_own_line(nodes["b"], primary=primary_id)
@@ -377,8 +394,10 @@ def test_a_replica_takes_over_from_a_primary_that_left_the_topology() -> None:
     nodes["b"] = replace(nodes["b"], databases={0: 1}, shard_keys=1)
     problem = behind(nodes, {}, Evidence())
     assert problem.code == "replica-waits"
-    assert problem.message.startswith("b has lost its primary, 10.0.0.3:6379, and is to take over once most")
-    assert "a little later than after 15 s" in str(problem.hint)
+    assert problem.message.startswith(
+        "b has lost its primary, 10.0.0.3:6379, and should take over once a majority"
+    )
+    assert "in a little over 15 s" in str(problem.hint)
     # No new node gets its slots.
     problems = diagnose(BusView(topology(2), nodes), lagging(nodes, ALL), Evidence())
     assert codes_of(problems) == ["replica-waits"]
@@ -406,7 +425,7 @@ def test_missing_connections_to_a_node_with_a_clone_are_not_reported() -> None:
     nodes = views(4, b={"a": "down"}, c={"a": "fail?", "d": "down"}, d={"a": "down"})
     top = topology(4)
     judge = Judge(place(top), nodes.ids)
-    clone = refusal("same-id", "a and x have the same node id.", "a", "x", urgency=Urgency.CLONE)
+    clone = refusal("same-id", "a and x have the same node ID.", "a", "x", urgency=Urgency.CLONE)
     findings = Findings(judge.verdict(nodes), judge, nodes, (clone,))
     first, *others = diagnose(BusView(top, findings.there), findings, Evidence())
     assert first == clone
@@ -445,12 +464,12 @@ MODULE = {"module": "module:name=ft,ver=2,api=1"}
 @pytest.mark.parametrize(
     ("evidence", "info", "words"),
     [
-        ({}, {}, "it lacks the module ft, and a sync with data of such a module ends its server"),
-        ({}, {"module": "module:name=ft,ver=1,api=1"}, "it lacks the module ft in version 2, and a sync"),
-        ({}, MODULE, "its link to"),
-        ({}, {"uptime_in_seconds": "10"}, "its link to"),
-        ({"sync_delay": {"a": 5}}, {"uptime_in_seconds": "10"}, "it lacks the module ft, and a sync"),
-        ({"denied": {"a": "WRONGPASS"}}, {}, "a has refused logins with WRONGPASS"),
+        ({}, {}, "It lacks the module ft, and it exits whenever a sync includes data from such a module"),
+        ({}, {"module": "module:name=ft,ver=1,api=1"}, "It lacks the module ft version 2, and it exits"),
+        ({}, MODULE, "Its link to"),
+        ({}, {"uptime_in_seconds": "10"}, "Its link to"),
+        ({"sync_delay": {"a": 5}}, {"uptime_in_seconds": "10"}, "It lacks the module ft, and it exits"),
+        ({"denied": {"a": "WRONGPASS"}}, {}, "a has rejected logins with WRONGPASS"),
         ({"unsaved": {"a": False}}, {}, "a cannot save its data"),
     ],
 )
@@ -463,9 +482,9 @@ def test_a_replica_may_lack_a_module(evidence: dict[str, Any], info: dict[str, s
 @pytest.mark.parametrize(
     ("code", "flags", "info", "words"),
     [
-        ("connection-refused", "master", {}, "since it lacks the module ft."),
-        ("connection-refused", "slave", {"master_link_status": "down"}, "since it lacks the module ft."),
-        ("connection-refused", "slave", {"master_link_status": "down", **MODULE}, "at its first sync."),
+        ("connection-refused", "master", {}, "because it lacks the module ft."),
+        ("connection-refused", "slave", {"master_link_status": "down"}, "because it lacks the module ft."),
+        ("connection-refused", "slave", {"master_link_status": "down", **MODULE}, "during its first sync."),
         ("connection-refused", "slave", {"master_link_status": "up"}, "nothing listens."),
         ("connection-refused", "master", MODULE, "nothing listens."),
         ("connect-timeout", "master", {}, "nothing listens."),

@@ -1,4 +1,4 @@
-"""Which problems are shown, and in which order: the most urgent first, and nothing that follows from it."""
+"""Which problems are shown, and in which order: the most urgent first, without its consequences."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ EMPTIED = refusal("primary-emptied", "b is empty.", "b", hint="hold", urgency=Ur
 MISSING = not_ready(
     "slots-missing", "no node serves 5.", hint="run up", commands=(UP,), urgency=Urgency.SYMPTOM
 )
-STATE = not_ready("state-fail", "c says cluster_state:fail.", "c", urgency=Urgency.SYMPTOM)
+STATE = not_ready("state-fail", "c reports cluster_state:fail.", "c", urgency=Urgency.SYMPTOM)
 UNSEEN = not_ready("not-seen", "c does not see a.", "c", "a", urgency=Urgency.SYMPTOM)
 
 
@@ -21,7 +21,7 @@ def test_the_most_urgent_problem_is_first_and_equal_ones_keep_their_order() -> N
     told = warning("failed-over", "b is a replica now.", "b")
     assert in_order([told, UNSEEN, DOWN, other, clone, MISSING]) == (
         *(clone, other, DOWN, UNSEEN),
-        *(MISSING._replace(unless="correct what is named above first"), told),
+        *(MISSING._replace(unless="correct the problems above first"), told),
     )
     assert in_order([MISSING, UNSEEN, MISSING]) == (MISSING, UNSEEN)
 
@@ -32,7 +32,7 @@ def test_beside_keys_in_danger_nothing_else_is_advised() -> None:
     assert other == DOWN._replace(hint=None)
     unless = DOWN._replace(commands=("x",), unless="look", retire=("id",))
     assert in_order([EMPTIED, unless])[1] == DOWN._replace(hint=None)
-    # To stop one of two servers with one id may stop the one that still has the keys.
+    # Of two servers with the same ID, the one that gets stopped may be the one that still has the keys.
     clone = refusal("same-id", "d is there twice.", "d", hint="stop it", urgency=Urgency.CLONE)
     assert in_order([clone, EMPTIED]) == (EMPTIED, clone._replace(hint=None))
 
@@ -45,7 +45,7 @@ def test_a_problem_replaces_only_less_urgent_ones_that_it_names() -> None:
         ({("not-seen", "c"), ("state-fail", "x")}, [STATE]),
         ({("not-seen", "a")}, [STATE, UNSEEN]),  # a is only its peer
         ({Exit.NOT_READY}, []),
-        ({"connection-refused"}, [STATE, UNSEEN]),  # itself
+        ({"connection-refused"}, [STATE, UNSEEN]),  # the problem itself
     ):
         cause = DOWN._replace(replaces=frozenset(names))
         assert in_order([STATE, cause, UNSEEN]) == (cause, *shown)

@@ -23,10 +23,10 @@ TOPOLOGY = Topology((Node("a", "10.0.0.1", 6379), Node("b", "10.0.0.2", 6379)))
 
 
 class Pair:
-    """Two nodes a and b. b lists a at the addresses in `listed`: with each look at the next one, in a circle.
+    """Two nodes, a and b. Node b lists a at the addresses in `listed`, cycling to the next on each look.
 
-    b has had its link to a since `linked` (loop time); always a new one if that is "new", and none that is
-    shown if it is None. `other` has the id and the run_id of the server at OTHER, or why it cannot be asked.
+    Node b has had its link to a since `linked` (loop time). With "new" the link is always new, and with None
+    no link is shown. `other` holds the ID and run_id of the server at OTHER, or why it cannot be queried.
     """
 
     def __init__(
@@ -80,7 +80,7 @@ class Pair:
 
 
 async def search(pair: Any) -> tuple[list[Problem], float]:
-    """Return the clones, and after how many seconds."""
+    """Return the clones, and how many seconds the search took."""
     views = (await look_at(pair, ["a", "b"])).all
     start = asyncio.get_running_loop().time()
     clones = await find_clones(pair, TOPOLOGY, views)
@@ -117,16 +117,16 @@ async def test_another_process_with_its_id_is_a_clone(listed: list[str], linked:
     [problem], took = await search(Pair(listed, linked, ("a", "run-2")))
     assert took < 1.1
     assert (problem.code, problem.node, problem.peer, problem.exit) == ("same-id", "a", OTHER, Exit.REFUSED)
-    assert f"a (runs for 2 hours, 0 keys) and {OTHER} (runs for 2 hours, 0 keys)" in problem.message
+    assert f"a (up for 2 hours, 0 keys) and {OTHER} (up for 2 hours, 0 keys)" in problem.message
     # Clients wrote to both.
     assert problem.commands == (f"redis-cli -h {OTHER.replace(':', ' -p ')} SHUTDOWN SAVE",)
-    assert str(problem.unless).startswith("make sure that this stops the copy")
+    assert str(problem.unless).startswith("make sure that the command below stops the copy")
 
 
 @pytest.mark.parametrize("after", range(0, 100, 7))
 async def test_a_clone_is_seen_even_if_it_is_listed_only_for_moments(after: int) -> None:
     class Brief(Pair):
-        """The clone connects `after` that many ms of every 100, and a itself 5 ms later."""
+        """The clone connects `after` ms into every 100 ms, and node a connects 5 ms later."""
 
         def reply(self, name: str, command: Command) -> Reply:
             ms = asyncio.get_running_loop().time() * 1000
@@ -145,7 +145,7 @@ async def test_a_clone_out_of_reach_shows_by_an_address_that_goes_back_and_forth
 
 def test_nothing_is_sent_to_a_cluster_with_a_clone(monkeypatch: pytest.MonkeyPatch) -> None:
     async def a_clone(*_: object) -> tuple[Problem, ...]:
-        return (Problem("same-id", "a and x have the same node id.", "a", exit=Exit.REFUSED),)
+        return (Problem("same-id", "a and x have the same node ID.", "a", exit=Exit.REFUSED),)
 
     fleet = Fleet()
     assert up(fleet, model.TOPOLOGY).result

@@ -1,4 +1,4 @@
-"""Where the members of a cluster are looked for, and what proves that they are found."""
+"""Where clusterboot looks for a cluster's members, and what proves that it has found them."""
 
 from __future__ import annotations
 
@@ -94,5 +94,5 @@ def test_a_seed_that_is_away_or_alone_is_an_error(monkeypatch: pytest.MonkeyPatc
     with pytest.raises(NodeFailed, match="away"):
         discovered(Places({}), monkeypatch, "a:1")
     alone = World(Server("a")).view("a")
-    with pytest.raises(NodeFailed, match="is in no cluster"):
+    with pytest.raises(NodeFailed, match="is not part of a cluster"):
         discovered(Places({"a:1": alone}), monkeypatch, "a:1")

@@ -1,4 +1,4 @@
-"""Reading CLUSTER NODES and INFO: every form of a line, and text that means no good."""
+"""Parsing CLUSTER NODES and INFO: every form of a line, and malicious text."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ ME = f"{ID} 10.0.0.1:7001@17001 myself,master - 0 0 1 connected"
 
 
 def peer(line: str) -> Peer:
-    """The peer that a line makes beside one that is the teller's own."""
+    """The peer parsed from a line that appears alongside the reporting node's own line."""
     return parse_nodes(f"{ME}\n{OTHER} {line}\n")[1]
 
 
@@ -75,12 +75,12 @@ BAD = [
     ("", "CLUSTER NODES has 0 lines with the flag myself instead of one"),
     (ME.replace("myself,", ""), "CLUSTER NODES has 0 lines with the flag myself instead of one"),
     (f"{ME}\n{ME.replace(ID, OTHER)}", "CLUSTER NODES has 2 lines with the flag myself instead of one"),
-    (f"{ME}\n{ME.replace('myself,', '')}", "CLUSTER NODES has two lines with one node id"),
+    (f"{ME}\n{ME.replace('myself,', '')}", "CLUSTER NODES has two lines with the same node ID"),
     ("+OK", "a line of CLUSTER NODES has 1 fields instead of 8"),
-    (ME.replace(ID, ID[1:]), "a line of CLUSTER NODES does not start with a node id"),
-    (ME.replace(ID, ID.upper()), "a line of CLUSTER NODES does not start with a node id"),
-    (f"{ME} 16384", "slot 16384 does not exist; slots go from 0 to 16383"),
-    (f"{ME} 5-1", "the range 5-1 runs backwards"),
+    (ME.replace(ID, ID[1:]), "a line of CLUSTER NODES does not start with a node ID"),
+    (ME.replace(ID, ID.upper()), "a line of CLUSTER NODES does not start with a node ID"),
+    (f"{ME} 16384", "slot 16384 does not exist; slots range from 0 to 16383"),
+    (f"{ME} 5-1", "the range 5-1 is reversed"),
     (f"{ME} 0-x", "'0-x' is not a slot or a range of slots such as 0-5460"),
     (
         "\n".join(f"{index:040x} h:1@2 master - 0 0 0 connected" for index in range(20_002)),
@@ -167,7 +167,7 @@ def _seen(nodes: str, received: str = "9") -> dict[str, bool]:
 
 
 def _nodes(b: str, c: str) -> str:
-    """What a lists; `b` and `c` are the time of a ping that waits for an answer, and of the last answer."""
+    """What a lists. `b` and `c` each hold the times of a pending ping and of the last reply."""
     return (
         f"{_A} 10.0.0.1:6379@16379 myself,master - 0 0 1 connected\n"
         f"{_B} 10.0.0.2:6379@16379 master - {b} 2 connected\n"
@@ -182,13 +182,13 @@ def test_a_node_that_has_heard_nothing_since_its_start_sees_nobody() -> None:
 
 
 def test_a_peer_that_owes_a_pong_for_seconds_is_not_seen() -> None:
-    """By the clock of the server: clusterboot's may differ."""
+    """This uses the server's clock, because clusterboot's may differ."""
     assert _seen(_nodes("2000 1900", "0 4001")) == {"a": True, "b": False, "c": True}
     assert _seen(_nodes("2000 1900", "0 4000")) == {"a": True, "b": True, "c": True}
 
 
 def test_only_established_links_count_in_cluster_links() -> None:
-    """A connection that is being made waits for no event; one from the other end says nothing."""
+    """A connection in progress waits for no event, and one from the other end proves nothing."""
 
     def link(node: str, events: str, direction: str = "to") -> list[object]:
         return ["direction", direction, "node", node, "create-time", 1, "events", events]

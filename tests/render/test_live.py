@@ -1,4 +1,4 @@
-"""A run on a terminal draws a small screen and leaves one line; elsewhere it is a few plain lines."""
+"""On a terminal, a run draws a small screen and leaves one line. Elsewhere it prints a few plain lines."""
 
 from __future__ import annotations
 
@@ -51,14 +51,14 @@ def partly(topology: Topology, seen: int) -> Verdict:
 
 
 def story(topology: Topology = SIX) -> list[tuple[float, Event]]:
-    """Seconds after the one before, and the event: a run with a repair, a note and two warnings."""
+    """Events with the seconds since the previous one, for a run with a repair, a note and two warnings."""
     result = valid(topology)
     steps = result.plan.steps
     return [
         (0.0, Phase("look", f"{len(topology.nodes)} nodes")),
         (0.1, Planned(result.placement, result.plan)),
         (0.0, Warned(WARNING)),
-        (0.0, Warned(WARNING._replace(code="failed-over"))),  # asks for nothing: not shown
+        (0.0, Warned(WARNING._replace(code="failed-over"))),  # needs no action, so it is not shown
         (0.0, Phase("meet", "5 MEETs, star around 127.0.0.1:7001")),
         *((0.0, Done(step)) for step in steps if step.kind != "replicate"),
         (0.2, Phase("mesh")),
@@ -109,7 +109,7 @@ def test_forced_colour_in_a_pipe_makes_no_screen() -> None:
     to = Console(file=stream, _environ={"TERM": "xterm", "FORCE_COLOR": "1"})
     tell(to, story())
     assert "\x1b[?25l" not in stream.getvalue()
-    assert "look: 6 nodes" in stream.getvalue()
+    assert "poll: 6 nodes" in stream.getvalue()
 
 
 def test_quiet_says_nothing() -> None:
@@ -121,10 +121,10 @@ def test_quiet_says_nothing() -> None:
 
 def test_every_stage_of_a_rebalance_has_its_line() -> None:
     to = console(terminal=False)
-    stages = [Phase("move", "b takes the place of a"), Phase("move", "10 slots to c"), Phase("mesh", "x")]
+    stages = [Phase("move", "b takes over from a"), Phase("move", "10 slots to c"), Phase("mesh", "x")]
     reporter = tell(to, [(1.0, stages[0]), (1.0, stages[1]), (2.0, stages[2]), (1.0, Phase("mesh", "y"))])
     lines = [line[10:] for line in written(to).splitlines()]
-    assert lines == ["rebalance: b takes the place of a", "rebalance: 10 slots to c", "wait for mesh: x"]
+    assert lines == ["rebalance: b takes over from a", "rebalance: 10 slots to c", "wait for mesh: x"]
     assert reporter.spent() == "rebalance 3.0s · mesh 1.0s"
 
 
@@ -160,7 +160,7 @@ FRAMES = {
 
 @pytest.mark.parametrize("name", FRAMES)
 def test_the_screen_in_the_middle_of_a_run_is_the_golden_one(name: str) -> None:
-    """The first character of the phase turns."""
+    """The first character of the phase is a spinner."""
     width, events, options = FRAMES[name]
     shown = "\n".join(frame(width, events, **options))
     golden(f"screen-{name}", re.sub(r"^\S( wait| rebalance)", r"*\1", shown, flags=re.MULTILINE) + "\n")
@@ -193,7 +193,7 @@ def test_an_interrupted_move_tells_how_far_it_got() -> None:
                 reporter(event)
             raise error
         lines = screen(written(to), 80)[0]
-        assert lines[0] == "look 0.1s · rebalance 2.0s"
+        assert lines[0] == "poll 0.1s · rebalance 2.0s"
         assert lines[1:] == ["2,048 of 4,096 slots moved"] * told
 
 
@@ -230,7 +230,7 @@ def test_the_clock_goes_on_while_no_event_comes() -> None:
 
 
 def test_a_narrower_window_erases_the_rows_that_it_wrapped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(live, "FRAMES", 0.001)  # the thread of rich draws no frame in between
+    monkeypatch.setattr(live, "FRAMES", 0.001)  # so that rich's thread draws no frame in between
     to = console(80)
     clock = Clock()
     with live.Screen(to, clock) as reporter:
@@ -254,7 +254,7 @@ def test_a_finished_run_leaves_one_line_with_its_times(width: int, color: bool) 
     reporter = tell(to, story())
     lines, cursor = screen(written(to), width)
     assert lines[:2] == ["warning: only two primaries. [few]", "  → use three"]
-    assert " ".join(lines[2:]) == "look 0.1s · meet 0.2s · mesh 1.1s · replicate 0.1s · Ready 0.4s"
+    assert " ".join(lines[2:]) == "poll 0.1s · meet 0.2s · mesh 1.1s · replicate 0.1s · Ready 0.4s"
     assert cursor
     assert reporter.warned[0] == WARNING
 
@@ -325,7 +325,7 @@ def test_events_in_any_order_are_shown(
 
 
 @pytest.mark.parametrize(
-    ("late", "first"), [(1, "every 1 s, last look 14:02:31"), (7, "every 1 s, last look 14:02:31, 7 s ago")]
+    ("late", "first"), [(1, "every 1 s, last check 14:02:31"), (7, "every 1 s, last check 14:02:31, 7 s ago")]
 )
 def test_watch_redraws_in_place_on_a_terminal(late: int, first: str) -> None:
     to = console(80, height=40)
@@ -348,11 +348,11 @@ def test_watch_shows_that_the_first_look_takes_its_time() -> None:
     to, clock = console(80, height=40), Clock()
     with live.watch(to, 1.0, clock):
         clock.now += 4
-    assert screen(written(to), 80, 40)[0][0] == "every 1 s, first look for 4 s"
+    assert screen(written(to), 80, 40)[0][0] == "every 1 s, first check running for 4 s"
 
 
 def test_watch_prints_the_verdict_first_where_it_cannot_redraw(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also on a terminal that is too low for all of it: the time of the look is above."""
+    """This includes a terminal that is too short for all of it. The time of the look is shown above."""
     monkeypatch.setattr(live, "drawable", lambda _: False)
     to = console(80, height=4)
     with live.watch(to, 1.0, time_of_day=lambda: "14:02:31") as show:

@@ -1,4 +1,4 @@
-"""What forbids a run, and what it warns of: facts in, exact problems out (cases/preflight.txt)."""
+"""What forbids a run, and its warnings: facts in, exact problems out (tests/harness/cases/preflight.txt)."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def tell(world: World, names: str, **line: Any) -> None:
 
 FAILED, NO_ADDRESS = {"flags": ("master", "fail")}, {"flags": ("master", "noaddr"), "ip": ""}
 SAME_PLACE = {"ip": "10.0.0.1", "port": 7003}  # as c
-# By what it shows: the topology, which nodes list which others, and which nodes of ours know each other.
+# By case name: the topology, which nodes list which others, and which of our nodes know each other.
 LISTED: dict[str, tuple[Topology, list[tuple[str, dict[str, Any]]], str]] = {
     "fresh nodes": (THREE, [], ""),
     "a handshake is no stranger": (THREE, [("ab", {"flags": ("handshake",)})], ""),
@@ -100,7 +100,7 @@ def test_a_ghost_that_may_have_keys_of_a_half_moved_slot_is_not_to_be_forgotten(
     assert problem.code == "ghost"
     assert "retire: [" in (problem.hint or "")
     assert not any("FORGET" in command for command in problem.commands)
-    assert str(problem.unless).startswith("if there is a backup of its data")
+    assert str(problem.unless).startswith("if you have a backup of its data")
 
 
 def test_a_ghost_with_a_replica_among_us() -> None:
@@ -176,9 +176,9 @@ def test_only_the_hint_about_living_members_lets_them_leave() -> None:
     tell(world, "abc", port=6380)
     gone, alive = node_refusals(THREE, world.views())
     assert (gone.code, alive.code) == ("ghost", "stranger")
-    assert f"""write 'retire: ["{stranger(1).id}"]' into""" in str(gone.hint)
-    assert f"""write 'retire: ["{stranger(1).id}", "10.9.9.9:6380"]' into""" in str(alive.hint)
-    assert alive.unless == "add it to 'nodes' if it should stay, and stop here"
+    assert f"""add 'retire: ["{stranger(1).id}"]' to""" in str(gone.hint)
+    assert f"""add 'retire: ["{stranger(1).id}", "10.9.9.9:6380"]' to""" in str(alive.hint)
+    assert alive.unless == "if the unlisted node should stay, add it to 'nodes' and stop here"
     others = THREE._replace(retire=(Retire(stranger(9).id),))
     assert not {gone.hint, alive.hint} & {problem.hint for problem in node_refusals(others, world.views())}, (
         "add them there"
@@ -220,9 +220,9 @@ def test_versions_that_cannot_replicate(name: str, top: Topology, old: str) -> N
     ("link", "since", "may_stay"), [("up", "", True), ("down", "7", True), ("down", "-1", False)]
 )
 def test_an_older_replica_that_was_in_sync_may_stay(link: str, since: str, *, may_stay: bool) -> None:
-    """With partial syncs it may go on for ever; only one that never was in sync surely cannot be.
+    """With partial syncs it may work indefinitely. Only a replica that was never in sync is sure to fail.
 
-    Nobody is told to let it take over again.
+    No hint suggests letting it take over again.
     """
     top = topology(*"abcd", replicas=1)
     world = build(top, "a:0-8191 b:8192-16383 c>a d>b", "abcd")
@@ -315,13 +315,13 @@ def test_replicas_whose_keys_could_not_be_compared_are_a_warning() -> None:
         views[name] = replace(views[name], unchecked=f"{name} refuses to count its keys.")
     [unchecked] = warnings(views, {})
     assert (unchecked.code, unchecked.node) == ("keys-unchecked", "b")
-    lacking = "b and c may have keys that the primary lacks, and loses them when it copies it"
+    lacking = "b and c may have keys that the primary lacks, which a full sync would delete"
     assert unchecked.message == f"{lacking}: b refuses to count its keys."
-    assert str(unchecked.hint).startswith("allow the user of clusterboot to run CLUSTER COUNTKEYSINSLOT")
+    assert str(unchecked.hint).startswith("allow clusterboot's user to run CLUSTER COUNTKEYSINSLOT")
 
 
 def test_slots_on_the_move_are_a_warning() -> None:
-    """By the marks of primaries: replicas of Valkey repeat them."""
+    """Only the primaries' marks count, because Valkey replicas repeat them."""
     world = build(THREE, "c>a", "abc")
     views = world.views()
     marks = {"migrating": ((1, world["b"].id), (2, world["b"].id)), "importing": ((7, "x"),)}
@@ -362,7 +362,7 @@ def test_a_ghost_has_the_address_of_its_best_line_and_its_successor_announces_it
 
 
 def test_of_two_nodes_with_one_id_the_newly_started_node_is_the_copy() -> None:
-    """The others list the id at the address of the copy, which has pinged them last."""
+    """The other nodes list the ID at the address of the copy, which pinged them last."""
     world = fresh(THREE)
     world["c"].id = world["a"].id
     world["b"].knows = {"c"}
@@ -397,7 +397,7 @@ def test_after_a_failover_one_primary_cannot_replicate() -> None:
 
 
 def test_no_replica_lacks_a_database_in_which_there_are_keys() -> None:
-    """Valkey 9 writes them into another one there. Here b is a primary, c a replica, d and e are free."""
+    """Valkey 9 would write them to another database. Here b is a primary, c a replica, d and e are free."""
     world = World(
         Server("a", slots=slots("0-99")),
         Server("b", slots=slots("100-16383")),
@@ -416,16 +416,19 @@ def test_no_replica_lacks_a_database_in_which_there_are_keys() -> None:
     def lacking(target: Placement) -> list[tuple[str, str | None, bool]]:
         problems = [*too_few_databases(target.primary_of, views)]
         assert {problem.peer for problem in problems} <= {"a"}
-        where = "set 'cluster-databases 2' in the configuration of "
+        change = "set 'cluster-databases 2' in the config file, "
         empty = "run 'SHUTDOWN NOSAVE', delete dump.rdb and appendonlydir, "
-        hints = {"d": f"{where}d and e, and start each again", "c": f"{where}c, {empty}and start each again"}
+        hints = {
+            "d": f"on d and e, {change}and start the server again",
+            "c": f"on c, {change}{empty}and start the server again",
+        }
         assert all(problem.unless == hints[str(problem.node)] for problem in problems)
         return [(problem.code, problem.node, "dump.rdb" in str(problem.unless)) for problem in problems]
 
     [differ] = warnings(views, {})
     assert (differ.code, differ.node) == ("databases-differ", "b")
-    assert differ.message.startswith("b, c, d and e have fewer databases than other nodes: once clients use ")
-    assert differ.hint == "set 'cluster-databases 2' in the configuration of all nodes"
+    assert differ.message.startswith("b, c, d and e have fewer databases than other nodes. Once clients use ")
+    assert differ.hint == "set 'cluster-databases 2' in every node's config file"
     assert lacking(Placement(spots)) == []
     views["a"] = replace(views["a"], databases={0: 5, 1: 3})
     wrong = ("too-few-databases", "c", True)
@@ -440,4 +443,4 @@ def test_the_hint_names_the_most_databases_that_any_node_has(config: dict[str, s
     views["a"] = replace(views["a"], config=config, databases={1: 5, 3: 1})
     views["b"] = replace(views["b"], config={"cluster-databases": "1"})
     [problem] = too_few_databases({"b": "a"}, views)
-    assert str(problem.unless).startswith(f"set 'cluster-databases {needed}' in the configuration of b")
+    assert str(problem.unless).startswith(f"on b, set 'cluster-databases {needed}' in the config file")

@@ -1,6 +1,6 @@
-"""Every command with -o json prints exactly one document to stdout, which has the exit status.
+"""With -o json, every command prints exactly one document to stdout, and it includes the exit status.
 
-The other keys of documents: tests/render/test_json; all exit statuses: tests/promises.
+tests/render/test_json covers the documents' other keys, and tests/promises covers all exit statuses.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ COMMANDS = ("validate", "plan", "up", "status", "down", "ls")
 COMMON = {"schema", "command", "ok", "exit", "errors", "warnings"}
 PROBLEM = {"code", "message", "node", "peer", "hint"}
 FILE = "version: 1\nnodes: [127.0.0.1:1]\n"
-# The commands that connect to nodes, with the flags that they need for that.
+# The commands that connect to nodes, with the flags that they need in order to connect.
 ASKING = {"up": (), "status": (), "down": ("--reset", "--yes")}
 
 
 def holds(outcome: Outcome, command: str, status: int) -> Any:
-    """Check what every document promises, and return it."""
+    """Check the guarantees that apply to every document, and return the document."""
     document = outcome.json()
     assert outcome.exit == status, outcome
     assert document.keys() >= COMMON, outcome
@@ -50,7 +50,7 @@ def test_internal_errors_and_signals_are_one_document_in_every_command(tmp_path:
     file.write_text(FILE)
     words = [command, *([] if command == "ls" else [file]), *ASKING.get(command, ()), "-o", "json"]
     (error,) = holds(broken("defect", *words), command, 1)["errors"]
-    assert error["message"] == "this is a defect of clusterboot itself: RuntimeError."
+    assert error["message"] == "internal error (a bug in clusterboot): RuntimeError."
     assert "report" in error["hint"]
     name, status = ("SIGINT", 130) if command in ("up", "plan", "ls") else ("SIGTERM", 143)
     (error,) = holds(broken(name, *words), command, status)["errors"]
@@ -63,7 +63,7 @@ def test_an_internal_error_leaves_a_report_without_the_text_of_exceptions(
     errors = broken("defect", "ls").err
     assert "Traceback" not in errors
     file = state_folder / "defect.txt"
-    assert f"save {file}, and report it where you got clusterboot" in " ".join(errors.split())
+    assert f"save {file}, and report the bug where you got clusterboot" in " ".join(errors.split())
     assert (file.stat().st_mode & 0o777, state_folder.stat().st_mode & 0o777) == (0o600, 0o700)
     text = file.read_text()
     assert "\nRuntimeError\n" in text
@@ -71,7 +71,7 @@ def test_an_internal_error_leaves_a_report_without_the_text_of_exceptions(
     assert "a defect" not in text.replace('raise RuntimeError("a defect")', "")
     file.unlink()
     file.symlink_to(state_folder / "elsewhere")
-    assert "run it again with --debug, save what it prints" in broken("defect", "ls").err
+    assert "rerun with --debug, save the output" in broken("defect", "ls").err
     shown = broken("defect", "ls", "--debug", "-o", "json")
     assert ("RuntimeError: a defect" in shown.err, shown.json()["exit"]) == (True, 1)
 

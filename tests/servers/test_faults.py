@@ -1,4 +1,4 @@
-"""Nodes that hang, die, restart or refuse commands before or during `up` are named in time."""
+"""Nodes that hang, die, restart or refuse commands before or during `up` are reported in time."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from tests.servers.pool import TIMERS, Nodes, finish, run
 
 
 def got(nodes: Nodes, index: int, *words: str) -> bool:
-    """Whether a node got a changing command that starts with `words`."""
+    """Whether a node received a changing command that starts with `words`."""
     return any(command[: len(words)] == [*words] for command in nodes.servers.changing(index))
 
 
 @pytest.mark.parametrize("timeout", [0.3, 2])
 def test_a_stopped_and_a_dead_node_are_named_within_any_timeout(start: Start, timeout: float) -> None:
-    """On a busy machine a healthy node may be too slow for a short timeout too."""
+    """On a busy machine, even a healthy node may be too slow for a short timeout."""
     three = start(3, password="secret")
     three.servers.stop(1)
     three.servers.kill(2)
@@ -30,10 +30,10 @@ def test_a_stopped_and_a_dead_node_are_named_within_any_timeout(start: Start, ti
     ended = three.up(file, "-o", "json", "--timeout", str(timeout), exit=5, timeout=timeout + 2 + 10)
     errors = {error["node"]: error for error in ended.json()["errors"]}
     stopped, dead = (errors[address] for address in three.addresses[1:])
-    silent = r".* takes connections but did not answer within [01]\.\d s\."
+    silent = r".* accepts connections but did not answer within [01]\.\d s\."
     assert re.fullmatch(silent, stopped["message"]), stopped
     assert ("allow more time with --timeout" in stopped["hint"]) == (timeout < 1)
-    assert (dead["code"], "nothing listens at" in dead["message"]) == ("connection-refused", True)
+    assert (dead["code"], "nothing is listening at" in dead["message"]) == ("connection-refused", True)
     assert not three.servers.changing(0)
 
 
@@ -45,10 +45,11 @@ def test_slow_nodes_are_not_said_to_be_behind_a_firewall(any_nodes: Take) -> Non
         if ended.exit:
             assert ended.exit == 4, ended
             first = ended.json()["errors"][0]
-            expected = f"(not Ready within|Ready only after the limit of) {timeout} s"
+            late = f"the cluster became Ready, but only after the {timeout} s timeout"
+            expected = f"not Ready within {timeout} s|{late}"
             assert re.match(expected, first["message"]), first
             assert "--timeout" in first["hint"]
-        # What another user sees of the cluster that is being formed.
+        # This is what another user sees while the cluster is being formed.
         looked = run("status", file, "-o", "json", "--timeout", timeout, exit=None)
         codes = {*ended.codes(), *looked.codes("reasons")}
         blocked = [code for code in codes if code.startswith("bus-") or code == "handshake-stuck"]
@@ -70,8 +71,8 @@ def test_a_node_that_restarts_during_a_run_joins_with_lowered_settings(start: St
 @pytest.mark.parametrize(
     ("way", "code", "message"),
     [
-        ("kill", "connection-refused", "{0} cannot be reached: nothing listens at {0}."),
-        ("stop", "not-answering", "{0} answered earlier in this run but did not at its end."),
+        ("kill", "connection-refused", "{0} cannot be reached: nothing is listening at {0}."),
+        ("stop", "not-answering", "{0} answered earlier in this run but had stopped answering by the end."),
     ],
 )
 @pytest.mark.parametrize("flags", [["--no-boost"], pytest.param([], marks=pytest.mark.soak)])
@@ -80,7 +81,7 @@ def test_a_node_that_is_lost_during_a_run_is_named_at_the_deadline(
 ) -> None:
     three = start(3)
     lost = three.addresses[1]
-    # Primaries with their own timers are Ready 5 s after they have got slots. The node is lost before that.
+    # With their original timers, primaries are Ready 5 s after they get slots. The node is lost before then.
     with launch("up", three.file(), "-o", "json", "--timeout", "4", *flags) as process:
         three.until(lambda: got(three, 1, "CLUSTER", "ADDSLOTSRANGE"), "it has its slots")
         getattr(three.servers, way)(1)
@@ -88,7 +89,7 @@ def test_a_node_that_is_lost_during_a_run_is_named_at_the_deadline(
     assert ended.exit == 5, ended
     assert len(ended.json()["errors"]) > 1, ended
     timeout, error, *_ = ended.json()["errors"]
-    # On a busy machine it is lost before any node serves slots, and the message says that too.
+    # On a busy machine, the node is lost before any node serves slots, and the message also reports that.
     assert (timeout["code"], timeout["message"][:20]) == ("out-of-time", "not Ready within 4 s")
     assert (error["code"], error["node"], error["message"]) == (code, lost, message.format(lost))
 
@@ -109,7 +110,7 @@ def test_a_replica_whose_primary_delays_the_sync_is_said_to_wait(start: Start) -
     two = start(2, extra=["--repl-diskless-sync", "yes", "--repl-diskless-sync-delay", "30"])
     ended = two.up(two.file(replicas=1), "-o", "json", "--no-boost", "--timeout", "3", exit=4)
     assert ended.named()[1:] == [("replica-waits", *reversed(two.addresses))]
-    assert "a sync 30 s after it is asked for one" in ended.json()["errors"][1]["message"]
+    assert "delays each sync by 30 s" in ended.json()["errors"][1]["message"]
 
 
 @pytest.mark.soak

@@ -32,7 +32,10 @@ class Secured(Nodes):
         super().__init__(servers, 3, pki.folder)
 
     def topology(self, *, nodes: list[Any] | None = None, **tls: object) -> Path:
-        """A topology with a CA and a client certificate; keywords replace or (None) drop keys."""
+        """A topology with a CA and a client certificate.
+
+        Keyword arguments replace keys, or drop them if None.
+        """
         options = {"ca": "ca.pem", "cert": "client.pem", "key": "client.key"} | tls
         tls = {name: value for name, value in options.items() if value is not None}
         return self.file(nodes=nodes or [f"localhost:{port}" for port in self.tls], tls=tls or True)
@@ -50,7 +53,7 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> Pki:
 
 @pytest.fixture(scope="module")
 def mutual(pki: Pki) -> Iterator[Secured]:
-    """Nodes that want client certificates and speak TLS among themselves as well."""
+    """Nodes that require client certificates and also use TLS with each other."""
     three = Secured(pki)
     with three.servers:
         yield three
@@ -76,7 +79,7 @@ def test_nodes_with_mtls_and_tls_cluster_are_ready(mutual: Secured) -> None:
 
 
 def test_slots_move_with_their_keys_where_nodes_speak_tls_with_each_other(mutual: Secured) -> None:
-    """The source has to dial the TLS port of the target."""
+    """The source has to dial the target's TLS port."""
     freshen(mutual.addresses)
     run("up", mutual.topology())
     keys = [f"{{{number}}}" for number in range(300) if slot_of(f"{{{number}}}") < 5461]
@@ -103,16 +106,20 @@ def test_the_helper_of_a_killed_run_finds_certificates_by_relative_paths(mutual:
     mutual.wait_restored()
 
 
-# Wrong options of `tls`, and the code and message for the first node.
+# Invalid `tls` options, with the code and message for the first node.
 WRONG: dict[str, tuple[dict[str, Any], str, str]] = {
     "another CA": ({"ca": "other-ca.pem"}, "tls-unknown-ca", "a CA in tls.ca ({pki}/other-ca.pem)."),
     "no CA": ({"ca": None}, "tls-unknown-ca", "a CA that this system trusts."),
     "another name": ({"server_name": "other.example"}, "tls-wrong-name", "not valid for other.example."),
-    "no certificate": ({"cert": None, "key": None}, "tls-client-certificate", "and the topology gives none."),
+    "no certificate": (
+        {"cert": None, "key": None},
+        "tls-client-certificate",
+        "but the topology does not specify one.",
+    ),
     "a certificate of another CA": (
         {"cert": "unknown.pem", "key": "unknown.key"},
         "tls-client-certificate",
-        "the client certificate {pki}/unknown.pem: it does not know the CA.",
+        "the client certificate {pki}/unknown.pem: unknown CA.",
     ),
     "a certificate that has expired": (
         {"cert": "expired.pem", "key": "expired.key"},
@@ -155,7 +162,7 @@ def test_a_plain_port_and_a_tls_port_are_told_apart(mutual: Secured) -> None:
     file.write_text(f"version: 1\nnodes: ['localhost:{mutual.tls[0]}']\n")
     (problem,) = problems(run("up", file, "-o", "json", exit=5))
     assert problem["code"] == "connection-lost"
-    assert "TLS ports without 'tls' in the topology" in problem["hint"]
+    assert "a TLS port if the topology has no 'tls'" in problem["hint"]
 
 
 def test_files_that_cannot_be_used_are_named_before_connecting(pki: Pki, tmp_path: Path) -> None:
@@ -167,20 +174,20 @@ def test_files_that_cannot_be_used_are_named_before_connecting(pki: Pki, tmp_pat
     }.items():
         (pki.folder / name).write_text(text)
     for tls, message in (
-        ({"ca": "none.pem"}, "there is no such file."),
+        ({"ca": "none.pem"}, "it does not exist."),
         ({"ca": "."}, "it is not a file."),
-        ({"ca": "garbage.pem"}, "it holds no certificate in PEM format."),
-        ({"ca": "broken.pem"}, "OpenSSL cannot use it:"),
-        ({"key": "client.key", "cert": "garbage.pem"}, "it holds no certificate in PEM format."),
-        ({"cert": "client.pem", "key": "client.pem"}, "it holds no private key in PEM format."),
-        ({"cert": "client.pem", "key": "node.key"}, "it does not belong to the certificate in tls.cert."),
+        ({"ca": "garbage.pem"}, "it contains no certificate in PEM format."),
+        ({"ca": "broken.pem"}, "OpenSSL rejected it ("),
+        ({"key": "client.key", "cert": "garbage.pem"}, "it contains no certificate in PEM format."),
+        ({"cert": "client.pem", "key": "client.pem"}, "it contains no private key in PEM format."),
+        ({"cert": "client.pem", "key": "node.key"}, "it does not match the certificate in tls.cert."),
         ({"cert": "client.pem", "key": "locked.key"}, ""),
     ):
         files = {name: str(pki.folder / path) for name, path in tls.items()}
         file = tmp_path / "topology.yaml"
-        # Nothing listens there: a connection would lead to another exit status.
+        # Nothing listens on this port, so a connection attempt would lead to a different exit status.
         file.write_text(json.dumps({"version": 1, "nodes": ["127.0.0.1:1"], "tls": files}))
         (problem,) = problems(run("up", file, "-o", "json", exit=2))
         name, path = list(files.items())[-1]  # the last one is wrong
         assert problem["code"] == "tls-file"
-        assert problem["message"].startswith(f"tls.{name} cannot be used: {path}: {message}"), problem
+        assert problem["message"].startswith(f"tls.{name} ({path}) cannot be used: {message}"), problem
