@@ -33,7 +33,7 @@ TOPOLOGY = load("version: 1\nnodes: [10.0.0.1:6379]\n", "t.yaml")
             "start empty servers with 'cluster-enabled yes'. Add",
         ),
         # The user may not run CONFIG.
-        (Standalone(REDIS_812), [], f"start empty servers with {OPEN}, add"),
+        (Standalone(REDIS_812), [], f"start empty servers with {OPEN}. Add"),
         (
             Standalone(f"{REDIS_812}connected_slaves:1\n"),
             ["replicas-stay"],
