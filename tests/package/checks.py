@@ -10,6 +10,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -114,7 +115,9 @@ def try_install(command: str, repository: Path, place: str, folder: Path) -> Non
 
 @pytest.mark.parametrize("ending", ["whl", "tar.gz"])
 def test_the_wheel_and_the_source_package_form_a_cluster(tmp_path: Path, ending: str) -> None:
-    (package,) = (ROOT / "dist").glob(f"*.{ending}")
+    (built,) = (ROOT / "dist").glob(f"*.{ending}")
+    # pip caches the wheel of a source package by its path, and would install an earlier build.
+    package = shutil.copy(built, tempfile.mkdtemp(dir=tmp_path))
     try_install(f"pip install 'clusterboot[embedded] @ file://{package}'", tmp_path, ".", tmp_path)
 
 
