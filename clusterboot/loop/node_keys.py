@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import TypeVar
 
@@ -21,6 +22,8 @@ from clusterboot.wire.replies import Command, Rejected, Reply, explain, words
 ASKING: Command = ("ASKING",)
 _KEYSPACE: Command = ("INFO", "keyspace")
 _SECONDS = 5.0
+# This is short, so that a silent node does not hold up a run that is stopping.
+_UNWATCH_SECONDS = 1.0
 _Item = TypeVar("_Item")
 
 
@@ -63,6 +66,20 @@ async def ask_each(
 ) -> list[Reply]:
     """Like `ask_in`, but run a command such as "MEMORY USAGE" for each of `keys`."""
     return await ask_in(fleet, name, database, *((*command.split(), key) for key in keys), asking=asking)
+
+
+@asynccontextmanager
+async def unwatched_afterward(fleet: Asker, name: str) -> AsyncIterator[None]:
+    """Cancel the block's WATCH on a node, however the block exits.
+
+    The connection is shared, so a key that stayed watched would abort a later transaction. An empty
+    transaction has the same effect as UNWATCH, which the documented ACL rules do not allow.
+    """
+    try:
+        yield
+    finally:
+        with suppress(NodeFailed):  # a failure closes the connection, which also cancels WATCH
+            await fleet.ask(name, ("MULTI",), ("EXEC",), timeout=_UNWATCH_SECONDS)
 
 
 # Keys per pipeline. This limits the size of replies and how long other clients wait.

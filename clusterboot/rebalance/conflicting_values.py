@@ -14,7 +14,16 @@ from shlex import quote
 
 from clusterboot.errors import Cause, ClusterbootError, Kind, NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.loop.compare_values import MAX_DUMPED, same_value
-from clusterboot.loop.node_keys import ASKING, ask_each, ask_in, batches, counts, keys_in, restored
+from clusterboot.loop.node_keys import (
+    ASKING,
+    ask_each,
+    ask_in,
+    batches,
+    counts,
+    keys_in,
+    restored,
+    unwatched_afterward,
+)
 from clusterboot.loop.request import Keep
 from clusterboot.nodes.ports import port
 from clusterboot.nodes.views import View, number
@@ -94,10 +103,14 @@ class ConflictingValues:
         `owner` is the slot's current or future owner. If the value cannot be saved, the key is kept and
         Refused is raised.
         """
-        where = (self._fleet, view.name, database)
-        [size] = await ask_in(*where, ("MEMORY", "USAGE", key), asking=True)
+        [size] = await ask_in(self._fleet, view.name, database, ("MEMORY", "USAGE", key), asking=True)
         if isinstance(size, int) and size > MAX_DUMPED:
             raise Refused(_not_kept(view, owner, database, key, "it is too large"))
+        async with unwatched_afterward(self._fleet, view.name):
+            await self._save_and_delete(view, owner, database, key)
+
+    async def _save_and_delete(self, view: View, owner: View, database: int, key: str) -> None:
+        where = (self._fleet, view.name, database)
         done = None
         while done is None:  # retry if a client changed the key after WATCH
             _, dump, ttl = await ask_in(*where, ("WATCH", key), ("DUMP", key), ("PTTL", key), asking=True)

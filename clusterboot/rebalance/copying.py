@@ -15,7 +15,16 @@ from typing import ClassVar
 
 from clusterboot.errors import Cause, NodeFailed, Problem, Refused, node_problem
 from clusterboot.loop.compare_values import same_value
-from clusterboot.loop.node_keys import ASKING, ask_in, batches, count_keys, counts, databases, listings
+from clusterboot.loop.node_keys import (
+    ASKING,
+    ask_in,
+    batches,
+    count_keys,
+    counts,
+    databases,
+    listings,
+    unwatched_afterward,
+)
 from clusterboot.nodes.ports import port_for
 from clusterboot.nodes.versions import misreads
 from clusterboot.nodes.views import View, number
@@ -269,10 +278,11 @@ class Copy:
         Clients can write to the copy only once the source no longer has the key. WATCH detects such a write.
         """
         where, seconds = (self.fleet, self.target.name, database), self._answer_seconds
-        await ask_in(*where, ("WATCH", key), asking=True, timeout=seconds)
-        [exists] = await self._ask(database, ("EXISTS", key))
-        delete: list[Command] = [("DEL", key)] if exists == 1 else []
-        await ask_in(*where, ASKING, ("MULTI",), *delete, ("EXEC",), timeout=seconds)
+        async with unwatched_afterward(self.fleet, self.target.name):
+            await ask_in(*where, ("WATCH", key), asking=True, timeout=seconds)
+            [exists] = await self._ask(database, ("EXISTS", key))
+            delete: list[Command] = [("DEL", key)] if exists == 1 else []
+            await ask_in(*where, ASKING, ("MULTI",), *delete, ("EXEC",), timeout=seconds)
         if delete:
             self.sent.copies.discard((database, key))
             self.sent.ours.discard((database, key))
