@@ -16,7 +16,7 @@ _BYTES, _ELEMENTS = 2**20, 5000
 # Max seconds for one comparison. This must stay below the 60 s without progress after which a run stops.
 _MAX_SECONDS = 30.0
 # Max size in bytes, as estimated by MEMORY USAGE, of a value that is compared through DUMP.
-MAX_DUMPED = 4 * 2**20
+_MAX_DUMPED = 4 * 2**20
 # Max size in bytes of a value that is compared in a batch with other values.
 _SMALL = 4096
 _LENGTHS = {"string": "STRLEN", "list": "LLEN", "zset": "ZCARD", "hash": "HLEN", "set": "SCARD"}
@@ -35,11 +35,15 @@ async def alike(
 
     Other keys may also be identical; use `same_value` to find out.
     """
-    sizes = await ask_each(fleet, source.name, database, "MEMORY USAGE", keys)
-    small = [key for key, size in zip(keys, sizes, strict=True) if isinstance(size, int) and size <= _SMALL]
-    ends = (ask_each(fleet, view.name, database, "DUMP", small) for view in (source, target))
-    dumps = zip(small, *await asyncio.gather(*ends), strict=True)
-    return frozenset(key for key, dump, other_dump in dumps if dump is not None and dump == other_dump)
+
+    async def ask_both(command: str, keys: Sequence[str]) -> dict[str, tuple[Reply, ...]]:
+        ends = (ask_each(fleet, view.name, database, command, keys) for view in (source, target))
+        return dict(zip(keys, zip(*await asyncio.gather(*ends), strict=True), strict=True))
+
+    sizes = await ask_both("MEMORY USAGE", keys)
+    small = [key for key in keys if all(isinstance(size, int) and size <= _SMALL for size in sizes[key])]
+    dumps = await ask_both("DUMP", small)
+    return frozenset(key for key in small if dumps[key][0] is not None and _equal(dumps[key]))
 
 
 async def same_value(fleet: Asker, source: View, target: View, database: int, key: str) -> bool:
@@ -70,7 +74,7 @@ class _Comparison:
             return False
         sizes = [size for size in await self._ask_both("MEMORY USAGE") if isinstance(size, int)]
         if kind not in _LENGTHS:
-            return len(sizes) == 2 and max(sizes) <= MAX_DUMPED and _equal(await self._ask_both("DUMP"))
+            return len(sizes) == 2 and max(sizes) <= _MAX_DUMPED and _equal(await self._ask_both("DUMP"))
         lengths = await self._ask_both(_LENGTHS[kind])
         if not (_equal(lengths) and isinstance(lengths[0], int)):
             return False

@@ -160,7 +160,7 @@ async def _share(fleet: Asker, view: View, other: View, slots: list[int]) -> flo
 async def _keys(fleet: Asker, view: View, slots: Iterable[int]) -> list[tuple[int, set[str]]]:
     """Return a node's key count and up to _MAX_KEYS keys for each of `slots`."""
     listed = []
-    for slot in slots:  # one at a time, because the replies to one request must not exceed MAX_BYTES
+    for slot in slots:  # one at a time, because the replies count toward the node's maxmemory
         listing = ("CLUSTER", "GETKEYSINSLOT", str(slot), str(_MAX_KEYS))
         size, keys = await ask_or_raise(fleet, view.name, _count(slot), listing)
         listed.append((number(str(size)), set(words(keys))))

@@ -10,7 +10,7 @@ from clusterboot.errors import Problem, refusal
 from clusterboot.loop.node_keys import ask_each, ask_in, keys_in, used_databases
 from clusterboot.nodes.views import View, number
 from clusterboot.slots import Slots, slot_of
-from clusterboot.wire.ask import Asker, now, text
+from clusterboot.wire.ask import ANSWER_SECONDS, Asker, now, text
 
 # MIGRATE blocks the source and the target until a key has moved, and a node that is silent for the node
 # timeout is failed over. So one key may take at most half that timeout.
@@ -47,6 +47,14 @@ class Weight(NamedTuple):
     def seconds(self) -> float:
         """How long MIGRATE blocks the source."""
         return self.slowness * (self.size * _SECONDS_PER_BYTE + self.members * self.per_member)
+
+
+def max_dumped(owner: View) -> float:
+    """Return the size in bytes up to which a value for one of `owner`'s slots may be dumped and restored.
+
+    Like MIGRATE, both commands block a node. They must neither cause a failover nor time out.
+    """
+    return min(owner.node_timeout, ANSWER_SECONDS) / 2 / MAX_SECONDS_PER_BYTE
 
 
 async def measure_key(fleet: Asker, name: str, database: int, key: str) -> Weight:

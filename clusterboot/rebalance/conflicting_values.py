@@ -10,10 +10,11 @@ from __future__ import annotations
 from base64 import b64encode
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Sequence
+from itertools import accumulate
 from shlex import quote
 
 from clusterboot.errors import Cause, ClusterbootError, Kind, NodeFailed, Problem, Refused, refusal, warning
-from clusterboot.loop.compare_values import MAX_DUMPED, same_value
+from clusterboot.loop.compare_values import same_value
 from clusterboot.loop.node_keys import (
     ASKING,
     ask_each,
@@ -26,7 +27,8 @@ from clusterboot.loop.node_keys import (
 )
 from clusterboot.loop.request import Keep
 from clusterboot.nodes.ports import port
-from clusterboot.nodes.views import View, number
+from clusterboot.nodes.views import View, grouped, number
+from clusterboot.rebalance.big_keys import max_dumped
 from clusterboot.rebalance.slot_owners import replication
 from clusterboot.slots import Slots, slot_of
 from clusterboot.wire.ask import Asker, text
@@ -36,8 +38,9 @@ from clusterboot.wording import count
 # A primary's replication offset also grows by 14 with each PING to its replicas. These are the totals for
 # zero to three PINGs. Even a single write adds more, because a SELECT is sent before it.
 _PINGS = (0, 14, 28, 42)
-# Max keys copied to their owner in one batch.
-_AT_ONCE = 64
+# Max keys copied to their owner in one batch, and max bytes per request on top of its first value. Requests
+# and replies count toward a node's maxmemory.
+_AT_ONCE, _BYTES = 64, 2**20
 # Max characters of a key name to show.
 _MAX_SHOWN = 60
 _WRITABLE = "set CLUSTERBOOT_STATE to a writable directory; or, "
@@ -104,7 +107,7 @@ class ConflictingValues:
         Refused is raised.
         """
         [size] = await ask_in(self._fleet, view.name, database, ("MEMORY", "USAGE", key), asking=True)
-        if isinstance(size, int) and size > MAX_DUMPED:
+        if isinstance(size, int) and size > max_dumped(owner):
             raise Refused(_not_kept(view, owner, database, key, "it is too large"))
         async with unwatched_afterward(self._fleet, view.name):
             await self._save_and_delete(view, owner, database, key)
@@ -150,11 +153,13 @@ class ConflictingValues:
         loaded = view.name in self.loaded or not view.me.epoch
         for batch in batches(keys if loaded else [], _AT_ONCE):
             sizes = await ask_each(self._fleet, view.name, database, "MEMORY USAGE", batch)
-            weighed = zip(batch, sizes, strict=True)
-            light = [key for key, size in weighed if isinstance(size, int) and size <= MAX_DUMPED]
-            reading: list[Command] = [(command, key) for key in light for command in ("PTTL", "DUMP")]
-            values = await ask_in(self._fleet, view.name, database, *reading, asking=True)
-            brought |= await restored(self._fleet, owner.name, database, light, values)
+            weighed, most = zip(batch, sizes, strict=True), max_dumped(owner)
+            light = {key: size for key, size in weighed if isinstance(size, int) and size <= most}
+            requests = (total // _BYTES for total in accumulate(light.values()))
+            for part in grouped(zip(requests, light, strict=True)).values():
+                reading: list[Command] = [(command, key) for key in part for command in ("PTTL", "DUMP")]
+                values = await ask_in(self._fleet, view.name, database, *reading, asking=True)
+                brought |= await restored(self._fleet, owner.name, database, part, values)
         self._brought[view.name] += len(brought)
         return frozenset(brought)
 

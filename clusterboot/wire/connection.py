@@ -22,6 +22,7 @@ from redis.exceptions import ResponseError
 from clusterboot.addresses import is_socket
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.wire.node_commands import name_of
+from clusterboot.wire.raw import write
 from clusterboot.wire.replies import Command, Filtered, Rejected, Reply, explain, hide, too_long
 from clusterboot.wire.traffic import Record
 
@@ -29,6 +30,16 @@ from clusterboot.wire.traffic import Record
 MAX_BYTES = 8 * 2**20
 MAX_ELEMENTS = 60_000
 MAX_DEPTH = 8
+# These commands return key names, values, functions or a log of moves. No server can be asked for a limited
+# number of bytes of them: a single name or element may have 512 MB, MEMORY USAGE only samples a value, and a
+# compact value is scanned in one go. So a request with one of them gets _DATA_FACTOR times the limits: 1 GiB.
+_USER_DATA = frozenset(
+    {
+        *("CLUSTER GETKEYSINSLOT", "SCAN", "DUMP", "LRANGE", "ZRANGE", "HSCAN", "HGET", "SSCAN"),
+        *("FUNCTION LIST", "CLUSTER GETSLOTMIGRATIONS", "CLUSTER MIGRATION"),
+    }
+)
+_DATA_FACTOR = 128
 # The maximum line length and the size of each read, in bytes.
 _MAX_LINE, _CHUNK = 2**16, 2**16
 # Keys are binary, so bytes that are not valid UTF-8 become lone surrogates and are sent back unchanged.
@@ -38,7 +49,7 @@ _LINES = re.compile(r"([:+][^\r\n]*\r\n)+")
 
 
 class TooLong(ValueError):
-    """A RESP2 reply exceeds MAX_BYTES or MAX_ELEMENTS. The message says which limit."""
+    """A RESP2 reply has too many bytes or elements. The message says which limit."""
 
 
 class Connection(AbstractConnection):
@@ -85,11 +96,18 @@ class Connection(AbstractConnection):
         """Return the fields that redis-py shows in a connection's repr."""
         return [("host", self._ip), ("port", self._port)]
 
-    async def send(self, commands: Iterable[Command]) -> None:
-        """Send `commands` in one go. Each produces one reply, which `receive` reads."""
-        self.writes(commands)()
+    async def send(
+        self, commands: Iterable[Command], flows: Callable[[], None] = lambda: None, *, data: bool = False
+    ) -> None:
+        """Send `commands` in one go. Each produces one reply, which `receive` reads.
+
+        `data` means that the replies contain user data. `flows` is called for each MiB that is sent, and for
+        each MiB of user data that is received.
+        """
+        self._replies.reset_bounds(flows if data else None)
         assert self._writer is not None, "connect comes first"
-        await self._writer.drain()
+        await write(writer := self._writer, b"".join(map(_packed, commands)), flows)
+        await writer.drain()
 
     def writes(self, commands: Iterable[Command]) -> Callable[[], None]:
         """Encode `commands` in advance, and return a function that only has to write them."""
@@ -142,9 +160,14 @@ class ReplyReader:
         self._data, self._at = "", 0
         self.reset_bounds()
 
-    def reset_bounds(self) -> None:
-        """Reset the limits for the replies to the next request."""
-        self._bytes, self._elements = MAX_BYTES, MAX_ELEMENTS
+    def reset_bounds(self, data_flows: Callable[[], None] | None = None) -> None:
+        """Reset the limits for the replies to the next request.
+
+        With `data_flows`, the higher limits for user data apply, and it is called for each MiB received.
+        """
+        self._data_flows, self._received = data_flows, 0
+        self._factor = _DATA_FACTOR if data_flows else 1
+        self._bytes, self._elements = self._factor * MAX_BYTES, self._factor * MAX_ELEMENTS
 
     async def read(self, wanted: str = "", depth: int = 1) -> Reply:
         """Return the next reply. Error replies are `Rejected` values.
@@ -180,7 +203,7 @@ class ReplyReader:
     async def _list(self, length: int, depth: int) -> list[Reply]:
         self._elements -= length
         if self._elements < 0:
-            raise TooLong(f"more than {MAX_ELEMENTS:,} elements")
+            raise TooLong(f"more than {self._factor * MAX_ELEMENTS:,} elements")
         elements: list[Reply] = []
         while len(elements) < length:
             elements += self.arrived(length - len(elements))
@@ -236,21 +259,32 @@ class ReplyReader:
 
     async def _exactly(self, length: int) -> str:
         if length > self._bytes:
-            raise TooLong(f"more than {MAX_BYTES >> 20} MiB")
-        while len(self._data) - self._at < length:
-            await self._receive()
+            raise self._too_many_bytes()
+        await self._receive(length - len(self._data) + self._at)
         return self._consume(length)
 
-    async def _receive(self) -> None:
-        data = await self._stream.read(_CHUNK)
-        if not data:
-            raise ConnectionResetError("the stream ended in the middle of a reply")
-        self._data, self._at = self._data[self._at :] + data.decode("latin-1"), 0
+    async def _receive(self, missing: int = 1) -> None:
+        """Add at least `missing` bytes to the buffer. Joining them only once keeps long replies fast."""
+        parts = []
+        while missing > 0:
+            data = await self._stream.read(_CHUNK)
+            if not data:
+                raise ConnectionResetError("the stream ended in the middle of a reply")
+            parts.append(data.decode("latin-1"))
+            missing -= len(data)
+            mebibytes, self._received = divmod(self._received + len(data), 2**20)
+            if mebibytes and self._data_flows:
+                self._data_flows()
+        if parts:
+            self._data, self._at = "".join([self._data[self._at :], *parts]), 0
+
+    def _too_many_bytes(self) -> TooLong:
+        return TooLong(f"more than {self._factor * MAX_BYTES >> 20:,} MiB")
 
     def _consume(self, length: int) -> str:
         self._bytes -= length
         if self._bytes < 0:
-            raise TooLong(f"more than {MAX_BYTES >> 20} MiB")
+            raise self._too_many_bytes()
         taken = self._data[self._at : self._at + length]
         self._at += length
         if self._at == len(self._data):
@@ -296,7 +330,7 @@ async def exchange(
     *,
     sent: bool = False,
 ) -> list[Reply]:
-    """Send commands to `node` and return the replies. `heard` is called whenever replies arrive.
+    """Send commands to `node` and return the replies. `heard` is called whenever the node advances.
 
     With `at_once`, commands are sent in batches of that size with at most two in flight, and an error reply
     stops the sending. `secrets` are hidden in error replies. `record` receives every command and reply.
@@ -305,14 +339,14 @@ async def exchange(
     size = at_once or max(1, len(commands))
     packets = deque(commands[start : start + size] for start in range(0, len(commands), size))
     replies: list[Reply] = []
-    awaited = 0
+    awaited, data = 0, not _USER_DATA.isdisjoint(map(name_of, commands))
     while packets or len(replies) < awaited:
         if packets and awaited - len(replies) <= size:
             packet = packets.popleft()
             if record is not None:
                 record.sent(len(packet))
             if not sent:
-                await connection.send(packet)
+                await connection.send(packet, heard, data=data)
             awaited += len(packet)
             continue
         command = commands[len(replies)]

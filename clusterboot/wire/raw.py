@@ -1,7 +1,6 @@
 """A connection that carries raw bytes, for transferring whole keys and RDB files.
 
-`Fleet.ask` is unsuitable because it decodes every reply, which halves the speed of a copy, and limits reply
-size, whereas a key can be hundreds of megabytes.
+`Fleet.ask` is unsuitable because it decodes every reply, which halves the speed of a copy.
 """
 
 from __future__ import annotations
@@ -58,6 +57,16 @@ def for_each_key(names: Iterable[str], keys: Sequence[bytes]) -> list[bytes]:
 def any_rejected(replies: Iterable[RawReply]) -> bool:
     """Return whether any of the replies is an error."""
     return Rejected in {*map(type, replies)}
+
+
+async def write(writer: asyncio.StreamWriter, data: bytes, sent: Callable[[], object]) -> None:
+    """Write `data`, and call `sent` after each whole MiB, because a big value can outlast any timeout."""
+    start = 0
+    while len(data) - start > _CHUNK:
+        writer.write(data[start : (start := start + _CHUNK)])
+        await writer.drain()
+        sent()
+    writer.write(data[start:])
 
 
 def _pieces(size: int, lines: Iterable[bytes]) -> list[bytes]:

@@ -26,7 +26,7 @@ from clusterboot.wire.failures import explain, refused_login
 from clusterboot.wire.replies import Login, Rejected, Reply
 from clusterboot.wire.replies import explain as explain_reply
 from tests.harness import virtual
-from tests.harness.fake import Fake
+from tests.harness.fake import Fake, bulk
 from tests.harness.servers import Servers
 from tests.harness.world import node
 from tests.wire.echo import Echo, ask, at, use
@@ -150,15 +150,40 @@ def test_a_bus_port_hangs_up_and_the_hint_says_so(server_kind: str, servers: Cal
 
 
 @pytest.mark.parametrize(
-    ("reply", "size"), [(b"$9999999\r\n", "more than 8 MiB"), (b"*60001\r\n", "more than 60,000 elements")]
+    ("name", "reply", "size"),
+    [
+        ("ACL LIST", b"$9999999\r\n", "8 MiB"),
+        ("ACL LIST", b"*60001\r\n", "60,000 elements"),
+        ("FUNCTION LIST", b"$1073741825\r\n", "1,024 MiB"),
+        ("FUNCTION LIST", b"*7680001\r\n", "7,680,000 elements"),
+    ],
 )
-def test_the_problem_of_a_reply_that_is_too_long_names_its_command(reply: bytes, size: str) -> None:
-    with Fake({("FUNCTION", "LIST"): reply}) as fake, pytest.raises(NodeFailed) as caught:
-        ask(fake.port, ("INFO",), ("FUNCTION", "LIST", "WITHCODE"))
+def test_the_problem_of_a_too_long_reply_names_its_command(name: str, reply: bytes, size: str) -> None:
+    with Fake({(*name.split(),): reply}) as fake, pytest.raises(NodeFailed) as caught:
+        ask(fake.port, ("INFO",), (*name.split(), "x"))
     (problem,) = caught.value.problems
     assert (problem.code, problem.node, problem.exit) == ("reply-too-long", "a", Exit.NODE)
-    assert problem.message == f"a sent a reply to FUNCTION LIST that is too long for clusterboot: {size}."
-    assert "run FUNCTION LIST on it" in str(problem.hint)
+    assert problem.message == f"a sent a reply to {name} that is too long for clusterboot: more than {size}."
+    assert f"run {name} on it" in str(problem.hint)
+
+
+@pytest.mark.parametrize(
+    ("command", "mebibytes"),
+    [(("DUMP", "k"), 3), (("CLIENT", "LIST"), 0), (("ECHO", "x" * 2 * 2**20), 2)],
+    ids=["a value arrives", "a list that may never end", "a value is sent"],
+)
+def test_each_mebibyte_of_user_data_restarts_the_timeout(command: tuple[str, ...], mebibytes: int) -> None:
+    heard: list[None] = []
+
+    async def work(fleet: Fleet) -> None:
+        await fleet.ask("a", ("INFO",))
+        await exchange(
+            fleet._links["a"].connection, "a", (command,), (), None, lambda: heard.append(None), None
+        )
+
+    with Fake({command[:1]: bulk("x" * 3 * 2**20)}) as fake:
+        use(work, at(fake.port))
+    assert len(heard) == mebibytes + 1
 
 
 def test_members_that_leave_have_connections_too() -> None:
@@ -181,7 +206,7 @@ def test_commands_sent_some_at_a_time_leave_room_for_others(error: int | None, e
     class Scripted:
         user, answered = "default", 0
 
-        async def send(self, packet: list[tuple[str, ...]]) -> None:
+        async def send(self, packet: list[tuple[str, ...]], flows: object, data: bool) -> None:
             waiting.append(waiting[-1] + len(packet))
 
         async def receive(self, most: int, wanted: str) -> list[Reply]:
