@@ -1,10 +1,15 @@
-"""Time limits for commands, runs and waits, with progress tracking."""
+"""Time limits for commands, runs and waits, with progress tracking.
+
+Code that runs in an `enforced` block reports to that deadline through `progress` and `work_counter`, so that
+the deadline need not be passed to every function that handles keys.
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -14,6 +19,7 @@ if TYPE_CHECKING:
 # The minimum that `left` returns. This gives connection and reply timeouts time to expire first, because
 # their error messages are more helpful.
 _LEAST_SECONDS = 0.1
+_enforced: ContextVar[Deadline | None] = ContextVar("enforced", default=None)
 
 
 class Deadline:
@@ -30,6 +36,7 @@ class Deadline:
         self.bounded = bounded
         self._gap = gap
         self._records: dict[object, tuple[float, ...]] = {}
+        self._furthest: dict[object, int] = {}
         self._timeout: Timeout | None = None
         self._extension = 0.0
         self.restart()
@@ -74,11 +81,24 @@ class Deadline:
         advanced = not numbers or self._records[of] != record or now - self._last_report > self._gap
         self._last_report = now
         if advanced:
-            self._last_progress = now
-            if not self.bounded:
-                self._limited_from = now
-                self._set_limit()
+            self._furthest.clear()
+            self._advance()
         return advanced
+
+    def worked(self, amount: int, on: object) -> None:
+        """Record how far a pass over some work has come. Only going further than earlier passes counts.
+
+        Any `progress` clears these records, because a run that has advanced may have to repeat its checks.
+        """
+        if amount > self._furthest.get(on, 0):
+            self._furthest[on] = amount
+            self._advance()
+
+    def _advance(self) -> None:
+        self._last_progress = time.monotonic()
+        if not self.bounded:
+            self._limited_from = self._last_progress
+            self._set_limit()
 
     def skip(self, seconds: float) -> None:
         """Extend the limit by `seconds` for which this process was paused, unless the limit is `bounded`."""
@@ -92,8 +112,13 @@ class Deadline:
         import asyncio
 
         self._limited_from = time.monotonic() + self.left() - self.seconds
-        async with asyncio.timeout_at(self.end) as self._timeout:
-            yield
+        outer = _enforced.set(self)
+        try:
+            async with asyncio.timeout_at(self.end) as self._timeout:
+                yield
+        finally:
+            self._timeout = None  # a task that the block started may still report progress
+            _enforced.reset(outer)
 
     @contextmanager
     def extended(self, seconds: float) -> Iterator[None]:
@@ -109,3 +134,26 @@ class Deadline:
     def _set_limit(self) -> None:
         if self._timeout is not None and not self._timeout.expired():
             self._timeout.reschedule(self.end + self._extension)
+
+
+def progress(*numbers: float, of: object = None) -> None:
+    """Call `Deadline.progress` on the enforced deadline, if there is one."""
+    if deadline := _enforced.get():
+        deadline.progress(*numbers, of=of)
+
+
+def work_counter(*work: object) -> Callable[..., None]:
+    """Start a pass over some finite work, such as checking keys. Return a function to call after each piece.
+
+    Its argument is the size of the piece, 1 by default. The pieces count as progress for the enforced
+    deadline, unless they only repeat the same `work` (see `Deadline.worked`).
+    """
+    deadline, total = _enforced.get(), 0
+
+    def count(size: int = 1) -> None:
+        nonlocal total
+        total += size
+        if deadline:
+            deadline.worked(total, work)
+
+    return count

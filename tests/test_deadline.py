@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from clusterboot.deadline import Deadline
+from clusterboot.deadline import Deadline, progress, work_counter
 from tests.harness import virtual
 
 
@@ -82,6 +82,45 @@ def test_an_enforced_block_is_cancelled_at_the_deadline(
         with pytest.raises(TimeoutError):
             await block(deadline)
         assert deadline.spent == pytest.approx(ends)
+
+    virtual.run(main())
+
+
+@pytest.mark.parametrize(
+    ("steps", "bounded", "ends"),
+    [("a", False, 7), ("a", True, 2), ("aaa", False, 7), ("ab", False, 12), ("a+a", False, 12)],
+    ids=["one pass", "bounded", "a mere repeat", "other work", "a repeat after progress"],
+)
+def test_work_counts_unless_it_is_a_mere_repeat(steps: str, bounded: bool, ends: int) -> None:
+    """Each letter is a pass that takes 5 s, and + is other progress."""
+
+    async def block(deadline: Deadline) -> None:
+        async with deadline.enforced():
+            for step in steps:
+                if step == "+":
+                    progress()
+                    continue
+                worked = work_counter(step)
+                for _ in range(5):
+                    await asyncio.sleep(1)
+                    worked()
+            await asyncio.sleep(60)
+
+    async def main() -> None:
+        deadline = Deadline(2.5, bounded=bounded)
+        with pytest.raises(TimeoutError):
+            await block(deadline)
+        assert deadline.spent == pytest.approx(ends + 0.5)
+
+    virtual.run(main())
+
+
+def test_progress_after_an_enforced_block_is_harmless() -> None:
+    async def main() -> None:
+        async with Deadline(2, bounded=False).enforced():
+            worked = work_counter("a")
+        worked()
+        progress()
 
     virtual.run(main())
 

@@ -37,7 +37,7 @@ ROOMS: dict[str, str] = {
     "events": "errors",
     "results": f"{GROUND} nodes plan diagnosis",
     "goal": f"{GROUND} nodes plan safety diagnosis results",
-    "wire": "errors wording topology",
+    "wire": "errors wording deadline topology",
     "disk": "errors slots manifest wording background topology",
     "local": "errors wording topology disk",
     "settings": "errors wording background topology nodes events results wire",

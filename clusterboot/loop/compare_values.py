@@ -6,15 +6,14 @@ import asyncio
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from clusterboot.deadline import work_counter
 from clusterboot.loop.node_keys import ask_each, ask_in, scan
 from clusterboot.nodes.views import View
-from clusterboot.wire.ask import Asker, now, text
+from clusterboot.wire.ask import Asker, text
 from clusterboot.wire.replies import Command, Reply
 
 # Max bytes and elements compared per request. This limits reply size and how long other clients wait.
 _BYTES, _ELEMENTS = 2**20, 5000
-# Max seconds for one comparison. This must stay below the 60 s without progress after which a run stops.
-_MAX_SECONDS = 30.0
 # Max size in bytes, as estimated by MEMORY USAGE, of a value that is compared through DUMP.
 _MAX_DUMPED = 4 * 2**20
 # Max size in bytes of a value that is compared in a batch with other values.
@@ -49,8 +48,8 @@ async def alike(
 async def same_value(fleet: Asker, source: View, target: View, database: int, key: str) -> bool:
     """Return whether `key` has the same value on both nodes, or is now missing on either. TTLs may differ.
 
-    Values that cannot be compared count as different: streams, arrays and module values above 4 MB, and any
-    value that takes longer than 30 s to compare. Raises NodeFailed if a node rejects a command.
+    Values that cannot be compared count as different: streams, arrays and module values above 4 MB. Each
+    piece that is compared counts as progress. Raises NodeFailed if a node rejects a command.
     """
     return await _Comparison(fleet, source.name, target.name, database, key).same()
 
@@ -66,8 +65,9 @@ class _Comparison:
     key: str
 
     async def same(self) -> bool:
-        end = now() + _MAX_SECONDS
+        compared = work_counter("compare", self.source, self.target, self.database, self.key)
         kind, other_kind = (text(reply) or "none" for reply in await self._ask_both("TYPE"))
+        compared()
         if "none" in (kind, other_kind):
             return True
         if kind != other_kind:
@@ -82,8 +82,9 @@ class _Comparison:
         step = _BYTES if kind == "string" else max(1, min(_ELEMENTS, lengths[0] * _BYTES // size))
         compare = self._same_pieces if kind in _IN_ORDER else self._same_members
         async for same in compare(kind, lengths[0], step):
-            if not same or now() > end:
+            if not same:
                 return False
+            compared()
         return True
 
     async def _same_pieces(self, kind: str, length: int, step: int) -> AsyncIterator[bool]:

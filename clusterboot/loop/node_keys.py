@@ -11,10 +11,12 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import TypeVar
 
+from clusterboot.deadline import work_counter
 from clusterboot.errors import NodeFailed
 from clusterboot.loop.key_copies import in_database
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import View
+from clusterboot.plan.copy_pace import first_with
 from clusterboot.slots import NONE, Slots, slot_of
 from clusterboot.wire.ask import Asker, text, together
 from clusterboot.wire.replies import Command, Rejected, Reply, explain, words
@@ -86,6 +88,8 @@ async def unwatched_afterward(fleet: Asker, name: str) -> AsyncIterator[None]:
 _BATCH = 500
 # Max keys to list with GETKEYSINSLOT, which has no cursor. A slot with more keys is listed with SCAN.
 _MAX_LISTED = 20_000
+# Slots are listed together up to this many keys, because a round trip for each slot would take minutes.
+_LISTED_TOGETHER = 2000
 # Max slots per pipeline.
 _MAX_COUNTED = 500
 
@@ -98,10 +102,12 @@ async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
     the node does not answer or rejects a command.
     """
     totals: Counter[int] = Counter()
+    counted = work_counter("count", view.name, *view.databases)
 
     def add(slots: Iterable[int], replies: Iterable[Reply]) -> None:
         counts = zip(slots, replies, strict=True)
         totals.update({slot: keys for slot, keys in counts if isinstance(keys, int) and keys})
+        counted()
 
     hidden = slots - view.accessible if view.hides_keys else NONE
     for database in used_databases(view):
@@ -179,19 +185,23 @@ async def scan(
 async def keys_in(
     fleet: Asker, name: str, database: int, slots: Slots, keys: Mapping[int, int]
 ) -> AsyncIterator[list[str]]:
-    """Yield the keys in `slots` of one database, in batches; `keys` is the key count per slot."""
+    """Yield the keys in `slots` of one database, in batches; `keys` is the key count per slot.
+
+    Each batch counts as progress.
+    """
+    listed = work_counter("list", name, database, slots)
     crowded = {slot for slot in slots if keys.get(slot, 0) > _MAX_LISTED}
-    batch: list[str] = []
-    for slot in slots:
-        if slot in crowded or not keys.get(slot):
-            continue
-        batch += words(*await ask_in(fleet, name, database, *listings([slot], _MAX_LISTED)))
-        while len(batch) >= _BATCH:
-            yield batch[:_BATCH]
-            batch = batch[_BATCH:]
-    yield batch
+    remaining = [slot for slot in slots if keys.get(slot) and slot not in crowded]
+    while group := first_with(remaining[:_MAX_COUNTED], keys, _LISTED_TOGETHER):
+        del remaining[: len(group)]
+        replies = await ask_in(fleet, name, database, *listings(group, _MAX_LISTED))
+        listed()
+        for part in batches([key for reply in replies for key in words(reply)], _BATCH):
+            yield [*part]
+            listed()
     if crowded:
         async for batch in scan(fleet, name, database, "SCAN", count=_BATCH, asking=False):
+            listed()
             yield [key for key in batch if slot_of(key) in crowded]
 
 

@@ -12,6 +12,7 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
+from clusterboot.deadline import progress
 from clusterboot.errors import NodeFailed, from_problems
 from clusterboot.jobs.job import Job, JobPace, Window
 from clusterboot.jobs.running import running_jobs
@@ -19,7 +20,8 @@ from clusterboot.jobs.running import window as window_of
 from clusterboot.jobs.valkey import max_ranges
 from clusterboot.loop.node_keys import count_keys, databases
 from clusterboot.nodes.borrowed import JOB_LOG
-from clusterboot.nodes.views import View, Views
+from clusterboot.nodes.parsing import parse_fields
+from clusterboot.nodes.views import View, Views, number
 from clusterboot.plan.copy_pace import Pace
 from clusterboot.rebalance.conflicting_values import ConflictingValues
 from clusterboot.rebalance.copying import CopyMover, ReportArriving, WindowState
@@ -28,7 +30,7 @@ from clusterboot.rebalance.measure import cannot_copy, cannot_log_in
 from clusterboot.rebalance.successors import Successors
 from clusterboot.results import Transfer
 from clusterboot.slots import Slots
-from clusterboot.wire.ask import Asker, now, until
+from clusterboot.wire.ask import PERSISTENCE, Asker, now, text, until
 
 # Max slots to copy at a time after their job has failed. Slots are open while they are copied.
 _MAX_COPIED = 50
@@ -86,12 +88,20 @@ class JobMover:
         """
         before = await databases(self.fleet, target)
 
-        async def keys() -> int:
+        async def arrived() -> int:
             if target.kind == "valkey":
                 # INFO does not count a job's keys until the job has finished.
                 arriving = replace(target, databases=source.databases)
                 return sum((await count_keys(self.fleet, arriving, slots)).values())
             return max(0, sum((await databases(self.fleet, target)).values()) - sum(before.values()))
+
+        async def keys() -> int:
+            # A job cannot start until its source has finished a save, which may take minutes.
+            [saving] = await self.fleet.ask(source.name, PERSISTENCE)
+            if saved := number(parse_fields(text(saving)).get("current_save_keys_processed", "")):
+                progress(saved, of=("save", source.name, slots))
+            # Keys that clients add on the target must not make a stuck job look alive forever.
+            return min(sent.counted, await arrived())
 
         async with self.report_arriving(keys):
             sent.keys = await self._migrate(source, target, slots, sent)
@@ -114,6 +124,7 @@ class JobMover:
                 raise from_problems(problems)
         counted = await count_keys(self.fleet, source, slots)
         keys = sum(counted.values())
+        sent.counted = max(sent.counted, keys)
         if first := self.pace.tried_first(target.id, slots, counted):
             return await one_by_one(first, slots - first)
         window = window_of(self.fleet, source, target, slots)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import chain
-from typing import TypeVar
 
 from clusterboot.command_lines import configure
+from clusterboot.deadline import progress
 from clusterboot.errors import Kind, NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.events import Note
 from clusterboot.goal.examine import Goal
@@ -24,7 +24,6 @@ _LOAD_SECONDS, _TELL_SECONDS = 60, 5
 # Max oversized slots to warn about, each with one of its keys.
 _MAX_NAMED = 3
 _CALLED = {"keys": "all keys", "memory": "the memory", "load": "the load"}
-_Result = TypeVar("_Result")
 
 
 async def read(run: Run, goal: Goal) -> Goal:
@@ -38,12 +37,13 @@ async def read(run: Run, goal: Goal) -> Goal:
         run.warn([_not_counted(silent)])
         return goal
     run.report(Note("measuring the contents of the slots"))
-    contents = await _patiently(run, read_contents(run.fleet, _owners(goal), by))
+    contents = await read_contents(run.fleet, _owners(goal), by)
     if by == "load":
         contents = contents._replace(load=await _load(run, goal))
     run.rebalance.contents = contents
     goal = await next_goal(run)
-    run.warn(await _patiently(run, _oversized(run, goal, contents)))
+    progress()  # this happens once per run, and the next checks may list the same keys again
+    run.warn(await _oversized(run, goal, contents))
     return goal
 
 
@@ -83,17 +83,6 @@ def _silent(owners: Iterable[View]) -> list[View]:
     return [view for view in owners if not counts_load(view.config)]
 
 
-async def _patiently(run: Run, reading: Awaitable[_Result]) -> _Result:
-    """Wait for a measurement, with no time limit as long as the nodes answer."""
-    task = asyncio.ensure_future(reading)
-    try:
-        while not (await asyncio.wait([task], timeout=1.0))[0]:
-            run.deadline.progress()
-    finally:
-        task.cancel()
-    return await task
-
-
 async def _count_load(run: Run, owners: Sequence[View], why: str) -> dict[int, int]:
     """Return each slot's load over one minute. Where load counting is off, turn it on for that time."""
     words = grouped((load_word(view), view.name) for view in _silent(owners))
@@ -103,7 +92,9 @@ async def _count_load(run: Run, owners: Sequence[View], why: str) -> dict[int, i
     async def wait() -> None:
         for seconds_left in range(_LOAD_SECONDS, 0, -_TELL_SECONDS):
             run.report(Note(f"measuring slot load{why}: {seconds_left} s left"))
-            run.deadline.progress()
+            # Only the first measurement and one repeat count, or a node that keeps crashing would keep the
+            # run from ever timing out.
+            progress(-seconds_left, of=("load", why))
             await asyncio.sleep(min(seconds_left, _TELL_SECONDS))
 
     load = await count_load(run.fleet, owners, wait)

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Mapping
 from math import ceil
 from typing import NamedTuple
 
+from clusterboot.deadline import work_counter
 from clusterboot.errors import Problem, refusal
 from clusterboot.loop.node_keys import ask_each, ask_in, keys_in, used_databases
 from clusterboot.nodes.views import View, number
@@ -90,13 +91,14 @@ async def too_big(
     light = allowed / MAX_SECONDS_PER_BYTE
     if 0 < number(source.info.get("used_memory_dataset", "")) < light:
         return []
-    biggest = Weight("")
+    biggest, measured = Weight(""), work_counter("measure", source.name, slots)
     for database in used_databases(source):
         async for batch in sizes_in(fleet, source.name, database, slots, keys):
             for key, size in batch:
                 if size > light:
                     weight = await measure_key(fleet, source.name, database, key)
                     biggest = max(biggest, weight, key=lambda weight: weight.seconds)
+                    measured()
     return [blocks_too_long(source, biggest, node_timeout)] if biggest.seconds > allowed else []
 
 

@@ -13,6 +13,7 @@ from collections.abc import Callable, Container, Sequence
 from itertools import accumulate
 from shlex import quote
 
+from clusterboot.deadline import progress, work_counter
 from clusterboot.errors import Cause, ClusterbootError, Kind, NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.loop.compare_values import same_value
 from clusterboot.loop.node_keys import (
@@ -79,7 +80,7 @@ class ConflictingValues:
 
     `loaded` names the nodes that have just joined with keys of their own. If no other node has such a key, it
     is copied to the slot's owner, where clients can see it. This is not done for an existing member's keys,
-    because clients may have deleted them on the owner. `progress` is called after each batch of slots.
+    because clients may have deleted them on the owner.
     """
 
     def __init__(
@@ -91,7 +92,6 @@ class ConflictingValues:
         self._warned = False
         self._brought: Counter[str] = Counter()
         self.loaded: frozenset[str] = frozenset()
-        self.progress: Callable[[], object] = lambda: None
 
     async def prefer_target(self, source: View, target: View, slots: Slots) -> None:
         """Remove the values that `outdated_keys` finds on `source`, because `target` has newer ones."""
@@ -144,10 +144,12 @@ class ConflictingValues:
                 # A node that is out of memory rejects commands after MULTI. But it also rejects clients'
                 # writes, so a plain DEL cannot lose one.
                 [done] = await ask_in(*where, ("DEL", key), asking=True)
+        progress()
 
     async def bring(self, view: View, owner: View, database: int, keys: Sequence[str]) -> frozenset[str]:
         """Copy `keys` that `owner` lacks from a `loaded` node. Returns the keys that `owner` accepted."""
         brought: set[str] = set()
+        copied = work_counter("bring", view.name)
         # If a killed run added the node, it is not in `loaded`. Epoch 0 shows that it has not owned a slot
         # since it joined.
         loaded = view.name in self.loaded or not view.me.epoch
@@ -160,6 +162,7 @@ class ConflictingValues:
                 reading: list[Command] = [(command, key) for key in part for command in ("PTTL", "DUMP")]
                 values = await ask_in(self._fleet, view.name, database, *reading, asking=True)
                 brought |= await restored(self._fleet, owner.name, database, part, values)
+                copied()
         self._brought[view.name] += len(brought)
         return frozenset(brought)
 

@@ -13,6 +13,7 @@ from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
+from clusterboot.deadline import progress
 from clusterboot.errors import Cause, NodeFailed, Problem, Refused, node_problem
 from clusterboot.loop.compare_values import same_value
 from clusterboot.loop.node_keys import (
@@ -68,6 +69,7 @@ class WindowState:
       those keys since, so `copies` in these slots are not automatically `ours`.
     - `unanswered`: the copies that no later MIGRATE has confirmed, in order.
     - `keys`: the number of keys moved.
+    - `counted`: the number of keys in the window before its job started.
     - `stuck`: slots that stay open because a key is too big, or has two values and neither can be removed.
     - `resumes`: whether the window can continue after its source or target has died.
     """
@@ -77,6 +79,7 @@ class WindowState:
     before: set[int] = field(default_factory=set)
     unanswered: dict[tuple[int, str], None] = field(default_factory=dict)
     keys: int = 0
+    counted: int = 0
     stuck: dict[int, Problem] = field(default_factory=dict)
     resumes: bool = True
 
@@ -206,6 +209,8 @@ class Copy:
                     # If the source was only paused, it will still move these keys when it resumes.
                     self.sent.unanswered |= {(database, key): None for keys in batch for key in keys}
                 raise
+            if "OK" in replies:
+                progress()  # the reported total does not show it if a failed job has come further
             done, todo = batch[: len(replies)], todo[len(replies) :]
             self.pace.learn(len(done), sum(map(len, done)), now() - start)
             answers = zip(replies, done, strict=True)

@@ -16,6 +16,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
+from clusterboot.deadline import progress, work_counter
 from clusterboot.errors import Problem, Refused, from_problems
 from clusterboot.events import Done
 from clusterboot.jobs.running import cancel, cancelled_job_warnings, foreign_job_refusals, running_jobs
@@ -69,7 +70,7 @@ async def settle(
     holders = await unserved(fleet, views.values())
     if not (needs_settling(views) or holders):
         return True
-    todo = decide(views, await _count(fleet, views, holders, mover.doubles.progress))
+    todo = decide(views, await _count(fleet, views, holders))
     if todo.problems:
         raise from_problems(todo.problems)
     for give in todo.gives:
@@ -164,9 +165,7 @@ async def _calls(fleet: Asker, views: Views) -> dict[str, str]:
     return {name: await times_run(fleet, name, "migrate") for name in moving}
 
 
-async def _count(
-    fleet: Asker, views: Views, holders: Mapping[str, int], progress: Callable[[], object]
-) -> dict[str, dict[int, int]]:
+async def _count(fleet: Asker, views: Views, holders: Mapping[str, int]) -> dict[str, dict[int, int]]:
     """Count the keys in open and disputed slots on all primaries, across all databases.
 
     `holders` says how many keys each node has in slots that it does not own. If some of those keys are not in
@@ -181,7 +180,6 @@ async def _count(
         elsewhere = frozenset(slots - view.accessible)
         if sum(keys for slot, keys in counts.items() if slot in elsewhere) < holders.get(view.name, 0):
             counts = await count_keys(fleet, view, ALL)
-        progress()
         return counts
 
     totals = await asyncio.gather(*map(keys, views.primaries))
@@ -205,7 +203,7 @@ async def drop(
     # killed, the marks would look like an unfinished move.
     others = (view.id for view in views.primaries if view not in (holder, *places) and holder.knows(view.id))
     other = next(others, places[0].id)
-    remaining = leftover.slots
+    remaining, cleared = leftover.slots, work_counter("drop", holder.name, leftover.slots)
     while remaining:
         batch, remaining = remaining.take(_MAX_MARKED)
         try:
@@ -215,7 +213,7 @@ async def drop(
                 stuck |= await _drop(fleet, holder, places, database, batch, None if outdated else doubles)
         finally:
             await set_slots(fleet, holder, batch, "STABLE")
-        doubles.progress()
+        cleared()
     return stuck
 
 
@@ -248,7 +246,8 @@ async def _drop(
                 except Refused as refused:
                     stuck[slots_by_key[key]] = refused.problems[0]
         keys = [key for key in keys if slots_by_key[key] not in stuck]
-        await ask_each(fleet, holder.name, database, "DEL", keys)
+        if 1 in await ask_each(fleet, holder.name, database, "DEL", keys):
+            progress()
         full = Counter(slots_by_key[key] for key in keys)
         remaining = [slot for slot in remaining if full[slot] >= _MAX_DELETED]
     return stuck

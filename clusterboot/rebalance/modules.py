@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
+from clusterboot.deadline import work_counter
 from clusterboot.errors import Cause, NodeFailed, Problem, refusal
 from clusterboot.loop.node_keys import ask_each, scan, used_databases
 from clusterboot.nodes.parsing import parse_info
@@ -63,13 +64,14 @@ async def _module_type(fleet: Asker, view: View, slots: Slots) -> str:
     counted = [number(size.partition("=")[2]) for size in ",".join(_COUNTED.findall(text(sizes))).split(",")]
     if sum(counted) >= sum(parse_info(text(sizes))[1].values()) > 0:
         return ""
-    moving = frozenset(slots)
+    moving, checked = frozenset(slots), work_counter("types", view.name, slots)
     for database in used_databases(view):
         async for keys in scan(fleet, view.name, database, "SCAN", count=_BATCH, asking=False):
             batch = [key for key in keys if slot_of(key) in moving]
             kinds = await ask_each(fleet, view.name, database, "TYPE", batch, asking=False) if batch else []
             if kind := first_of_module(map(text, kinds)):
                 return kind
+            checked()
     return ""
 
 

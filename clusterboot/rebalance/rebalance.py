@@ -71,7 +71,6 @@ class Rebalance(NoRebalance):
         self._taking_over = TakingOver(run) if run.request.take_over else None
         self._begun = False
         self._mover = Mover(run.fleet, self._report, run.request.keep)
-        self._mover.doubles.progress = run.deadline.progress
         self._failed = 0
         # Both have each node's count of keys that clients cannot reach. `_unserved` is set if the keys were
         # counted at the first look. `_strays` is set while they are counted in the background.
@@ -308,6 +307,8 @@ class Rebalance(NoRebalance):
         # Reuse the result of `measure` from just before the first stage, if it has the same steps.
         transfers, self.transfers = self.transfers, ()
         if [transfer.step for transfer in transfers] != steps:
+            # This may repeat the first check. That counts as progress once, and again after slots have moved.
+            run.deadline.progress(self._mover.moved.slots, of="measure")
             transfers = await measure(run.fleet, steps, views, self.contents)
         for source, target in dict.fromkeys((step.node, step.peer) for step in steps):
             await copy_functions(run.fleet, views[source], views[target])

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from math import inf
 
 from clusterboot.command_lines import STATUS
-from clusterboot.deadline import Deadline
+from clusterboot.deadline import Deadline, progress, work_counter
 from clusterboot.errors import Cause, Kind, NodeFailed, Problem, node_problem
 from clusterboot.loop.node_keys import setslot
 from clusterboot.nodes.parsing import parse_fields, parse_nodes
@@ -144,6 +144,7 @@ async def caught_up(fleet: Asker, target: View, views: Views) -> float:
         deadline = Deadline(_STALLED, bounded=False)
         while (offset := await _offset(fleet, name)) < written:
             deadline.progress(offset)
+            progress(offset, of=("replicate", name))
             if deadline.over:
                 raise NodeFailed(_lagging(name, target.name))
             await asyncio.sleep(SHORT_PAUSE)
@@ -185,12 +186,14 @@ async def set_slots(fleet: Asker, node: View, slots: Iterable[int], *how: str, i
     """
     commands = setslot(slots, *how)
     spread = waits(node) and len(commands) >= _SPREAD
+    accepted = work_counter("setslot", node.name, *how)
 
     async def refused() -> NodeFailed | None:
         try:
             while batch := commands[:_MAX_SETS]:
                 await ask_or_raise(fleet, node.name, *batch, timeout=_SETSLOT_SECONDS, spread=spread)
                 del commands[:_MAX_SETS]
+                accepted()
         except NodeFailed as failed:
             refusals = (problem for problem in failed.problems if problem.cause is Cause.REFUSED)
             if not any(insist or problem.passes for problem in refusals):

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
 
+from clusterboot.deadline import work_counter
 from clusterboot.errors import Refused
 from clusterboot.loop.node_keys import ask_each, ask_in, batches, by_database, listings
 from clusterboot.nodes.memory import data_size
@@ -189,6 +190,7 @@ async def _read_all(fleet: Asker, node: _Node) -> None:
 async def _sampled(fleet: Asker, name: str, database: int, keys: Mapping[int, int]) -> dict[int, int]:
     """Estimate how many bytes each slot's keys use. `keys` has the key count of each slot."""
     samples: list[tuple[int, int]] = []
+    sampled = work_counter("sample", name, database)
     for slots in batches([*keys], _SLOTS):
         lists = await ask_in(fleet, name, database, *listings(slots, _SAMPLES), at_once=_AT_ONCE)
         listed = [(slot, key) for slot, reply in zip(slots, lists, strict=True) for key in words(reply)]
@@ -198,6 +200,7 @@ async def _sampled(fleet: Asker, name: str, database: int, keys: Mapping[int, in
             sized = zip(batch, sizes, strict=True)
             # None means that the key has just been deleted.
             samples += [(slot, size) for (slot, _), size in sized if isinstance(size, int)]
+            sampled()
     return {slot: _extended(sizes, keys[slot]) for slot, sizes in grouped(samples).items()}
 
 

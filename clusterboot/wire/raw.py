@@ -13,6 +13,7 @@ from math import inf
 from operator import add
 from typing import TypeAlias
 
+from clusterboot.deadline import work_counter
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.wire.replies import Rejected, raise_errors
 from clusterboot.wire.traffic import Exchange, OnExchange
@@ -108,11 +109,12 @@ class RawConnection:
         """Send `commands`, which encodes `number` commands that are all called `name`. Return the replies.
 
         Only SCAN may reply with a list, which is flattened into the cursor and the keys. Error replies are
-        `Rejected` values. The call fails if the replies total more than `max_bytes`.
+        `Rejected` values. The call fails if the replies total more than `max_bytes`. The bytes count as
+        progress, because a single key can take minutes on a slow network.
         """
         start = asyncio.get_running_loop().time()
         async with self._explained():
-            self._writer.write(commands)
+            await write(self._writer, commands, work_counter("send", self.node, name))
             replies = await self._replies(name, number, max_bytes)
         if self._tap is not None:
             # Show only the error codes, because the rest of an error may contain a key name.
@@ -133,11 +135,11 @@ class RawConnection:
 
     async def _replies(self, name: str, number: int, max_bytes: float) -> list[RawReply]:
         replies: list[RawReply] = []
-        rest, missing, expected = b"", 1, number
+        rest, missing, expected, received = b"", 1, number, work_counter("receive", self.node, name)
         while len(replies) < expected:
             if not 0 < missing <= max_bytes:
                 raise ValueError("reply is too long")
-            data = await self._extended(rest, missing)
+            data = await self._extended(rest, missing, received)
             max_bytes -= len(data) - len(rest)
             rest, missing, more = self._parse(name, data, replies)
             expected += more
@@ -183,14 +185,17 @@ class RawConnection:
             return Rejected(line[1:].decode(errors="replace"), self._user, name)
         raise ValueError("not a valid RESP2 reply")
 
-    async def _extended(self, data: bytes, missing: int) -> bytes:
-        """Return `data` extended by at least `missing` bytes."""
+    async def _extended(
+        self, data: bytes, missing: int, received: Callable[[int], object] = lambda size: None
+    ) -> bytes:
+        """Return `data` extended by at least `missing` bytes. `received` gets the size of each piece."""
         parts = [data]
         while missing > 0:
             parts.append(await self._reader.read(_CHUNK))
             if not parts[-1]:
                 raise ConnectionResetError("the stream ended in the middle of a reply")
             missing -= len(parts[-1])
+            received(len(parts[-1]))
         return b"".join(parts)
 
     async def psync(self, waiting: Callable[[], object]) -> int:

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from clusterboot import topology
+from clusterboot.deadline import Deadline
 from clusterboot.errors import NodeFailed, Refused, UsageError
 from clusterboot.loop.look import Look
 from clusterboot.loop.node_keys import count_keys, restored
@@ -22,6 +23,7 @@ from clusterboot.rebalance import half_moved_slots as module
 from clusterboot.rebalance import retire
 from clusterboot.rebalance.conflicting_values import ConflictingValues
 from clusterboot.rebalance.half_moved_slots import drop
+from clusterboot.rebalance.slot_owners import caught_up
 from clusterboot.safety.leaving import Leaver
 from clusterboot.slots import ALL, NONE, Slots, split
 from clusterboot.wire.replies import Command, Rejected, Reply
@@ -106,6 +108,21 @@ def test_a_node_that_refuses_to_count_its_keys_is_an_error() -> None:
     node._do = lambda command: Rejected("NOPERM")
     with pytest.raises(NodeFailed):
         asyncio.run(unserved(node, [node.view()]))
+
+
+def test_a_replica_that_is_catching_up_counts_as_progress() -> None:
+    class Slow(Model):
+        async def ask(self, name: str, *commands: Command, **options: Any) -> list[Reply]:
+            await asyncio.sleep(1)
+            return await super().ask(name, *commands)
+
+    async def wait() -> float:
+        model = Slow([7])
+        model.nodes["n0"].offset = 1000
+        async with Deadline(2.5, bounded=False).enforced():
+            return await caught_up(model, model.views()["n0"], model.views())
+
+    assert virtual.run(wait()) > 2.5
 
 
 def followed(world: World) -> None:

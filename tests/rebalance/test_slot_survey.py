@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from clusterboot.deadline import Deadline
 from clusterboot.errors import Problem, Refused
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View
@@ -18,6 +20,7 @@ from clusterboot.rebalance import balance
 from clusterboot.rebalance.slot_survey import read_contents, telling_key
 from clusterboot.topology.model import Balance
 from clusterboot.wire.replies import Command, Rejected, Reply
+from tests.harness import virtual
 from tests.harness.load import tag
 
 _LINE = f"{1:040x} 192.0.2.1:6379@16379 myself,master - 0 0 1 connected 0-9"
@@ -203,3 +206,27 @@ def test_load_is_counted_again_if_a_node_restarts(monkeypatch: pytest.MonkeyPatc
     asyncio.run(balance.read(run, goals.pop(0)))  # type: ignore[arg-type]
     assert counted == ["a", "b"]
     assert run.rebalance.contents.load == {1: 2}
+
+
+def test_measuring_load_over_and_over_is_not_progress(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node restarts during every measurement."""
+
+    async def count_load(fleet: Any, owners: Any, minute: Any) -> dict[int, int]:
+        await minute()
+        return {1: 1}
+
+    async def nothing(*_: Any) -> None:
+        pass
+
+    async def main() -> float:
+        deadline = Deadline(60, bounded=False)
+        boost = SimpleNamespace(release=nothing)
+        run: Any = SimpleNamespace(fleet=None, report=lambda _: None, boost=boost, deadline=deadline)
+        with suppress(TimeoutError):
+            async with deadline.enforced():
+                for why in ("", *[" again"] * 10):
+                    await balance._count_load(run, [], why)
+        return deadline.spent
+
+    monkeypatch.setattr(balance, "count_load", count_load)
+    assert 120 < virtual.run(main()) < 180

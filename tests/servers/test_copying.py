@@ -53,9 +53,7 @@ _VALUES: tuple[tuple[str, list[object], list[object], list[object]], ...] = (
 
 
 @pytest.mark.about("clusterboot copying")
-def test_the_documented_rules_are_enough_to_compare_values_of_every_type(
-    trio: Nodes, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_documented_rules_are_enough_to_compare_values_of_every_type(trio: Nodes) -> None:
     """A copy left behind by a killed run is replaced only if it is identical."""
     trio.ok(2, "CLUSTER", "SETSLOT", slot_of("{0}"), "IMPORTING", trio.id(1))
     allow(trio, for_rebalance(trio.kind))
@@ -68,8 +66,6 @@ def test_the_documented_rules_are_enough_to_compare_values_of_every_type(
                 trio.ok(1, command, key, *value)
                 send_asking(trio, 2, (command, key, *other))
                 assert await same_value(fleet, source, target, 0, key) is same, key
-        monkeypatch.setattr("clusterboot.loop.compare_values._MAX_SECONDS", -1)
-        assert not await same_value(fleet, source, target, 0, "{0}SADDTrue"), "it has to end"
         trio.ok(1, "SET", "{0}", "1")
         send_asking(trio, 2, ("RPUSH", "{0}", "1"))
         assert not await same_value(fleet, source, target, 0, "{0}")
