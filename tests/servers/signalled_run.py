@@ -109,8 +109,10 @@ def install(striker: Striker) -> None:
                 striker.strike()
         return replies
 
-    async def send_and_strike(self: Connection, commands: Iterable[Command]) -> None:
-        await send(self, commands)
+    async def send_and_strike(
+        self: Connection, commands: Iterable[Command], *more: Any, **options: Any
+    ) -> None:
+        await send(self, commands, *more, **options)
         if striker.strikes_after_sending:
             striker.strike()
 
