@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from clusterboot.bootstrap import Request, up
-from clusterboot.deadline import Deadline
+from clusterboot.deadline import Deadline, progress
 from clusterboot.events import Event, Moved
 from clusterboot.loop.compare_values import same_value
 from clusterboot.loop.node_keys import count_keys
@@ -100,10 +100,10 @@ def test_checks_that_read_all_keys_count(trio: Nodes, slots: range) -> None:
         own = source.me.slots
         await too_big(fleet, source, own, await count_keys(fleet, source, own), 0.05)
         await modules._module_type(fleet, source, own)
+        progress()  # otherwise reading the same slots again is a mere repeat
         await read_contents(fleet, [source], "keys")
 
-    # Counting the same slots again is a mere repeat, and takes 17 requests.
-    assert counted(trio, check).longest <= _MOST_REQUESTS + 17
+    assert counted(trio, check).longest <= _MOST_REQUESTS
 
 
 def test_comparing_a_long_value_counts(trio: Nodes) -> None:
