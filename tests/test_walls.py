@@ -66,7 +66,7 @@ MODULES: dict[str, str] = {
         "rules wrong_values loader"
     ),
     "nodes": (
-        "views history ports memory parsing timeouts borrowed versions addressing clones masterauth "
+        "views history ports memory saves parsing timeouts borrowed versions addressing clones masterauth "
         "disputes leftover_settings lost_primaries waiting_replicas"
     ),
     "plan": "spread placement copy_pace steps shares contents open_slots restart_order",

@@ -19,6 +19,7 @@ from clusterboot.loop.act import Actor
 from clusterboot.loop.look import look_at
 from clusterboot.nodes.borrowed import DELAY
 from clusterboot.nodes.parsing import parse_fields
+from clusterboot.nodes.saves import save_progress
 from clusterboot.nodes.views import View, Views, grouped, number
 from clusterboot.plan.steps import Failover, OneCommand, Replicate
 from clusterboot.rebalance.slot_owners import replication
@@ -38,13 +39,8 @@ from clusterboot.wording import duration
 
 # Max seconds that a sync may go without progress. A busy primary needs a long time for its snapshot.
 _SYNC_SECONDS = 60.0
-# The INFO fields that grow during a sync, on the replica or on its primary.
-_GROWS = (
-    "master_sync_in_progress",
-    "master_sync_read_bytes",
-    "loading_loaded_bytes",
-    "rdb_current_bgsave_time_sec",
-)
+# The INFO fields that grow on a replica during a sync.
+_GROWS = ("master_sync_read_bytes", "loading_loaded_bytes")
 # Max bytes that a replica may lag when it is asked to take over. Clients are paused until it catches up.
 _MAX_LAG = 1_000_000
 _LAG_SECONDS = 10.0
@@ -217,10 +213,10 @@ async def _synced(fleet: Asker, step: Replicate, primary: View, progress: Callab
     # Allow for repl-diskless-sync-delay, the time that a primary waits for more replicas before a full sync.
     deadline = Deadline(_SYNC_SECONDS + number(primary.config.get(DELAY, "")), bounded=False)
     while True:
-        why, numbers = await _sync(fleet, step, primary.id)
+        why, stage, numbers = await _sync(fleet, step, primary)
         if why is None:
             return
-        if deadline.progress(*numbers):
+        if deadline.progress(*numbers, of=stage):
             progress()
         if deadline.over:
             message = f"{step.node} cannot sync with {step.primary}: {why}, and there has been no progress "
@@ -230,19 +226,20 @@ async def _synced(fleet: Asker, step: Replicate, primary: View, progress: Callab
         await asyncio.sleep(PAUSE)
 
 
-async def _sync(fleet: Asker, step: Replicate, primary_id: str) -> tuple[str | None, list[int]]:
-    """Return why a sync is not done (None if it is), and the counters that show its progress."""
+async def _sync(fleet: Asker, step: Replicate, primary: View) -> tuple[str | None, str, list[int]]:
+    """Return why a sync is not done (None if it is), its stage, and the counters that show its progress."""
     try:
-        (replica, loading, nodes), (saving,) = await asyncio.gather(
-            fleet.ask(step.node, REPLICATION, PERSISTENCE, CLUSTER_NODES),
-            fleet.ask(step.primary, PERSISTENCE),
-        )
+        # Ask the replica first, so that an earlier save is never mistaken for the save of a started sync.
+        replica, loading, nodes = await fleet.ask(step.node, REPLICATION, PERSISTENCE, CLUSTER_NODES)
+        [saving] = await fleet.ask(step.primary, PERSISTENCE)
     except NodeFailed as failed:
-        return failed.problems[0].message.removesuffix("."), [0] * len(_GROWS)
-    fields = parse_fields(text(replica))
+        return failed.problems[0].message.removesuffix("."), "no answer", [0]
+    fields = parse_fields(text(replica)) | parse_fields(text(loading))
     own_lines = (line.split(" ") for line in text(nodes).splitlines() if "myself" in line)
-    if fields.get("master_link_status") == "up" and any(line[3:4] == [primary_id] for line in own_lines):
-        return None, []
-    # While its primary takes a snapshot, a replica gets no data, so the snapshot counts as progress too.
-    progress = {**fields, **parse_fields(text(loading)), **parse_fields(text(saving))}
-    return "the replication link is not up", [number(progress.get(key, "")) for key in _GROWS]
+    if fields.get("master_link_status") == "up" and any(line[3:4] == [primary.id] for line in own_lines):
+        return None, "done", []
+    # A replica gets no data while its primary saves, so the save counts as progress too. Until the sync has
+    # started, that is another save, which the sync has to wait for.
+    stage = "started" if fields.get("master_sync_in_progress") == "1" else "waiting"
+    saved = save_progress(primary, parse_fields(text(saving)))
+    return "the replication link is not up", stage, [*saved, *(number(fields.get(key, "")) for key in _GROWS)]

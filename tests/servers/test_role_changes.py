@@ -6,9 +6,11 @@ not be removed.
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from dataclasses import replace
 from itertools import cycle, repeat
 from typing import cast
@@ -17,7 +19,7 @@ import pytest
 
 from clusterboot.errors import NodeFailed
 from clusterboot.loop.act import Actor
-from clusterboot.nodes.views import Views
+from clusterboot.nodes.views import View, Views
 from clusterboot.plan.steps import Failover, Replicate
 from clusterboot.rebalance import role_changes as module
 from clusterboot.wire.ask import Asker
@@ -27,7 +29,7 @@ from tests.harness.asking import with_views
 from tests.harness.load import tag
 from tests.harness.world import fresh, topology
 from tests.harness.writer import writing
-from tests.servers.conftest import Take
+from tests.servers.conftest import Start, Take
 from tests.servers.pool import TIMERS, Nodes, up_with_signal
 from tests.servers.trio import layout
 
@@ -102,8 +104,8 @@ def test_a_sync_without_progress_is_given_up(
 ) -> None:
     """The primary's sync delay is added to the limit. The start of the sync also counts as progress."""
 
-    async def sync(fleet: Asker, step: Replicate, primary_id: str) -> tuple[str, list[int]]:
-        return "the replication link is not up", [next(received)]
+    async def sync(fleet: Asker, step: Replicate, primary: View) -> tuple[str, str, list[int]]:
+        return "the replication link is not up", "started", [next(received)]
 
     monkeypatch.setattr(module, "_sync", sync)
     primary = replace(fresh(topology("a")).view("a"), config={"repl-diskless-sync-delay": "120"})
@@ -114,6 +116,30 @@ def test_a_sync_without_progress_is_given_up(
         )
     assert "there has been no progress for 180 s" in failed.value.problems[0].message
     assert len(progress) == steps
+
+
+@pytest.mark.parametrize(
+    ("key_microseconds", "finishes"), [(10**9, False), pytest.param(400, True, marks=pytest.mark.soak)]
+)
+def test_a_sync_waits_for_slow_saves_but_not_for_a_stuck_one(
+    key_microseconds: int, finishes: bool, start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The primary is already saving, and then saves again for the replica."""
+    two = start(2, extra=["--repl-diskless-sync", "no", "--repl-diskless-sync-delay", "0"])
+    two.up(two.file(nodes=two.entries(slots=("0-16383", "none"))))
+    two.ok(0, "EVAL", "for n = 1, 20000 do redis.call('SET', '{a}' .. n, n) end", 1, "a")
+    two.ok(0, "CONFIG", "SET", "rdb-key-save-delay", key_microseconds)
+    two.ok(0, "BGSAVE")
+    two.ok(1, "CLUSTER", "REPLICATE", two.id(0))
+    monkeypatch.setattr(module, "_SYNC_SECONDS", 5.0 if finishes else 1.5)
+    primary, replica = two.addresses
+
+    async def wait(fleet: Fleet, views: Views) -> None:
+        synced = module._synced(fleet, Replicate(replica, primary), views[primary], lambda: None)
+        await asyncio.wait_for(synced, 60)
+
+    with nullcontext() if finishes else pytest.raises(NodeFailed, match="there has been no progress"):
+        with_views(two.addresses, wait)
 
 
 def test_a_failover_gets_as_long_as_the_server_gives_it() -> None:
