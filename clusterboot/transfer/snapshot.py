@@ -16,8 +16,10 @@ from clusterboot.events import Copied, Note
 from clusterboot.manifest import Shard, rdb_format
 from clusterboot.nodes.memory import backlog_growth, has_backlog, memory
 from clusterboot.nodes.parsing import parse_fields
+from clusterboot.nodes.saves import is_saving, save_progress
 from clusterboot.nodes.versions import server_title
 from clusterboot.nodes.views import View, number
+from clusterboot.nodes.waiting_replicas import LONG_DELAY
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.shards import caught_up
 from clusterboot.wire.ask import PERSISTENCE, now, text, until
@@ -37,7 +39,7 @@ _ATTEMPTS = 3
 class Snapshot:
     """The transfer of one shard's RDB file from `sender` (the primary or a replica) to `file`.
 
-    `keys` estimates how many keys have arrived.
+    `keys` estimates how many keys have arrived. `saving` is whether the sender is saving, for any reader.
     """
 
     def __init__(self, session: Session, primary: View, replicas: Sequence[View], file: PartialFile) -> None:
@@ -47,7 +49,9 @@ class Snapshot:
         self._file = file
         self.keys, self.all_keys = 0, primary.keys
         self.forked = asyncio.Event()
-        self.asked = self.done = False
+        self.asked = self.saving = self.done = False
+        # The time of the last request or of the fork. A new save can start at either time.
+        self._since = 0.0
 
     @property
     def size(self) -> int:
@@ -87,32 +91,28 @@ class Snapshot:
         for _ in range(_ATTEMPTS):
             async with self._session.fleet.raw(sender.name) as connection:
                 await _introduce(connection, sender)
-                if await connection.psync(self._waiting) >= number(self._primary.info["master_repl_offset"]):
+                self._since = now()
+                if await connection.psync() >= number(self._primary.info["master_repl_offset"]):
                     return await self._save(connection)
             # The offered file lacks the latest writes. Without repl-diskless-sync, a node offers a file that
             # it is already writing for another reader, so wait for that save to finish and try again.
-            await until(self._is_saving, pause=_PROGRESS_SECONDS)
+            await until(self._writes_older_file, pause=_PROGRESS_SECONDS)
         message = f"{sender.name} offers only data from before the backup started. It may have restarted."
         raise NodeFailed.of(
             "primary-changed", message, node=sender.name, hint=f"run '{STATUS}' and follow its advice"
         )
 
-    async def _is_saving(self) -> bool:
-        self._waiting()
-        [reply] = await self._session.fleet.ask(self.sender.name, PERSISTENCE)
-        return parse_fields(text(reply)).get("rdb_bgsave_in_progress") == "1"
+    async def _writes_older_file(self) -> bool:
+        return (await self._persistence()).get("rdb_bgsave_in_progress") == "1"
 
-    def _waiting(self) -> None:
-        # Waiting counts as progress, because a node may need minutes for another save or to write this file
-        # to disk. The exception is a repl-diskless-sync-delay longer than the run's timeout. Operators set
-        # that delay to an hour to put full syncs on hold.
-        if self.forked.is_set() or self.delay < self._session.deadline.seconds:
-            self._session.deadline.progress()
+    async def _persistence(self) -> dict[str, str]:
+        [reply] = await self._session.fleet.ask(self.sender.name, PERSISTENCE)
+        return parse_fields(text(reply))
 
     async def _save(self, connection: RawConnection) -> None:
         self.forked.set()
-        file, synced = self._file, 0
-        async with aclosing(connection.rdb_file(self._waiting)) as pieces:
+        file, synced, self._since = self._file, 0, now()
+        async with aclosing(connection.rdb_file()) as pieces:
             async for piece in pieces:
                 file.write(piece)
                 self._session.deadline.progress()
@@ -122,12 +122,24 @@ class Snapshot:
         await asyncio.to_thread(file.sync)
         self.keys, self.done = self.all_keys, True
 
-    async def count_keys(self) -> None:
-        """Ask the sender how many keys it has sent so far."""
-        with suppress(NodeFailed):  # this only affects the progress display
-            [reply] = await self._session.fleet.ask(self.sender.name, PERSISTENCE)
-            sent = number(parse_fields(text(reply)).get("current_save_keys_processed", ""))
-            self.keys = max(self.keys, min(sent, self.all_keys))
+    async def check_progress(self) -> None:
+        """Ask the sender how far it has got with this file, or with a save that this file has to wait for."""
+        since, forked = self._since, self.forked.is_set()
+        with suppress(NodeFailed):  # a node that stays silent makes no progress
+            fields = await self._persistence()
+            self.saving = is_saving(fields)
+            delayed = 0.0 if forked or self.saving else min(now() - since, self._allowed_delay)
+            self._session.deadline.progress(delayed, *save_progress(self.sender, fields), of=(self, since))
+            if forked:
+                sent = number(fields.get("current_save_keys_processed", ""))
+                self.keys = max(self.keys, min(sent, self.all_keys))
+
+    @property
+    def _allowed_delay(self) -> int:
+        """The seconds of sync delay that count as progress. A delay that puts syncs on hold does not."""
+        if not self.sender.config:  # the user may not read the delay
+            return LONG_DELAY
+        return self.delay if self.delay <= max(LONG_DELAY, self._session.deadline.seconds) else 0
 
     def shard(self) -> Shard:
         """Return the manifest entry for the finished file."""
@@ -141,24 +153,34 @@ class Snapshot:
 
 
 async def report_progress(session: Session, snapshots: Sequence[Snapshot]) -> None:
-    """Report which nodes have yet to start sending and how much has arrived, until all files are complete."""
+    """Report the senders' progress to the user and to the deadline, until all files are complete."""
     start, all_keys = now(), sum(snapshot.all_keys for snapshot in snapshots)
     while running := [snapshot for snapshot in snapshots if not snapshot.done]:
         waiting = [snapshot for snapshot in running if not snapshot.forked.is_set()]
-        names = shortened([snapshot.sender.name for snapshot in waiting or running])
-        delay = max((snapshot.delay for snapshot in waiting), default=0)
-        why = f" (repl-diskless-sync-delay is {delay} s)" if delay else ""
-        session.doing = f"waiting for {names} to start sending{why}" if waiting else f"receiving from {names}"
+        session.doing = _doing(waiting, running)
         if all(snapshot.asked for snapshot in waiting):  # before that, the senders have not been chosen
             session.report(Note(session.doing if waiting else ""))
         if len(waiting) == len(snapshots):
             start = now()  # exclude the initial wait from the transfer rate
         await asyncio.sleep(_PROGRESS_SECONDS)
-        await asyncio.gather(*(snapshot.count_keys() for snapshot in running if snapshot not in waiting))
+        await asyncio.gather(*(snapshot.check_progress() for snapshot in running if snapshot.asked))
         if size := sum(snapshot.size for snapshot in snapshots):
             session.report(
                 Copied(sum(snapshot.keys for snapshot in snapshots), all_keys, size, now() - start)
             )
+
+
+def _doing(waiting: Sequence[Snapshot], running: Sequence[Snapshot]) -> str:
+    """Return what a backup is waiting for. The senders of `waiting` have not forked yet."""
+    names = shortened([snapshot.sender.name for snapshot in waiting or running])
+    if not waiting:
+        sending = any(snapshot.size for snapshot in running)
+        return f"receiving from {names}" if sending else f"waiting for {names} to finish saving"
+    delay = max(snapshot.delay for snapshot in waiting)
+    why = f" (repl-diskless-sync-delay is {delay} s)" if delay else ""
+    if delay <= LONG_DELAY and any(snapshot.saving for snapshot in waiting):
+        why = " (another save or an AOF rewrite has to finish first)"
+    return f"waiting for {names} to start sending{why}"
 
 
 def _check_backlog(session: Session, primary: View) -> None:

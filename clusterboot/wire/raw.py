@@ -198,25 +198,22 @@ class RawConnection:
             received(len(parts[-1]))
         return b"".join(parts)
 
-    async def psync(self, waiting: Callable[[], object]) -> int:
-        """Request an RDB file, and return its replication offset once the server has forked.
-
-        The server sends a newline every second until the file starts. `waiting` is called for each newline.
-        """
+    async def psync(self) -> int:
+        """Request an RDB file, and return its replication offset once the server has forked."""
         async with self._explained():
             start = asyncio.get_running_loop().time()
             self._writer.write(packed(b"PSYNC", b"?", b"-1"))
-            answer = await self._line(waiting)
+            answer = await self._line()
             if self._tap is not None:
                 text, seconds = answer[1:].decode(errors="replace"), asyncio.get_running_loop().time() - start
                 self._tap(Exchange(self.node, "PSYNC ? -1", text, answer.startswith(b"-"), seconds))
             self._expect(b"+FULLRESYNC", answer)
             return int(answer.split()[-1])
 
-    async def rdb_file(self, waiting: Callable[[], object]) -> AsyncGenerator[bytes]:
+    async def rdb_file(self) -> AsyncGenerator[bytes]:
         """Yield the file that `psync` requested, in chunks."""
         async with self._explained():
-            header = await self._line(waiting)
+            header = await self._line()
             self._expect(b"$", header)
             # With repl-diskless-sync, the length is unknown and a random marker ends the file.
             mark = header.removeprefix(b"$EOF:")
@@ -229,9 +226,10 @@ class RawConnection:
         if not line.startswith(start):
             raise ValueError("not a reply to PSYNC")
 
-    async def _line(self, waiting: Callable[[], object]) -> bytes:
+    async def _line(self) -> bytes:
+        # Until the file starts, the server sends a newline every second, even if its save is stuck.
         while (line := await self._reader.readline()) == b"\n":
-            waiting()
+            pass
         if not line.endswith(b"\r\n"):
             raise ConnectionResetError("the stream ended before the file")
         return line[:-2]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import json
 import os
@@ -13,10 +14,11 @@ from dataclasses import replace
 
 import pytest
 
+from clusterboot.backup import backup
 from clusterboot.deadline import Deadline
 from clusterboot.disk.new_backup import NewBackup
-from clusterboot.errors import NodeFailed
-from clusterboot.topology import Topology
+from clusterboot.errors import NodeFailed, OutOfTime
+from clusterboot.topology import Topology, load
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.snapshot import Snapshot
 from tests.harness.asking import with_views
@@ -172,6 +174,60 @@ def test_the_older_file_that_a_node_writes_for_another_reader_is_not_taken(clust
             read_until(second, second.stderr, "FULLRESYNC")
             assert (finish(first).exit, finish(second).exit) == (0, 0)
     assert b"late" in (tmp_path / "second/1.rdb").read_bytes()
+
+
+def backup_with_patience(nodes, seconds, **login):
+    """Back up as the command does without --timeout, but give up after `seconds` without progress."""
+
+    async def work(fleet, views):
+        topology = load(nodes.path.read_text(), nodes.path.name)
+        session = Session(topology, fleet, lambda event: None, Deadline(seconds, bounded=False))
+        with NewBackup(nodes.folder / "backup") as folder:
+            return await asyncio.wait_for(backup(session, folder), 60)
+
+    return with_views(nodes.addresses, work, **login)
+
+
+def backup_user(nodes):
+    """Create the user from the docs, who cannot read the sync delay, and return the login."""
+    rules = re.search(r"ACL SETUSER backup .*", (ROOT / "docs/security.md").read_text())[0]
+    nodes.ok(0, *rules.split())
+    return {"username": "backup", "password": "PASSWORD"}
+
+
+@pytest.mark.parametrize(
+    ("other", "doing"),
+    [("PING", "to finish saving"), ("BGSAVE", "another save"), ("BGREWRITEAOF", "an AOF rewrite")],
+)
+def test_a_stuck_save_stops_the_backup(other, doing, cluster, tmp_path):
+    nodes = cluster(1, "--repl-diskless-sync", "no", "--rdb-key-save-delay", "1000000000").form()
+    nodes.ok(0, "SET", "a", "b")
+    nodes.ok(0, other)
+    with pytest.raises(OutOfTime, match=f"no progress for 2 s: .*{nodes.address} .*{doing}"):
+        backup_with_patience(nodes, 2, **backup_user(nodes))
+    assert not (tmp_path / "backup").exists()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("other", ["BGSAVE", "BGREWRITEAOF"])
+def test_slow_saves_do_not_stop_the_backup(other, server_kind, cluster):
+    """The other save and the backup's own each take twice as long as the limit."""
+    nodes = cluster(1, "--repl-diskless-sync", "no", "--rdb-key-save-delay", "400", kind=server_kind).form()
+    nodes.ok(0, "EVAL", "for n = 1, 20000 do redis.call('SET', '{a}' .. n, n) end", 1, "a")
+    nodes.ok(0, other)
+    assert [shard.keys for shard in backup_with_patience(nodes, 4).shards] == [20000]
+
+
+@pytest.mark.parametrize("may_read_it", [True, False])
+def test_a_backup_waits_for_a_sync_delay_that_is_longer_than_its_limit(may_read_it, cluster):
+    nodes = cluster(1, "--repl-diskless-sync", "yes", "--repl-diskless-sync-delay", "4").form()
+    assert backup_with_patience(nodes, 3, **({} if may_read_it else backup_user(nodes))).shards
+
+
+def test_a_backup_does_not_wait_while_syncs_are_on_hold(cluster):
+    nodes = cluster(1, "--repl-diskless-sync", "yes", "--repl-diskless-sync-delay", "3600").form()
+    with pytest.raises(OutOfTime, match="repl-diskless-sync-delay is 3600 s"):
+        backup_with_patience(nodes, 2)
 
 
 def test_the_primary_sends_the_file_if_its_replica_refuses(cluster):

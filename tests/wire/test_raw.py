@@ -37,8 +37,8 @@ def received(data, size, read):
 
 
 async def whole_file(connection):
-    assert await connection.psync(lambda: None) == 0
-    return b"".join([piece async for piece in connection.rdb_file(lambda: None)])
+    assert await connection.psync() == 0
+    return b"".join([piece async for piece in connection.rdb_file()])
 
 
 @pytest.mark.parametrize("size", [1, 2, 3, 7, 41, 1000])
