@@ -24,6 +24,7 @@ ROOMS: dict[str, str] = {
     "errors": "",
     "addresses": "",
     "command_lines": "",
+    "passwords": "",
     "slots": "errors",
     "manifest": "slots",
     "wording": "",
@@ -111,7 +112,7 @@ MODULES: dict[str, str] = {
 # The rooms and modules that may use the connections. All others get the nodes as `wire/ask.Asker`.
 DOORS = {"wire/client": {"wire", "settings/helper", "throwaway", "commands"}, "wire/connection": {"wire"}}
 # What every room and module may import.
-ANYWHERE = {"addresses", "command_lines"}
+ANYWHERE = {"addresses", "command_lines", "passwords"}
 PACKAGES = {
     "yaml": {"topology/document", "topology/syntax"},
     # The plugin gives tests a redis-py client.

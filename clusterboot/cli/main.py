@@ -17,6 +17,7 @@ from clusterboot.cli.flags import COMMANDS
 from clusterboot.commands.process import open_streams, unwritable
 from clusterboot.commands.shell import leave
 from clusterboot.errors import Exit, Problem
+from clusterboot.passwords import masked
 
 _GLOBAL_FLAGS = frozenset({"-q", "--quiet", "-v", "--verbose", "--debug", "--no-color"})
 _GLOBAL_OPTIONS = frozenset({"-o", "--output", "--log"})
@@ -85,7 +86,7 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     try:
         status = app(ordered or ["--help"], prog_name="clusterboot", standalone_mode=False, obj=user_command)
     except TyperException as wrong:
-        leave(_refuse(_plainly(wrong.format_message()), command, given))
+        leave(_refuse(_plainly(_without_passwords(wrong.format_message(), given)), command, given))
     except (typer.Abort, KeyboardInterrupt):
         leave(Exit.SIGINT)
     except SystemExit as ended:
@@ -112,6 +113,8 @@ def _refuse(message: str, command: str, given: Sequence[str]) -> int:
             # Replace the parser's message, which quotes the command's second word (it takes the first for the
             # file). In "AUTH x", that word is a password.
             message = "'--' is missing before the command."
+    elif message == f"{_UNEXPECTED}: {dict(pairwise(given)).get('--ask-pass')}.":
+        message, hint = "--ask-pass takes no value.", "omit the password, and type it at the prompt"
     elif message.startswith("Missing argument") and command in _TWO_PATHS:
         hint = "give both paths, as in: clusterboot " + _TWO_PATHS[command]
     elif "'TOPOLOGY'" in message:
@@ -154,6 +157,15 @@ def _with_help_as_option(words: list[str]) -> list[str]:
         case ["version", *rest]:
             return ["--version", *rest]
     return words
+
+
+def _without_passwords(message: str, given: Sequence[str]) -> str:
+    """Return a parser error message with any passwords masked in the arguments that it repeats."""
+    for word in sorted(given, key=len, reverse=True):
+        value = word.partition("=")[2] if word.startswith("--") else word
+        if (shown := masked(value)) != value:
+            message = message.replace(repr(value)[1:-1], shown).replace(value, shown)
+    return message
 
 
 def _plainly(message: str) -> str:

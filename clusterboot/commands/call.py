@@ -16,14 +16,14 @@ from clusterboot.errors import Exit, Problem, usage_error, worst
 from clusterboot.loop.call import ENDING, UNANSWERED, begins, with_role
 from clusterboot.loop.call import call as send
 from clusterboot.loop.look import look_at
+from clusterboot.passwords import SECRET_SETTINGS, masked
 from clusterboot.results import CallResult
 from clusterboot.safety.leaving import nodes_to_ask
+from clusterboot.wire.node_commands import name_of
 from clusterboot.wire.replies import hide
 
 if TYPE_CHECKING:
     from clusterboot.wire.client import Fleet
-
-_PASSWORDS = ("requirepass", "masterauth", "primaryauth", "tls-key-file-pass", "tls-client-key-file-pass")
 
 
 def call(
@@ -81,9 +81,11 @@ def _check(command: Sequence[str]) -> None:
     """Raise UsageError if the command is missing, is quoted as one word, or has no single reply."""
     if not command:
         raise usage_error("no command was given.", "put it after '--': clusterboot call FILE -- PING")
-    if " " in command[0]:
-        message = "the whole command is in one pair of quotes."
+    if " " in command[0] or name_of([word.upper() for word in command]).count(" ") > 1:
+        message = "several words of the command are in one pair of quotes."
         raise usage_error(message, "omit the quotes: clusterboot call FILE -- CLUSTER INFO")
+    if masked(command[0]) != command[0]:
+        raise usage_error("the command starts with a login.", "put the login under 'auth' in the topology")
     if name := begins(command, UNANSWERED):
         raise usage_error(f"{name} does not return a single reply.", "use redis-cli for this command")
 
@@ -91,6 +93,8 @@ def _check(command: Sequence[str]) -> None:
 def _without(secrets: Iterable[str], reply: object) -> object:
     """Return a reply with passwords masked: those that clusterboot uses, and values of password settings."""
     if isinstance(reply, list):
-        pairs = zip(["", *reply], reply, strict=False)
-        return ["*****" if item and name in _PASSWORDS else _without(secrets, item) for name, item in pairs]
+        # Servers repeat a setting's name as it was typed.
+        named = (isinstance(name, str) and name.lower() in SECRET_SETTINGS for name in ("", *reply))
+        pairs = zip(named, reply, strict=False)
+        return ["*****" if item and secret else _without(secrets, item) for secret, item in pairs]
     return hide(secrets, reply) if isinstance(reply, str) else reply

@@ -30,10 +30,11 @@ DEFAULT_FILE = Path("topology.yaml")
 #   - an IP address without a port
 #   - a URL (Path keeps only one of its two slashes)
 #   - an address from CLUSTER NODES that includes a hostname
+#   - an address followed by a client's options, which may include a password
 # Anything else that contains a / is a file. Adjacent parts of the pattern do not overlap, so matching takes
 # linear time.
 _PORT = r"(?:[^/]*[A-Za-z])?[^A-Za-z/:：]*[:：][^A-Za-z/\d]*\d[^A-Za-z/]*"
-_ADDRESS = rf"{_PORT}|(\d+\.){{3}}[^A-Za-z/]+|\w{{2,}}:/.*|[^/]*:\d+@\d+,.*"
+_ADDRESS = rf"{_PORT}|(\d+\.){{3}}[^A-Za-z/]+|\w{{2,}}:/.*|[^/]*:\d+@\d+,.*|[^/]*:\d+[\s,?].*"
 # The helper process (`settings/helper`) restores node settings if a command is killed. It also steps in this
 # many seconds after the command's time limit, in case the command is suspended (SIGSTOP).
 OVERTIME = 10.0

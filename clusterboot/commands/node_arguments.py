@@ -15,6 +15,7 @@ from clusterboot.errors import (
     from_problems,
     usage_error,
 )
+from clusterboot.passwords import masked
 from clusterboot.topology import MAX_NODES, Node, Topology, load
 from clusterboot.topology.address import MAX_PORT, AddressError, client_address, parse
 from clusterboot.topology.writer import starter
@@ -94,7 +95,7 @@ def chosen_nodes(arguments: Sequence[str], topology: Topology) -> list[str]:
     names = {key: node.name for node in topology.nodes for key in (node.name, node.address)}
     for entry in topology.retire if nodes else ():
         names |= dict.fromkeys((entry.name, entry.node.address if entry.node else entry.name), entry.name)
-    if unknown := [node for node in nodes if node not in names]:
+    if unknown := [masked(node) for node in nodes if node not in names]:
         message = f"the topology has no node {join_words(unknown)}."
         raise usage_error(message, "use the names or addresses as written in the topology")
     return list(dict.fromkeys(names[node] for node in nodes or names))

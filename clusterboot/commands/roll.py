@@ -21,6 +21,7 @@ from clusterboot.commands.process import limit_output, run_async, without_option
 from clusterboot.commands.shell import Shell
 from clusterboot.disk.kept_values import KeptValues
 from clusterboot.errors import RESUME, ClusterbootError, Exit, Interrupted, Kind, usage_error
+from clusterboot.passwords import masked
 from clusterboot.results import RollResult
 from clusterboot.settings.helper_client import HelperClient
 from clusterboot.throwaway import guardian_client
@@ -184,7 +185,7 @@ def _time(text: str) -> float:
     except ValueError:
         example = _written(time.time())
         raise usage_error(
-            f"--since {text} is not a valid time.", f"use this format: --since {example}"
+            f"--since {masked(text)} is not a valid time.", f"use this format: --since {example}"
         ) from None
 
 

@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from clusterboot.disk.installation import install_command
 from clusterboot.errors import Exit, Problem, UsageError
+from clusterboot.passwords import masked
 from clusterboot.topology.excerpts import system_reason
 
 # "Valkey server v=9.1.2 sha=…", "Redis server v=7.0.15 sha=…"
@@ -98,16 +99,15 @@ def _default(option: str) -> str:
 
 
 def _not_found(command: str) -> UsageError:
+    shown = command if command.startswith(("/", ".", "~")) else masked(command)
     if os.sep not in command:
-        return _unusable(f"{command} was not found on PATH.", "install it, or give the path to the server")
+        return _unusable(f"{shown} was not found on PATH.", "install it, or give the path to the server")
     try:
         folder = stat.S_ISDIR(_expanded(command).stat().st_mode)
     except PermissionError:
         return _unusable(f"the server {command} is in a directory that you cannot read.")
     except (OSError, ValueError):
-        return _unusable(
-            f"the server {command} does not exist.", "give the server's path, or its name on PATH"
-        )
+        return _unusable(f"the server {shown} does not exist.", "give the server's path, or its name on PATH")
     if folder:
         return _unusable(f"the server {command} is a directory.", "give the path to the server binary")
     return _unusable(f"the server {command} is not executable.", f"run 'chmod +x {command}'")

@@ -48,7 +48,7 @@ def exited(server: Server, status: int, offset: int = 0) -> Problem:
 
     A negative `status` is the signal that killed it. The log is read from byte `offset`.
     """
-    log = _log(server, offset)
+    log = read_log(server, offset)
     if (taken := _IN_USE.search(log)) is not None:
         return in_use(server, int(taken[1]))
     how = f"exit status {status}" if status >= 0 else f"killed by signal {-status}"
@@ -69,21 +69,21 @@ def with_open_bus(server: Server, offset: int = 0) -> Server | None:
     is added only after a server has logged that it needs it.
     """
     own = {name.lower() for name, _ in server.settings}
-    if BUS_MODE in own or f"{BUS_MODE} is enabled but" not in _log(server, offset):
+    if BUS_MODE in own or f"{BUS_MODE} is enabled but" not in read_log(server, offset):
         return None
     return replace(server, settings=(*server.settings, (BUS_MODE, "no")))
 
 
 def not_answering(server: Server, timeout: float) -> Problem:
     """Return the problem for a running server that has not answered within `timeout` seconds."""
-    lines = last_lines(_log(server, 0))
+    lines = last_lines(read_log(server, 0))
     log = f"; its log ends with: {lines}" if lines else ""
     message = f"the server started but did not answer on port {server.port} in {round(timeout, 1):g} s{log}."
     hint = "check servers.config or --set (bind, unixsocket), or give it more time with --timeout"
     return server.problem("server-mute", message, hint=hint, exit=Exit.NOT_READY)
 
 
-def _log(server: Server, offset: int) -> str:
+def read_log(server: Server, offset: int) -> str:
     """Return the log from byte `offset`. Passwords are masked, since servers log rejected config lines."""
     text = ""
     with suppress(FileNotFoundError), (server.folder / LOG).open("rb") as file:

@@ -17,13 +17,13 @@ from pathlib import Path
 from clusterboot.addresses import BUS_OFFSET, Endpoint
 from clusterboot.errors import Exit, Kind, NodeFailed, Problem, UsageError, node_problem
 from clusterboot.local.binary import Binary
+from clusterboot.passwords import masked, may_be_secret
 from clusterboot.topology.excerpts import system_reason
 
 CONFIG = "server.conf"
 LOG = "log"
 PIDFILE = "server.pid"
 _MAX_PORT = 65535
-_PASSWORDS = {"requirepass", "masterauth", "tls-key-file-pass", "tls-client-key-file-pass"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,8 +65,15 @@ class Server:
     @property
     def secrets(self) -> tuple[str, ...]:
         """The parts of the config file that must never be shown: passwords, both plain and quoted."""
-        given = [value for name, value in self.settings if name.lower() in _PASSWORDS and value]
-        return (*given, *((self.password, _quote(self.password)) if self.password else ()))
+        secrets = [self.password or "", _quote(self.password) if self.password else ""]
+        for setting in self.settings:
+            name, _, value = " ".join(setting).strip().partition(" ")  # --set allows a space in the name
+            if may_be_secret(name):
+                secrets.append(value.strip())
+            if name.lower() == "user":  # servers also repeat the one word that they reject
+                secrets += re.findall(r"(?<= )[^-+~&%( ]\S{3,}", value)
+        # Longest first, because a shorter secret may be part of a longer one.
+        return tuple(sorted(filter(None, secrets), key=len, reverse=True))
 
     @property
     def configuration(self) -> dict[str, str]:
@@ -118,7 +125,7 @@ def check_able(binary: Binary, servers: Sequence[Server]) -> None:
     for server in servers:
         for name, value in server.settings:
             if not (name + value).isprintable():
-                message = f"the setting {name!r} contains a line break or a control character."
+                message = f"the setting {masked(name)!r} contains a line break or a control character."
                 hint = "fix servers.config or --set"
                 problems.append(server.problem("setting-unusable", message, hint=hint, exit=Exit.USAGE))
     for server in servers if binary.is_redis_before(7) else ():

@@ -33,6 +33,7 @@ from clusterboot.nodes.lost_primaries import (
     takeovers,
 )
 from clusterboot.nodes.views import Views, number
+from clusterboot.passwords import masked
 from clusterboot.plan.placement import Placement, Spot
 from clusterboot.plan.steps import Plan, Replicate, TakeOver
 from clusterboot.rebalance.claims import greet
@@ -75,7 +76,7 @@ class TakingOver:
         for given in named:
             ids = self._find(given)
             if not ids and (gone := [*map(_name, find_lost_primaries(self._latest.views))]):
-                message = f"--take-over {given}: no member knows this node."
+                message = f"--take-over {masked(given)}: no member knows this node."
                 raise usage_error(message, f"name the primaries whose slots are unserved: {join_words(gone)}")
             self._gone |= ids
         if self._gone and not run.dry_run:
@@ -88,8 +89,9 @@ class TakingOver:
                 run.warn(problem._replace(exit=Exit.DONE) for problem in emptied)
             return self._goal(steps)
         if not self._lost_primaries():
-            message = f"no takeover is needed for {shortened(named)}: all slots are served."
-            run.warn([warning("all-served", message, named[0], hint="omit --take-over")])
+            shown = [*map(masked, named)]
+            message = f"no takeover is needed for {shortened(shown)}: all slots are served."
+            run.warn([warning("all-served", message, shown[0], hint="omit --take-over")])
         self._leave_out()
         run.deadline.progress()
         return None

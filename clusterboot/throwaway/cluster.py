@@ -16,9 +16,7 @@ are dropped.
 
 from __future__ import annotations
 
-import contextlib
 import random
-import shutil
 import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
@@ -28,8 +26,9 @@ from typing import TYPE_CHECKING
 from clusterboot.addresses import BUS_OFFSET
 from clusterboot.deadline import Deadline
 from clusterboot.errors import Kind, NodeFailed, OutOfTime, Problem, UsageError, usage_error
-from clusterboot.local.launch import exited, not_answering, with_open_bus
+from clusterboot.local.launch import exited, not_answering, read_log, with_open_bus
 from clusterboot.local.server import LOG, Server, answers, bind_error, check_able, folder_name, prepare
+from clusterboot.passwords import LOGIN_SETTINGS, masked
 from clusterboot.throwaway.guardian_client import Keeper
 from clusterboot.topology import MAX_NODES, OWN_SETTINGS, Node, Topology
 from clusterboot.wording import count
@@ -45,7 +44,7 @@ HOST = "127.0.0.1"
 PORTS = range(10000, 22001)
 # These settings are not allowed, because every client would need the password. The servers listen only on
 # loopback anyway.
-_PASSWORDS = ("requirepass", "masterauth", "masteruser", "user", "aclfile")
+_NEED_LOGIN = (*LOGIN_SETTINGS, "masteruser", "user", "aclfile")
 # Retries per server, because a port can be taken between our check and the server's bind.
 _MAX_RETRIES = 5
 _POLL = 0.01
@@ -115,11 +114,12 @@ def server_settings(topology: Topology, given: Sequence[str]) -> tuple[tuple[str
         if equals and name:
             chosen[name] = value.strip()
         else:
-            refuse(f"--set expects NAME=VALUE, not {text!r}.", "use a form such as --set maxmemory=64mb")
+            hint = "use a form such as --set maxmemory=64mb"
+            refuse(f"--set expects NAME=VALUE, not {masked(text)!r}.", hint)
     for name in chosen:
         if name in OWN_SETTINGS:
             refuse(f"{name} is set by clusterboot, because {OWN_SETTINGS[name]}.")
-        elif name in _PASSWORDS:
+        elif name in _NEED_LOGIN:
             refuse(f"{name} cannot be set, because the servers in a throwaway cluster have no password.")
     if problems:
         raise UsageError(*problems)
@@ -235,14 +235,14 @@ class Throwaway:
         return self.result
 
     def keep_logs(self, folder: Path) -> None:
-        """Copy the servers' logs to `folder`, one file per node. Raises OSError."""
+        """Copy the servers' logs to `folder`, one file per node and without passwords. Raises OSError."""
         folder.mkdir(parents=True, exist_ok=True)
         for node, server in zip(self.topology.nodes, self._servers, strict=True):
             named = node.name != node.address
             # CI artifact names cannot contain ":". Using "+" is safe, because no node name contains it.
             name = node.name.replace(":", "+") if named else folder_name(server.host, server.port)
-            with contextlib.suppress(FileNotFoundError):
-                shutil.copyfile(server.folder / LOG, folder / f"{name}.log")
+            if (server.folder / LOG).exists():
+                (folder / f"{name}.log").write_text(read_log(server, 0), encoding="utf-8")
 
     def _server(self, port: int) -> Server:
         return Server(f"{HOST}:{port}", HOST, port, self.keeper.folder / str(port), settings=self.settings)

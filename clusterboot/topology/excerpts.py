@@ -5,13 +5,12 @@ A value can contain a password or control characters, so messages quote it only 
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass, field
 from typing import Any
 
+from clusterboot.passwords import AFTER_KEYWORD
+
 _MAX_QUOTED = 40
-# The upper bounds on the repetitions keep the search linear.
-_PASSWORD = re.compile(r"(pass\w{0,20}[\s=:]{1,20}|\s-a\s{1,20}|[?&]auth=)\S.*", re.IGNORECASE | re.DOTALL)
 
 
 @dataclass(slots=True)
@@ -62,7 +61,7 @@ def may_hold_secret(text: str) -> bool:
 
 def may_be_shown(text: str) -> bool:
     """Return whether `text` is safe to print as is, with no password and no unprintable characters."""
-    return text.isprintable() and not may_hold_secret(text) and not _PASSWORD.search(text)
+    return text.isprintable() and not may_hold_secret(text) and not AFTER_KEYWORD.search(text)
 
 
 def quoted(text: str) -> str:
@@ -70,7 +69,7 @@ def quoted(text: str) -> str:
 
     Anything after a password keyword, as in 'requirepass x' or 'h:1 -a x', is masked.
     """
-    shown = cut(_PASSWORD.sub(r"\1*****", text), _MAX_QUOTED)
+    shown = cut(AFTER_KEYWORD.sub(r"\1*****", text), _MAX_QUOTED)
     return f"'{''.join(char if char.isprintable() else repr(char)[1:-1] for char in shown)}'"
 
 

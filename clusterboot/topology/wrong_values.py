@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from itertools import groupby, islice
 from typing import Any
 
+from clusterboot.passwords import may_be_secret
 from clusterboot.slots import COUNT
 from clusterboot.topology import keys
 from clusterboot.topology.document import EMPTY, plain_value
@@ -225,7 +226,7 @@ def _under_auth(path: Steps) -> bool:
 def _may_be_password(refusal: Refusal) -> bool:
     """Return whether a value may be a password: under 'auth', or in a setting such as requirepass."""
     path, place, _, must, _ = refusal
-    setting = must is keys.SETTINGS or (must is keys.SETTING and re.search("pass|auth", str(path[-1])))
+    setting = must is keys.SETTINGS or (must is keys.SETTING and may_be_secret(str(path[-1])))
     return _under_auth(path) or bool(setting and place.text)
 
 

@@ -96,9 +96,12 @@ _EXTRA_LINES = {"auth-required": (call((), 'CONFIG SET masterauth "${REDIS_PASSW
 # Matches NOPERM, including the form that EXEC uses: "EXECABORT Transaction discarded because of: NOPERM …".
 _DENIED = re.compile(r"(EXECABORT .*: )?NOPERM\b")
 # The parts of an error reply that must not be shown. "Unknown command" echoes the arguments, which may
-# include a password, as in 'redis-cli -a x'. A busy server suggests SHUTDOWN NOSAVE, which would lose keys.
+# include a password, as in 'redis-cli -a x'. ACL SETUSER echoes the word that it rejects, which may be a
+# password unless it starts like a rule. A busy server suggests SHUTDOWN NOSAVE, which would lose keys.
 _HARMFUL = re.compile(
-    r", with args.*| or (kill the server in a hard way using the )?SHUTDOWN NOSAVE( command)?", re.DOTALL
+    r", with args.*|(?<=ACL SETUSER modifier) '[^-+~&%(].*'(?=: )"
+    r"| or (kill the server in a hard way using the )?SHUTDOWN NOSAVE( command)?",
+    re.DOTALL,
 )
 # NOPERM can also deny access to keys, channels or databases. `_ALL` has the ACL rule that allows each kind.
 _ACCESS = re.compile(r"permissions to access .*?\b(key|channel|database)")

@@ -101,7 +101,9 @@ def _shown(command: Command) -> int:
     if may_be_shown(title) != "size":
         return len(command)
     if title == "MIGRATE" and "KEYS" in command:
-        return command.index("KEYS") + 1
+        before = command[: command.index("KEYS")]
+        if not any(word.upper() in ("AUTH", "AUTH2") for word in before if not isinstance(word, Login)):
+            return len(before) + 1
     return title.count(" ") + 1
 
 
@@ -122,7 +124,9 @@ def shown_reply(command: Command, reply: Reply) -> str:
 
 
 def _error(command: Command, text: str) -> str:
-    part = None if _shown(command) == len(command) else _ERROR.match(text)
+    # A server that does not know CONFIG echoes the values of CONFIG SET.
+    whole = _shown(command) == len(command) and not (name_of(command) == "CONFIG SET" and "with args" in text)
+    part = None if whole else _ERROR.match(text)
     return text if part is None else beginning(text, part.end())
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import socket
 import stat
 from collections.abc import Callable, Sequence
@@ -141,6 +142,95 @@ def test_spawned_servers_read_their_password_from_a_private_file(
     for outcome in (up, listed, down):
         clean(outcome.out + outcome.err, outcome.args[0])
     assert [path for path in state_folder.rglob("*") if RIGHT in _text(path)] == []
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        {"primaryauth": f"{RIGHT} x"},
+        {"MasterAuth": f"{RIGHT} x "},
+        {"tls-key-file-pass": f"{RIGHT} x"},
+        {"search-oss-global-password": RIGHT},
+        {"user": f"bob on >{RIGHT} +nonsense"},
+        {"user": f"bob on <{RIGHT}"},
+    ],
+    ids=str,
+)
+def test_a_setting_that_a_server_rejects_is_shown_without_its_password(
+    config: dict[str, str], server_kind: str, tmp_path: Path
+) -> None:
+    file, servers = tmp_path / "topology.yaml", {"command": binary(server_kind), "config": config}
+    file.write_text(
+        json.dumps({"version": 1, "nodes": [f"127.0.0.1:{free_ports(1)[0]}"], "servers": servers})
+    )
+    outcome = run("up", file, "--spawn", "-o", "json", exit=None)
+    clean(outcome.out + outcome.err, "up")
+    assert outcome.exit, outcome
+
+
+@pytest.mark.parametrize(
+    "setting", ["primaryauth={}", "tls-key-file-pass={} x", "primaryauth {}", "requirepass {}=="]
+)
+def test_run_shows_and_keeps_no_password_of_a_setting(setting: str, any_server: str, tmp_path: Path) -> None:
+    options = (
+        "--server",
+        binary(any_server),
+        "--set",
+        setting.format(RIGHT.lower()),
+        "--keep-logs",
+        tmp_path,
+    )
+    outcome = run("run", *options, "--", "true", exit=125)
+    assert RIGHT.lower() not in outcome.err + "".join(map(_text, tmp_path.glob("*.log")))
+
+
+REPEATING = [
+    *("{}", "up t.yaml {}", "up t.yaml --strategy={}", "up {}", "status {}", "down {}", "restore {} t.yaml"),
+    *("init - {}", "call t.yaml --node {} -- PING", "call t.yaml -- {}", "roll t.yaml --node {} -- true"),
+    *("roll t.yaml --since {} -- true", "up t.yaml --rebalance --take-over {}"),
+]
+
+
+@pytest.mark.parametrize("form", ["redis://bob:it's\\{1}@{0}", "{0} -a {1}", "{0},password={1}"])
+def test_an_argument_is_repeated_without_its_password(form: str, start: Start, tmp_path: Path) -> None:
+    two = start(2, node_timeout=500)
+    two.up(two.file("t.yaml"))
+    argument, log = form.format(two.addresses[0], RIGHT), tmp_path / "log"
+
+    def check(line: str) -> str:
+        words = [word.format(argument) for word in line.split()]
+        outcome = run("-v", "--log", log, "-o", "json", *words, cwd=two.folder, exit=None)
+        clean(outcome.out + outcome.err + _text(log), line)
+        assert outcome.exit in (0, 2), outcome
+        return outcome.out
+
+    assert "no takeover is needed" in [*map(check, REPEATING)][-1]
+    two.servers.kill(1)
+    two.until(lambda: "fail" in two.ok(0, "CLUSTER", "NODES"), "the other node is lost")
+    assert "no member knows this node" in check(REPEATING[-1])
+
+
+def test_a_password_after_ask_pass_is_not_repeated() -> None:
+    assert run("status", "t.yaml", "--ask-pass", RIGHT, exit=2).err.startswith("error: --ask-pass takes no")
+
+
+@pytest.mark.parametrize("config", ["CONFIG", "renamed"])
+def test_call_shows_no_password_from_its_command(
+    config: str, server_kind: str, start: Start, tmp_path: Path
+) -> None:
+    renamed = ["--rename-command", "CONFIG", config] if config != "CONFIG" else []
+    file, log = start(1, kind=server_kind, extra=renamed, slowlog=False).file(), tmp_path / "log"
+    for command in (
+        *(
+            "CONFIG SET masterauth {}",
+            "CONFIG GET MasterAuth",
+            "CONFIG GET *auth",
+            "CONFIG 'SET masterauth {}'",
+        ),
+        *("ACL SETUSER bob <{}", "ACL SETUSER bob on {}", "MIGRATE 127.0.0.1 1 '' 0 1 AUTH {} KEYS none"),
+    ):
+        outcome = run("call", file, "-v", "--log", log, "--", *shlex.split(command.format(RIGHT)), exit=None)
+        clean(outcome.out + outcome.err + _text(log), command)
 
 
 def _text(path: Path) -> str:

@@ -1,0 +1,31 @@
+"""Which server settings hold a password, and how to repeat an argument that may contain one. Pure."""
+
+from __future__ import annotations
+
+import re
+
+# Valkey calls masterauth primaryauth, and accepts both names.
+LOGIN_SETTINGS = ("requirepass", "masterauth", "primaryauth")
+SECRET_SETTINGS = (*LOGIN_SETTINGS, "tls-key-file-pass", "tls-client-key-file-pass")
+
+# The upper bounds on the repetitions keep the search linear.
+AFTER_KEYWORD = re.compile(
+    r"((?:pass\w{0,20}|(?:master|primary)auth)[\s=:]{1,20}|\s-a\s{1,20}|[?&]auth=)\S.*",
+    re.IGNORECASE | re.DOTALL,
+)
+_PLAIN_ADDRESS = re.compile(r"[\w.:\[\]-]+:[0-9]+(@[0-9]+)?")
+
+
+def may_be_secret(setting: str) -> bool:
+    """Return whether a setting may hold a password, even if it is misspelled or belongs to a module."""
+    return re.search("pass|auth(?!-clients)|^user$", setting.lower()) is not None
+
+
+def masked(argument: str) -> str:
+    """Return an argument with asterisks for any password, as in user:password@host or 'host -a password'."""
+    if _PLAIN_ADDRESS.fullmatch(argument):
+        return argument
+    login, at, rest = argument.rpartition("@")
+    if AFTER_KEYWORD.search(login):  # the @ may be part of the password
+        return "*****"
+    return ("*****@" if at else "") + AFTER_KEYWORD.sub(r"\1*****", rest)

@@ -1,0 +1,27 @@
+"""Which settings and which parts of an argument count as a password."""
+
+from __future__ import annotations
+
+import pytest
+
+from clusterboot.passwords import SECRET_SETTINGS, masked, may_be_secret
+
+
+@pytest.mark.parametrize(
+    ("argument", "shown"),
+    [
+        ("redis://bob:p@ss@host:7001", "*****@host:7001"),
+        ("hunter2@host:7001", "*****@host:7001"),
+        ("host:7001 -a hunter2", "host:7001 -a *****"),
+        ("host:7001,password=hunter@2", "*****"),
+        ("primaryauth hunter2", "primaryauth *****"),
+        *((plain, plain) for plain in ("cache-9", "compass:7001", "[::1]:7001@17001")),
+    ],
+)
+def test_only_the_password_in_an_argument_is_masked(argument: str, shown: str) -> None:
+    assert masked(argument) == shown
+
+
+def test_every_secret_setting_is_masked_in_server_logs() -> None:
+    assert all(map(may_be_secret, SECRET_SETTINGS))
+    assert not any(map(may_be_secret, ("tls-auth-clients", "lazyfree-lazy-user-del", "maxmemory")))
