@@ -68,7 +68,7 @@ MODULES: dict[str, str] = {
     ),
     "nodes": (
         "views history ports memory saves parsing timeouts borrowed versions addressing clones masterauth "
-        "disputes leftover_settings lost_primaries waiting_replicas"
+        "disputes leftover_settings lost_primaries failovers waiting_replicas"
     ),
     "plan": "spread placement copy_pace steps shares contents open_slots restart_order",
     "safety": (

@@ -41,7 +41,8 @@ def in_order(problems: Iterable[Problem]) -> tuple[Problem, ...]:
 def _keep_holding(problem: Problem) -> Problem:
     """Remove any advice to release held syncs, because an unreachable node may have newer data."""
     releases = problem.kind is Kind.ENDS_HOLD
-    return problem.with_hint("keep full syncs on hold until all nodes answer") if releases else problem
+    keep = "keep full syncs on hold until each node answers or has been moved to 'retire'"
+    return problem.with_hint(keep) if releases else problem
 
 
 def _rank(problem: Problem) -> Urgency:

@@ -21,9 +21,9 @@ from clusterboot.plan.contents import Contents
 from clusterboot.plan.placement import Placement, place
 from clusterboot.plan.steps import Plan, Step, plan
 from clusterboot.safety import preflight, rescue
+from clusterboot.safety.absent_nodes import retire
 from clusterboot.safety.leaving import Leaving
 from clusterboot.safety.separate_clusters import without_copies
-from clusterboot.safety.unlisted_nodes import retire
 from clusterboot.topology import Topology
 
 _NOBODY = Leaving()

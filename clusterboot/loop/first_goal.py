@@ -95,7 +95,7 @@ def _check_away(run: Run, look: Look) -> None:
     run.looked(look.views, look.away)
     if any(problem.cause is not Cause.LOADING for problem in look.away.values()):
         ids = ids_of_away(run.members.own, look.views, look.away, run.fleet.ip)
-        away = with_way_out(look.away, ids, look.views).values()
+        away = with_way_out(look.away, ids, look.views, retiring=bool(run.members.own.retire)).values()
         raise NodeFailed(*in_order((*rescue.urgent_problems(look.views, ids, look.away), *away)))
 
 

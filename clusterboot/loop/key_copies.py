@@ -12,7 +12,7 @@ from clusterboot.errors import NodeFailed
 from clusterboot.nodes.history import shares_history
 from clusterboot.nodes.ports import dials
 from clusterboot.nodes.views import Peer, View, Views, number
-from clusterboot.nodes.waiting_replicas import ran_on
+from clusterboot.nodes.waiting_replicas import ran_on, superseded
 from clusterboot.wire.ask import Asker, ask_or_raise
 from clusterboot.wire.replies import Command, words
 
@@ -72,7 +72,10 @@ async def _compared(fleet: Asker, view: View, source: View, slots: list[int]) ->
     counts = await key_counts(fleet, view, slots)
     if not any(counts):
         return view
-    pairs = [*zip(counts, await key_counts(fleet, source, slots), strict=True)]
+    at_source = await key_counts(fleet, source, slots)
+    if any(at_source) and superseded(view, source):
+        return view
+    pairs = [*zip(counts, at_source, strict=True)]
     missing = sum(max(0, replica - primary) for replica, primary in pairs)
     others = sum(max(0, primary - replica) for replica, primary in pairs)
     # Differences can be harmless, because clients keep deleting and adding keys while a replica is away.

@@ -104,7 +104,7 @@ async def _result_of_look(
     find = partial(examine, topology, leaving=members.leaving, away=away_ids)
     goal = await examine_closely(fleet, topology, views, find, recorded, until=until)
     views, judge = goal.views, goal.judge
-    away = with_way_out(look.away, judge.ids, views)
+    away = with_way_out(look.away, judge.ids, views, retiring=bool(topology.retire))
     verdict = judge.verdict(views, away)
     if not (verdict.ready or goal.clones):
         verdict = verdict._replace(served=served_slots(views, verdict.nodes, deaf))

@@ -8,9 +8,19 @@ from dataclasses import replace
 from clusterboot.errors import Cause, NodeFailed, Problem
 from clusterboot.nodes import parsing
 from clusterboot.nodes.borrowed import SETTINGS
-from clusterboot.nodes.history import created_aof
+from clusterboot.nodes.history import PREAMBLE, created_aof, was_promoted
 from clusterboot.nodes.views import View, number
-from clusterboot.wire.ask import CLUSTER_LINKS, CLUSTER_NODES, DBSIZE, GREETING, PING, ROLE, Asker, text
+from clusterboot.wire.ask import (
+    CLUSTER_LINKS,
+    CLUSTER_NODES,
+    COMMAND_STATS,
+    DBSIZE,
+    GREETING,
+    PING,
+    ROLE,
+    Asker,
+    text,
+)
 from clusterboot.wire.replies import (
     ENABLE_CLUSTER,
     Command,
@@ -43,6 +53,8 @@ _KEPT = {
 # For these settings, a view keeps only whether they are set, never the value.
 _SECRETS = ("masterauth", "requirepass")
 _SURVEY: tuple[Command, ...] = (CLUSTER_NODES, *(("CONFIG", "GET", pattern) for pattern in _PATTERNS))
+# Facts for `View.info`, and the commands that prove them. CONFIG RESETSTAT is itself counted after the reset.
+_HISTORY = {"stats_reset": "config|resetstat", "given_slots": "cluster|addslots"}
 _MIN_REPLICAS: Command = ("CONFIG", "GET", "min-replicas-to-write")
 
 
@@ -68,12 +80,17 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
         nodes, *more = await fleet.ask(name, *_SURVEY, *min_replicas, *ping)
     view = replace(view, config=_config(more), misconf=misconf(more[-1]) if ping else "")
     view = await with_links(fleet, with_peers(fleet, view, replies[1], nodes), nodes)
-    if created_aof(view):
-        # `created_aof` infers a restart from MEET counters at zero, but CONFIG RESETSTAT also resets those.
-        # RESETSTAT is itself counted after the reset, so commandstats shows whether it has been run.
-        [stats] = await fleet.ask(name, ("INFO", "commandstats"))
-        view = replace(view, info={**view.info, "stats_reset": "1"}) if "|resetstat:" in text(stats) else view
+    if created_aof(view) or was_promoted(view):
+        view = await _with_history(fleet, view)
     return replace(view, last_heard=heard) if (heard := parsing.last_heard(text(nodes), view)) else view
+
+
+async def _with_history(fleet: Asker, view: View) -> View:
+    """Return the view with the facts that `created_aof` and `took_over` need beyond an ordinary survey."""
+    reads = [("CONFIG", "GET", setting) for setting in (PREAMBLE, "save") if created_aof(view)]
+    stats, *config = await fleet.ask(view.name, COMMAND_STATS, *reads)
+    facts = {fact: "1" for fact, command in _HISTORY.items() if command in text(stats)}
+    return replace(view, info={**view.info, **facts}, config={**view.config, **settings(*config)})
 
 
 async def _no_cluster(fleet: Asker, name: str, info: Reply, refused: Rejected) -> Problem:

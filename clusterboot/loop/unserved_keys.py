@@ -16,6 +16,7 @@ from clusterboot.loop.key_copies import in_database, key_counts
 from clusterboot.nodes.memory import memory
 from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.views import View, Views, number
+from clusterboot.safety.held_copies import KEYS_COME_BACK
 from clusterboot.slots import ALL
 from clusterboot.wire.ask import CLUSTER_INFO, DBSIZE, Asker, text, together
 from clusterboot.wire.replies import Command, raise_errors
@@ -80,7 +81,8 @@ def unserved_warnings(views: Views, unserved_keys: Mapping[str, int]) -> Iterato
     for name, total in unserved_keys.items():
         keys = f"{count(total, 'key')} that clients cannot reach, in slots that it does not own"
         lost = ". It may delete such keys the next time it starts" if views[name].deletes_keys else ""
-        yield warning("keys-unserved", f"{name} has {keys}{lost}.", name, hint=hint)
+        merged = "" if views[name].me.slots else f". {KEYS_COME_BACK}"
+        yield warning("keys-unserved", f"{name} has {keys}{lost}.", name, hint=f"{hint}{merged}")
 
 
 def unchecked_warnings(failed: NodeFailed) -> Iterator[Problem]:

@@ -6,6 +6,8 @@ from math import inf
 
 from clusterboot.nodes.views import View, number
 
+PREAMBLE = "aof-use-rdb-preamble"
+
 
 def has_replicated(view: View) -> bool:
     """Whether a server may have received data from a primary since it started."""
@@ -21,17 +23,36 @@ def was_promoted(view: View) -> bool:
     return view.info.get("role") == "master" and second_id and has_replicated(view)
 
 
+def took_over(view: View) -> bool:
+    """Whether a primary got its slots in a failover, and has not restarted since.
+
+    `loop/survey` records "given_slots" if it was also assigned slots, which come without their keys.
+    """
+    return was_promoted(view) and "given_slots" not in view.info
+
+
+def has_met(view: View) -> bool:
+    """Whether a node has sent or received a MEET since it started."""
+    return any(f"cluster_stats_messages_meet_{way}" in view.cluster for way in ("sent", "received"))
+
+
 def created_aof(view: View) -> bool:
     """Whether a member restarted with `appendonly yes` and found no AOF to load.
 
     Since Redis 7.0, aof_base_size is 0 only for an AOF created at startup. A member that has neither sent nor
     received a MEET must know its peers from nodes.conf, so it has restarted. That reasoning fails if the MEET
     counters were reset, which `loop/survey` records as "stats_reset".
+
+    Without the RDB preamble, aof_base_size is also 0 for an AOF that was created or rewritten empty, however
+    much has been added since. Then only an empty AOF is suspect, and only on a node that has save points.
     """
     if view.info.get("aof_base_size") != "0" or view.version.major < 7 or "stats_reset" in view.info:
         return False
-    met = any(f"cluster_stats_messages_meet_{way}" in view.cluster for way in ("sent", "received"))
-    return len(view.peers) > 1 and not met
+    if view.config.get(PREAMBLE) == "no":
+        written = view.info.get("aof_current_size") != "0" or has_replicated(view)
+        if written or not view.config.get("save"):
+            return False
+    return len(view.peers) > 1 and not has_met(view)
 
 
 def shares_history(replica: View, primary: View) -> bool:

@@ -32,6 +32,7 @@ _INFO_FIELDS = {
     *("mem_replication_backlog", "mem_aof_buffer", "mem_clients_normal", "mem_clients_slaves"),
     *("mem_not_counted_for_evict", "mem_cluster_slot_export"),
     *("rdb_last_bgsave_status", "aof_last_write_status", "aof_enabled", "aof_base_size"),
+    *("aof_current_size", "rdb_last_load_keys_loaded", "rdb_bgsave_in_progress", "aof_rewrite_in_progress"),
     *("master_repl_offset", "connected_slaves", "server_time_usec", "instantaneous_ops_per_sec"),
     *("rdb_changes_since_last_save", "rdb_last_save_time", "total_net_repl_input_bytes"),
     *("repl_backlog_active", "repl_backlog_size", "cluster_enabled", "number_of_libraries"),
@@ -117,13 +118,14 @@ def last_heard(nodes: str, view: View) -> dict[str, float]:
     """Return when a node last heard from each peer that it has lost, in seconds after the node started.
 
     `nodes` is the node's CLUSTER NODES reply. A server initializes every last-pong time to its start time.
+    The result is up to a second too high, because the uptime is the difference of two whole seconds.
     """
     lost = {peer.id for peer in view.peers if not peer.seen}
     clock = number(view.info.get("server_time_usec", "")) / 10**6
     if not (lost and clock):
         return {}
     answers = ((id_, int(pong) / 1000) for id_, _, pong in _TIMES.findall(nodes) if id_ in lost)
-    return {id_: time - (clock - view.uptime) for id_, time in answers}
+    return {id_: time - (int(clock) - view.uptime) for id_, time in answers}
 
 
 def mark_disconnected(peers: tuple[Peer, ...], lost: Collection[str]) -> tuple[Peer, ...]:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from math import inf
 
 from clusterboot.nodes.borrowed import DELAY
-from clusterboot.nodes.history import bytes_ahead, has_replicated, shares_history, was_promoted
+from clusterboot.nodes.history import bytes_ahead, has_replicated, shares_history, took_over, was_promoted
 from clusterboot.nodes.lost_primaries import silent_seconds
 from clusterboot.nodes.ports import dials
 from clusterboot.nodes.views import View, Views, grouped, number
@@ -52,7 +52,19 @@ def ran_on(primary: View, replica: View) -> bool:
     return shares_history(replica, primary) and primary.uptime > away + 1
 
 
-def _unwritten(view: View) -> bool:
+def superseded(replica: View, primary: View) -> bool:
+    """Whether a node has restarted as the replica of a primary that took over while it was running.
+
+    Keys that only the replica has were deleted since, or were never replicated. Dropping them is part of
+    every failover, unless the operator has put full syncs on hold to protect such keys.
+    """
+    # The uptimes are whole seconds, and a rolling restart can do both nodes within one.
+    restarted_later = silent_seconds(replica) is None and primary.uptime >= replica.uptime - 1
+    follows = replica.me.primary == primary.id
+    return follows and restarted_later and took_over(primary) and not delays_copies(primary)
+
+
+def unwritten(view: View) -> bool:
     """Whether a server has had no writes since it loaded its RDB file.
 
     A save resets the server's count of writes, so this is False once it has saved.
@@ -69,7 +81,7 @@ def contained(replica: View, source: View) -> bool:
     """
     own, other = (number(view.info.get("second_repl_offset", "")) for view in (replica, source))
     same_origin = replica.info.get("master_replid2") == source.info.get("master_replid2")
-    older_file = same_origin and 0 < own <= other and not has_replicated(replica) and _unwritten(replica)
+    older_file = same_origin and 0 < own <= other and not has_replicated(replica) and unwritten(replica)
     return bytes_ahead(replica, source) <= 0 or older_file
 
 
@@ -83,6 +95,8 @@ def may_be_newer(replica: View, source: View) -> bool:
         return False
     if delays_copies(source) or replica.shard_keys or replica.given_away:
         return True
+    if superseded(replica, source):
+        return False
     restarted = source.info.get("aof_enabled") == "0" and not ran_on(source, replica)
     return restarted or (bytes_ahead(replica, source) < inf and replica.uptime < 2 * replica.node_timeout)
 
@@ -92,7 +106,18 @@ def outlived(replica: View, primary: View) -> bool:
     ahead, away = bytes_ahead(replica, primary), silent_seconds(replica)
     # Without a common history, the replica is newer if it stayed connected until the primary stopped.
     connected = ahead == inf and away is not None and away >= primary.uptime - 1
-    return _unwritten(primary) and (0 < ahead < inf or (connected and primary.info.get("aof_enabled") == "0"))
+    return unwritten(primary) and (0 < ahead < inf or (connected and primary.info.get("aof_enabled") == "0"))
+
+
+def loses_nothing(replica: View, source: View) -> bool:
+    """Whether a comparison has shown that a full sync undoes none of a replica's writes.
+
+    If the replica is known to be newer, keys that only `source` has are deletions that the sync would undo.
+    """
+    difference = replica.difference
+    if difference is None or not difference.harmless:
+        return False
+    return not (difference.others and outlived(replica, source))
 
 
 def newest(replicas: list[View]) -> View:

@@ -102,7 +102,8 @@ class TakingOver:
         listed = {node.name for node in self._own.nodes} & {*self._gone.values()}
         if away := {name: problem for name, problem in self._latest.away.items() if name in listed}:
             ids = ids_of_away(self._own, self._latest.views, away, run.fleet.ip)
-            raise NodeFailed(*with_way_out(away, ids, self._members()).values())
+            advised = with_way_out(away, ids, self._members(), retiring=bool(self._own.retire))
+            raise NodeFailed(*advised.values())
         entered = {node_id for entry in self._own.retire for node_id in self._find(entry.name)}
         entered |= self._latest.views.names.keys()  # do not retire a lost node that is back
         entries = (Retire(node_id, node_id) for node_id in self._gone if node_id not in entered)

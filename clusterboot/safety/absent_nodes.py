@@ -1,11 +1,11 @@
 """Advice on bringing back nodes that do not answer, without losing a key. Pure.
 
 There is no way to tell whether a stopped server's disk has older or newer data than the running nodes. So the
-advice starts a server only while all full syncs are on hold (see `held_copies`). The exception is a replica
-whose primary has kept running since the replica stopped.
+advice starts a server only while all full syncs are on hold (see `held_copies`). There are two exceptions, in
+which the disk is known to be outdated: a replica whose primary has kept running since the replica stopped,
+and a former primary after an ordinary failover (`nodes/failovers`).
 
-A former primary starts last, and without its nodes.conf. With that file, it would sync from the node that
-replaced it, and lose any writes that it had not replicated.
+After any other failover, the former primary starts last, and only once its data directory has been copied.
 """
 
 from __future__ import annotations
@@ -16,22 +16,25 @@ from typing import NamedTuple
 from clusterboot.command_lines import LOOK_AGAIN, REBALANCE, STATUS
 from clusterboot.errors import Cause, Problem, Remedy, Urgency, steps
 from clusterboot.nodes.borrowed import DELAY
+from clusterboot.nodes.failovers import why_last_copy
 from clusterboot.nodes.lost_primaries import all_lost, electable, find_lost_primaries, majority
 from clusterboot.nodes.ports import may_dial
 from clusterboot.nodes.versions import missing_modules
 from clusterboot.nodes.views import Peer, View, Views, number
-from clusterboot.nodes.waiting_replicas import delays_copies
 from clusterboot.safety.held_copies import (
+    KEYS_COME_BACK,
     delete_nodes_conf,
     detach,
     hold_first,
     hold_lines,
     not_held,
+    reasons_to_hold,
+    release_lines,
     repair_network,
     start_held,
     stop_with_data,
 )
-from clusterboot.wording import agree, clause, duration, join_words
+from clusterboot.wording import agree, clause, duration, it_or_them, join_words
 
 # After a downgrade, Valkey's log also suggests --fix for the newer version's AOF. That would truncate it.
 READ_LOG = (
@@ -108,8 +111,23 @@ class _Away(NamedTuple):
         return views[name].last_heard.get(self.id, 0) > delay + _SYNCED_SECONDS
 
 
-def with_way_out(away: Mapping[str, Problem], ids: Mapping[str, str], views: Views) -> dict[str, Problem]:
-    """Return the problems in `away`. Servers that may be stopped come first, with advice on starting them."""
+def retire(members: Sequence[str], *, more: bool = False, then: str = REBALANCE) -> Remedy:
+    """Return the remedy that removes `members` from the cluster, which ends with the command `then`.
+
+    `more` means that the topology already has a `retire` list, so a second one would be an error.
+    """
+    entries = '", "'.join(members)
+    line = f"""add '"{entries}"' to 'retire' in""" if more else f"""add 'retire: ["{entries}"]' to"""
+    return {"hint": f"{line} the topology, then run '{then}'", "retire": tuple(members), "commands": (then,)}
+
+
+def with_way_out(
+    away: Mapping[str, Problem], ids: Mapping[str, str], views: Views, *, retiring: bool = False
+) -> dict[str, Problem]:
+    """Return the problems in `away`. Servers that may be stopped come first, with advice on starting them.
+
+    `retiring` means that the topology already lists members under `retire`.
+    """
     nodes = [_Away(name, why, ids[name], views.lines_about(ids[name]).values()) for name, why in away.items()]
     stopped = [node for node in nodes if node.stopped or node.standalone]
     if not stopped:
@@ -117,13 +135,59 @@ def with_way_out(away: Mapping[str, Problem], ids: Mapping[str, str], views: Vie
     if not (views.served or any(peer.slots for peer in views.lines)):
         return {**away, **_maybe_new(stopped, views)}
     former = [node for node in stopped if node.former_primary(views) and not node.standalone]
-    first = [node for node in stopped if node not in former] or former
-    first = [node for node in first if node.standalone] or first
-    remedy = _next_steps(first, stopped, views)
-    later: Remedy = {"hint": "leave it alone for now, and follow the steps above first"}
-    problems = {node.name: _advised(node, remedy, views) for node in first}
-    problems |= {node.name: _advised(node, later, views) for node in stopped if node not in first}
+    last_copy = why_last_copy([node.id for node in former], views) if former else None
+    if former and not last_copy and _all_outdated(nodes if release_lines(views) else stopped, former, views):
+        remedy, hidden = _start_as_replicas(stopped, former, views, retiring=retiring), {"copies-held"}
+        advised = {node.name: _advised(node, remedy, views) for node in stopped}
+        problems = {name: why._replace(replaces=why.replaces | hidden) for name, why in advised.items()}
+    else:
+        first = [node for node in stopped if node not in former] or former
+        first = [node for node in first if node.standalone] or first
+        before = _next_steps(first, stopped, views)
+        remedy = before or _start_former(first, last_copy, views, retiring=retiring)
+        problems = {node.name: _advised(node, remedy, views) for node in first}
+        for node in (node for node in stopped if node not in first):
+            copy = f"{_copy_first([node], last_copy)}. Then " if last_copy and node in former else ""
+            later = f"{copy}leave it alone for now, and follow the steps above first"
+            problems[node.name] = _advised(node, {"hint": later}, views)
     return problems | {name: problem for name, problem in away.items() if name not in problems}
+
+
+def _all_outdated(nodes: Sequence[_Away], former: Sequence[_Away], views: Views) -> bool:
+    """Whether `nodes` can simply start, given that the failovers of the `former` primaries were ordinary."""
+    ids = {node.id for node in former}
+
+    def outdated(node: _Away) -> bool:
+        in_shard = node.id in ids or (bool(node.lines) and all(line.primary in ids for line in node.lines))
+        return node.stopped and (in_shard or node.outdated(views)) and not node.followers(views)
+
+    must_hold = release_lines(views) and any(reasons_to_hold(views))
+    return all(map(outdated, nodes)) and not must_hold
+
+
+def _start_as_replicas(
+    nodes: Sequence[_Away], former: Sequence[_Away], views: Views, *, retiring: bool
+) -> Remedy:
+    """Return the advice after an ordinary failover: start the servers or, if they are gone, replace them."""
+    names, primaries = [node.name for node in nodes], [node.name for node in former]
+    release = "".join(f"\n  {line}" for line in release_lines(views))
+    running = [node.name for node in nodes if not node.down]
+    whose = agree("its", names) if primaries == names else f"{join_words(primaries)}'s"
+    unless = steps(
+        # With the hold, the next look would compare the keys, and take the deleted ones for lost writes.
+        release and f"release the hold on full syncs, which is no longer needed:{release}",
+        f"if {clause(running, 'is')} only paused or cut off, resume {it_or_them(running)} or repair the "
+        "network, and stop here"
+        if running
+        else "",
+        f"start {join_words(names)} with {agree('its', names)} data, and stop here: "
+        f"{agree('it becomes', names)} {'a replica' if len(names) == 1 else 'replicas'}. Copy {whose} data "
+        "directory first if the last unreplicated writes matter",
+    )
+    remedy = retire([node.id for node in nodes], more=retiring)
+    empty = "an empty server" if len(names) == 1 else "empty servers"
+    hint = f"if {agree('it is', names)} gone, list {empty} under 'nodes' instead, {remedy['hint']}"
+    return {**remedy, "unless": unless, "hint": hint}
 
 
 def look_before_start(problem: Problem, views: Views, *, writes_keys: bool = False) -> Problem:
@@ -168,8 +232,11 @@ def _maybe_new(nodes: Sequence[_Away], views: Views) -> dict[str, Problem]:
     return {node.name: node.problem.with_other_case(unless, "if a node has no data") for node in nodes}
 
 
-def _next_steps(nodes: Sequence[_Away], stopped: Sequence[_Away], views: Views) -> Remedy:
-    """Return what to do about `nodes`, which must come back before the rest of the `stopped` nodes."""
+def _next_steps(nodes: Sequence[_Away], stopped: Sequence[_Away], views: Views) -> Remedy | None:
+    """Return what to do about `nodes`, which must come back before the rest of the `stopped` nodes.
+
+    Returns None for former primaries that need nothing else done first.
+    """
     if all(node.outdated(views) and node.stopped for node in stopped):
         return _start(nodes, views, held=False)
     former = all(node.former_primary(views) and not node.standalone for node in nodes)
@@ -186,7 +253,7 @@ def _next_steps(nodes: Sequence[_Away], stopped: Sequence[_Away], views: Views) 
             enable, stop_with_data(names, views.values()), start_held(names, views.values()), READ_LOG
         )
         return {"unless": unless, "hint": LOOK_AGAIN}
-    return _start_former(nodes, views) if former else _start(nodes, views)
+    return None if former else _start(nodes, views)
 
 
 def _failover_first(nodes: Sequence[_Away], views: Views) -> Remedy | None:
@@ -240,29 +307,38 @@ def _start(nodes: Sequence[_Away], views: Views, *, held: bool = True) -> Remedy
         READ_LOG,
         f"{empty}{', with the same options' if held else ''}" if replaceable else "",
     )
-    return {"unless": unless, "hint": LOOK_AGAIN}
+    gone = f". If the machine of {' or '.join(replaceable)} is gone, first move it from 'nodes' to 'retire'"
+    return {"unless": unless, "hint": f"{LOOK_AGAIN}{gone if replaceable else ''}"}
 
 
-def _start_former(nodes: Sequence[_Away], views: Views) -> Remedy:
-    """Return the steps to start former primaries as new nodes, so that they keep any unreplicated writes."""
+def _copy_first(nodes: Sequence[_Away], why: str | None) -> str:
+    """Return the step that saves the disks of former primaries before anything can overwrite them."""
+    copy = f"copy the data directory of {join_words([node.name for node in nodes])} to a safe place"
+    return f"{copy}. It may have the last copy of its keys, because {why}" if why else copy
+
+
+def _start_former(nodes: Sequence[_Away], last_copy: str | None, views: Views, *, retiring: bool) -> Remedy:
+    """Return the steps for former primaries whose keys may be needed; `last_copy` is the reason, if known.
+
+    Only the operator can tell whether keys are missing. If so, the servers start as new nodes, because with
+    nodes.conf they would delete their keys as soon as they learn of the slots' new owners.
+    """
     names = [node.name for node in nodes]
     if followers := [*{view.name: view for node in nodes for view in node.followers(views)}.values()]:
         if any(not line.flags & {"fail"} for node in nodes for line in node.lines):
             hint = f"leave it stopped while a replica still connects to its address, and {LOOK_AGAIN}"
             return {"hint": hint}
         return detach([view.name for view in followers], views)
+    start = f"start {join_words(names)} with {agree('its', names)} data"
     unless = steps(
+        _copy_first(nodes, last_copy),
         _if_running(nodes, views),
-        f"{delete_nodes_conf(names)}. With that file, a former primary loses its unreplicated writes",
-        f"start {join_words(names)} with {agree('its', names)} data",
+        f"if the cluster lacks no keys, {start}, and stop here. A former primary becomes a replica",
+        f"{delete_nodes_conf(names)}, so that {agree('its', names)} keys are merged. {KEYS_COME_BACK}",
+        start,
         READ_LOG,
-        f"only if {' or '.join(names)} has lost its data, start an empty server in its place",
+        f"only if {' or '.join(names)} has lost its data, start an empty server in its place. If the machine "
+        "is gone, list another one under 'nodes' instead",
     )
-    if any(map(delays_copies, views.values())):
-        return {"unless": unless, "hint": LOOK_AGAIN}  # `up` would wait for a sync that is on hold
-    ids = tuple(node.id for node in nodes)
-    entries = '", "'.join(ids)
-    old_ids = "its old ID" if len(ids) == 1 else "their old IDs"
-    hint = f"""in all cases, add 'retire: ["{entries}"]' ({old_ids}) to the topology"""
-    hint += f", then run '{REBALANCE}'"
-    return {"unless": unless, "hint": hint, "retire": ids, "commands": (REBALANCE,)}
+    then = STATUS if release_lines(views) else REBALANCE  # `up` would wait for a sync that is on hold
+    return {**retire([node.id for node in nodes], more=retiring, then=then), "unless": unless}

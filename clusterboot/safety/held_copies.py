@@ -18,6 +18,7 @@ from clusterboot.nodes.waiting_replicas import (
     contained,
     delays_copies,
     is_held,
+    loses_nothing,
     waiting_replicas,
 )
 from clusterboot.wording import agree, clause, it_or_them, join_words, shortened
@@ -26,6 +27,8 @@ from clusterboot.wording import agree, clause, it_or_them, join_words, shortened
 # needs one command for each. The order matters there: a sync that is requested between the two commands still
 # waits for the old delay.
 _HELD = {SYNC: "yes", DELAY: "3600", MAX_REPLICAS: "0"}
+# Every hint that leads to a merge, or to serving an older copy, has this sentence.
+KEYS_COME_BACK = "Deleted keys and older values may come back"
 
 
 def hold(view: View) -> tuple[str, ...]:
@@ -110,7 +113,8 @@ def detach(names: Sequence[str], views: Views) -> Remedy:
     """Return the steps to detach replicas but keep their keys, which `up --rebalance` merges later."""
     start = start_held(names, views.values())
     unless = steps(stop_with_data(names, views.values()), delete_nodes_conf(names), start)
-    return {"unless": unless, "hint": f"{LOOK_AGAIN} for the next steps, which merge the keys"}
+    hint = f"{LOOK_AGAIN} for the next steps, which merge the keys. {KEYS_COME_BACK}"
+    return {"unless": unless, "hint": hint}
 
 
 def shut_down(views: Iterable[View]) -> str:
@@ -126,16 +130,24 @@ def copies_held(views: Views) -> Iterator[Problem]:
         return
     delay = views[names[0]].config[DELAY]
     message = f"{clause(names, 'has')} full syncs on hold ({DELAY} {delay})."
-    if why := next(_reasons_to_hold(views), None):
+    if why := next(reasons_to_hold(views), None):
         yield warning("copies-held", message, names[0], hint=f"do not release the hold yet, because {why}")
         return
+    # A primary's extra keys may be new writes, or deletions that it lost in a restart.
+    extra_keys = any(view.difference and view.difference.others for view in views.values())
+    risk = " Deleted keys may come back if a primary has restarted from an older file." if extra_keys else ""
     hint = (
-        "you can release the hold without losing a key. (Later, once the cluster is Ready, restore any "
-        "original settings that you noted, and omit the extra options at the next start.) Run this now, "
+        f"you can release the hold without losing a key.{risk} (Later, once the cluster is Ready, restore "
+        "any original settings that you noted, and omit the extra options at the next start.) Run this now, "
         f"then {LOOK_AGAIN}:"
     )
-    commands = configure({name: {DELAY: DEFAULTS[DELAY]} for name in names})
+    commands = release_lines(views)
     yield warning("copies-held", message, names[0], hint=hint, commands=commands, kind=Kind.ENDS_HOLD)
+
+
+def release_lines(views: Views) -> tuple[str, ...]:
+    """Return the command lines that release the hold on all nodes that have one."""
+    return configure({name: {DELAY: DEFAULTS[DELAY]} for name, view in views.items() if delays_copies(view)})
 
 
 def release_first(views: Views) -> Iterator[Problem]:
@@ -148,13 +160,13 @@ def release_first(views: Views) -> Iterator[Problem]:
             yield problem._replace(exit=Exit.NOT_READY, urgency=Urgency.SERVER_STEP, replaces=replaces)
 
 
-def _reasons_to_hold(views: Views) -> Iterator[str]:
+def reasons_to_hold(views: Views) -> Iterator[str]:
     """Yield the reasons why a full sync could still delete a key."""
     waiting = waiting_replicas(views)
     for name, view in views.items():
         replicas = waiting.get(name, [])
         for replica in replicas:
-            if not (contained(replica, view) or (replica.difference and replica.difference.harmless)):
+            if not (contained(replica, view) or loses_nothing(replica, view)):
                 yield f"{replica.name} may have newer data than {name}"
         members = len(replicas) + sum(
             other.me.primary == view.id and other.in_sync for other in views.values()

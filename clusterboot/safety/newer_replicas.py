@@ -18,8 +18,23 @@ from clusterboot.nodes.borrowed import DELAY
 from clusterboot.nodes.history import bytes_ahead
 from clusterboot.nodes.lost_primaries import heir_of, silent_seconds
 from clusterboot.nodes.views import Difference, View, Views, number
-from clusterboot.nodes.waiting_replicas import SYNC, is_held, newest, outlived, waiting_replicas
-from clusterboot.safety.held_copies import detach, hold_first, hold_lines, not_held, old_settings
+from clusterboot.nodes.waiting_replicas import (
+    SYNC,
+    is_held,
+    loses_nothing,
+    newest,
+    outlived,
+    unwritten,
+    waiting_replicas,
+)
+from clusterboot.safety.held_copies import (
+    KEYS_COME_BACK,
+    detach,
+    hold_first,
+    hold_lines,
+    not_held,
+    old_settings,
+)
 from clusterboot.wording import agree, clause, count, duration, it_or_them, join_words, shortened
 
 danger = partial(refusal, urgency=Urgency.KEYS_IN_DANGER, replaces=frozenset())
@@ -51,6 +66,12 @@ class _Shard(NamedTuple):
         superset = difference.complete and not (difference.changed or difference.others)
         return not source.keys or superset or outlived(best, source)
 
+    @property
+    def may_undo_deletions(self) -> bool:
+        """Whether the source may lack the best replica's keys because clients have deleted them."""
+        started_empty = unwritten(self.source) and not self.source.keys
+        return not (started_empty or outlived(self.best, self.source))
+
 
 def replicas_in_danger(views: Views) -> Iterator[Problem]:
     """Yield the problems of replicas that would lose keys in their next full sync, most urgent first."""
@@ -68,11 +89,7 @@ def replicas_in_danger(views: Views) -> Iterator[Problem]:
     elif emptied:
         yield _emptied(emptied, views)
     elif promotable := [shard for shard in shards if shard.promotable]:
-        names = [shard.best.name for shard in promotable]
-        why = f"no other node has a write that {agree('it lacks', names)}"
-        if any(silent_seconds(shard.best) is None for shard in promotable):
-            why += " (you may have to merge keys later, because restarted servers lose their shared history)"
-        yield _newer(promotable, promote(names, [], f"promote {join_words(names)}, because {why}"))
+        yield _newer(promotable, _promote_best(promotable))
     elif unfinished := [shard for shard in shards if all(map(_unfinished, shard.at_risk))]:
         longer = f"{STATUS} --timeout 3000"
         yield _newer(unfinished, {"hint": "allow more time to compare all keys:", "commands": (longer,)})
@@ -82,7 +99,7 @@ def replicas_in_danger(views: Views) -> Iterator[Problem]:
 
 def _at_risk(replica: View, source: View) -> bool:
     difference = replica.difference
-    if difference is not None and difference.harmless:
+    if loses_nothing(replica, source):
         return False
     if difference is None or not source.keys:
         return bool(replica.shard_keys or replica.given_away)
@@ -104,13 +121,23 @@ def _unheld(shards: Sequence[_Shard]) -> list[View]:
     return not_held(view for shard in shards for view in shard.members)
 
 
-def promote(names: Sequence[str], unheld: Sequence[View], what: str) -> Remedy:
+def promote(names: Sequence[str], unheld: Sequence[View], what: str, *, older: bool = False) -> Remedy:
     """Return advice to promote the replicas `names`; the hint starts with the text `what`.
 
-    The commands first put the full syncs of the nodes in `unheld` on hold.
+    The commands first put the full syncs of the nodes in `unheld` on hold. `older` means that a replica may
+    have keys that clients have deleted.
     """
     commands = (*hold_lines(unheld), *(call([name], TAKEOVER) for name in names))
-    return {"hint": f"{what}{old_settings(unheld)}. Run this, then {LOOK_AGAIN}:", "commands": commands}
+    risk = f" {KEYS_COME_BACK}." if older else ""
+    return {"hint": f"{what}{old_settings(unheld)}.{risk} Run this, then {LOOK_AGAIN}:", "commands": commands}
+
+
+def _promote_best(shards: Sequence[_Shard]) -> Remedy:
+    names, older = [shard.best.name for shard in shards], any(shard.may_undo_deletions for shard in shards)
+    why = f"no other node has a {'key or value' if older else 'write'} that {agree('it lacks', names)}"
+    if any(silent_seconds(shard.best) is None for shard in shards):
+        why += " (you may have to merge keys later, because restarted servers lose their shared history)"
+    return promote(names, [], f"promote {join_words(names)}, because {why}", older=older)
 
 
 def _when(source: View) -> str:
@@ -135,7 +162,7 @@ def _emptied(shards: Sequence[_Shard], views: Views) -> Problem:
         f"{agree('has', replicas)} {keys}, will sync from {it_or_them(emptied)} {_when(shards[0].source)}.",
         emptied[0],
         replicas[0],
-        **promote(replicas, unheld, what),
+        **promote(replicas, unheld, what, older=any(shard.may_undo_deletions for shard in shards)),
     )
 
 
@@ -164,6 +191,8 @@ def _facts(replica: View, source: View) -> str:
     facts = [f"{count(missing, 'key')} that {source.name} lacks"] if missing else []
     if difference.changed:
         facts.append(f"different values from {source.name} for {count(difference.changed, 'key')}")
+    if difference.harmless:
+        facts.append(f"deleted {count(difference.others, 'key')} that {source.name} still has")
     if facts:
         return f"{replica.name} has {' and '.join(facts)}"
     why = difference.refused.removesuffix(".") or f"only {count(difference.compared, 'key')} compared in time"

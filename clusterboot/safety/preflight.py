@@ -19,7 +19,7 @@ from clusterboot.nodes.masterauth import locked_out, locked_out_after_failover
 from clusterboot.nodes.versions import cannot_follow, cannot_meet
 from clusterboot.nodes.views import Peer, View, Views, grouped, number
 from clusterboot.plan.steps import Meet
-from clusterboot.safety.held_copies import copies_held
+from clusterboot.safety.held_copies import KEYS_COME_BACK, copies_held
 from clusterboot.safety.unlisted_nodes import Unlisted, start_empty, strangers
 from clusterboot.slots import Slots
 from clusterboot.topology import Node, Topology
@@ -182,6 +182,9 @@ def _slots_open(views: Views) -> Iterator[Problem]:
             f"{shortened(_open_slots(views))}. A move is in progress or was interrupted."
         )
         hint = f"wait for the move to finish; if it was interrupted, '{REBALANCE}' completes it"
+        if not any(view.me.migrating for view in views.primaries):
+            # A node that starts with keys of other nodes' slots marks them as importing, before Redis 8.4.
+            hint += f". {KEYS_COME_BACK} if a node has restarted from an older file"
         yield warning("slots-open", message, names[0], hint=hint, kind=Kind.FOR_REBALANCE)
 
 

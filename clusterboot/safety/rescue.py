@@ -28,6 +28,7 @@ from clusterboot.nodes.ports import port, redis_cli
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.safety.absent_nodes import HOLD_BEFORE_START, READ_LOG, STOP_IF_STARTED
 from clusterboot.safety.held_copies import (
+    KEYS_COME_BACK,
     delete_nodes_conf,
     hold,
     hold_first,
@@ -180,14 +181,14 @@ def _rdb_ignored(views: Views) -> Iterator[Problem]:
         return
     nodes = join_words(names)
     unless = steps(
-        f"if {nodes} {agree('has', names)} no dump.rdb, skip to the last step",
+        f"if {nodes} {agree('has', names)} no dump.rdb, or did not log 'Creating AOF base file' at the last "
+        f"start, run this and stop here:\n  {call(names, 'BGREWRITEAOF')}",
         f"kill {nodes} with 'kill -9'. Do not use SHUTDOWN or 'systemctl stop', which overwrite dump.rdb",
-        f"move appendonlydir on {nodes} to a safe place. It contains the writes since the restart",
+        f"move appendonlydir on {nodes} to a safe place. It contains the writes since the restart, and the "
+        f"cluster will not have them. {KEYS_COME_BACK}",
         start_held(names, views.values(), "--appendonly no"),
-        f"turn the AOF back on, and stop here:\n  {call(names, 'CONFIG SET appendonly yes')}",
     )
-    hint = "only if there is no dump.rdb to recover, run this to continue without the old keys:"
-    commands = (call(names, "BGREWRITEAOF"),)
+    hint, commands = "turn the AOF back on:", (call(names, "CONFIG SET appendonly yes"),)
     yield danger("rdb-ignored", message, names[0], hint=hint, unless=unless, commands=commands)
 
 

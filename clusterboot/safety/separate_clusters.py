@@ -17,6 +17,7 @@ from clusterboot.nodes.versions import format_of, reads
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.placement import Placement
 from clusterboot.plan.steps import DropSlots, connected_groups
+from clusterboot.safety.held_copies import KEYS_COME_BACK
 from clusterboot.safety.unlisted_nodes import backups
 from clusterboot.slots import COUNT, NONE, Slots, union
 from clusterboot.topology import Topology
@@ -190,7 +191,7 @@ def _copies(views: Views) -> Problem | None:
         copies[first],
         f"join the nodes. {join_words(originals)} {agree('keeps its', originals)} keys and "
         f"{agree('receives', originals)} those that only the other nodes have. If two values differ, the "
-        "other node's value is saved to a file:",
+        f"other node's value is saved to a file. {KEYS_COME_BACK}:",
         commands=(REBALANCE,),
     )
 
@@ -219,7 +220,8 @@ def _both_have_keys(pairs: Sequence[tuple[_Group, _Group]], views: Views, merge:
         "unless": f"if the data on {nodes} ({keys}) belongs to another cluster, remove {nodes} "
         "from 'nodes' and stop here",
         "hint": f"make {nodes} give up {agree('its', names)} slots and join the cluster. Every key is kept. "
-        "If two values differ, the cluster keeps its own, and the other is saved to a file:",
+        "If two values differ, the cluster keeps its own, and the other is saved to a file. "
+        f"{KEYS_COME_BACK}:",
         "commands": (*(call([name], _give_up_slots(view)) for name, view in lone.items()), REBALANCE),
     }
     return _one_loses(owner, peer, shared, remedy)

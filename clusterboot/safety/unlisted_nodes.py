@@ -17,11 +17,13 @@ from functools import cached_property, partial
 from typing import NamedTuple
 
 from clusterboot.addresses import Endpoint, is_loopback_address
-from clusterboot.command_lines import REBALANCE, STATUS
+from clusterboot.command_lines import STATUS
 from clusterboot.errors import Kind, Problem, Remedy, refusal
 from clusterboot.nodes.lost_primaries import all_lost
 from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.plan.steps import connected_groups
+from clusterboot.safety.absent_nodes import retire
+from clusterboot.safety.held_copies import KEYS_COME_BACK
 from clusterboot.safety.rescue import give_up
 from clusterboot.slots import Slots, union
 from clusterboot.wording import agree, clause, count, it_or_them, join_words, shortened
@@ -73,17 +75,6 @@ def start_empty(names: Sequence[str]) -> str:
         f"run SAVE on {join_words(names)}, stop {it_or_them(names)}, move dump.rdb, "
         f"appendonlydir and nodes.conf to another directory, and start {it_or_them(names)} again"
     )
-
-
-def retire(members: Sequence[str], *, more: bool = False) -> Remedy:
-    """Return the remedy that removes `members` from the cluster.
-
-    `more` means that the topology already has a `retire` list, so a second one would be an error.
-    """
-    entries = '", "'.join(members)
-    line = f"""add '"{entries}"' to 'retire' in""" if more else f"""add 'retire: ["{entries}"]' to"""
-    hint = f"{line} the topology, then run '{REBALANCE}'"
-    return {"hint": hint, "retire": tuple(members), "commands": (REBALANCE,)}
 
 
 def unsafe_to_replace(
@@ -242,7 +233,8 @@ def _has_backup(lost: _Outsider, heir: View, leave: Remedy) -> Problem:
     )
     unless = None if lost.successor or not lost.peer.ip else _list_again(lost)
     problem = refusal("data-lost", message, names[0], heir.name, **leave)._replace(unless=unless)
-    return problem.with_remarks(f"{heir.name} then takes its place and keeps all its keys")
+    takes_over = f"{heir.name} then takes its place and keeps all its keys"
+    return problem.with_remarks(f"{KEYS_COME_BACK.lower()}, because {takes_over}")
 
 
 def _ghost(dead: _Outsider, views: Views, guess: str | None, leave: Remedy) -> Problem:

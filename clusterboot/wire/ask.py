@@ -18,6 +18,7 @@ CLUSTER_NODES: Command = ("CLUSTER", "NODES")
 GREETING: tuple[Command, ...] = (("INFO",), CLUSTER_INFO)  # the first commands that a run sends to a node
 CLUSTER_LINKS: Command = ("CLUSTER", "LINKS")  # since Redis 7.0
 REPLICATION: Command = ("INFO", "replication")
+COMMAND_STATS: Command = ("INFO", "commandstats")  # lists subcommands since Redis 7.0
 PERSISTENCE: Command = ("INFO", "persistence")  # shows that Valkey is loading its data
 # These two provide the most important INFO fields when INFO is renamed or forbidden.
 ROLE: Command = ("ROLE",)

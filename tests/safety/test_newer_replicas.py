@@ -58,6 +58,9 @@ def next_step(views):
     ("difference", "primary", "replica", "step"),
     [
         (Difference(9, complete=True), {}, {}, "release"),
+        # The primary's extra keys are ones that the newer replica has deleted, unless they may be new writes.
+        (Difference(9, others=3, complete=True), {}, {}, PROMOTE),
+        (Difference(9, others=3, complete=True), WRITTEN, {}, "release"),
         (Difference(9, changed=9, complete=True), {}, {}, PROMOTE),
         (Difference(9, changed=9, complete=True), WRITTEN, {}, "merge"),
         (Difference(9, changed=9, complete=True), {"rdb_last_save_time": "1003"}, {}, "merge"),
@@ -76,7 +79,8 @@ def next_step(views):
         (Difference(refused="CLUSTERDOWN.", down=True), WRITTEN, {}, "wait"),
     ],
     ids=[
-        *("the same keys", "newer values", "both have written", "it may have written before a save"),
+        *("the same keys", "only deletions", "deletions or new keys"),
+        *("newer values", "both have written", "it may have written before a save"),
         *("new keys hide lost ones", "all keys and more", "another replica has writes of its own"),
         *("no history, but connected to the end", "no history, and both have restarted"),
         *("out of time", "forbidden", "the cluster is down"),
@@ -87,7 +91,7 @@ def test_a_replica_is_promoted_only_if_no_other_copy_has_writes_that_it_lacks(
 ):
     views = waiting(difference, primary, replica)
     assert may_be_newer(views["A"], views["a"])
-    assert next_step(views) == ("wait" if difference.harmless else (on("aA", HOLD),))
+    assert next_step(views) == ("wait" if step == "release" else (on("aA", HOLD),))
     assert next_step(held(views)) == step
 
 

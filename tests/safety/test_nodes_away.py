@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from clusterboot.command_lines import REBALANCE, STATUS
+from clusterboot.command_lines import STATUS
 from clusterboot.errors import Problem
 from clusterboot.safety.absent_nodes import look_before_start, with_way_out
 from clusterboot.safety.preflight import ids_of_away, know_only_members
@@ -78,14 +78,6 @@ def way_out(world, dead, views=None, why=_DOWN):
     return with_way_out(dict.fromkeys(dead, why), ids(world, dead), living(world) if views is None else views)
 
 
-def failed_over(dead):
-    """The shards after A has taken over from a."""
-    world = shards(dead)
-    world["A"].slots, world["A"].primary, world["a"].slots = world["a"].slots, None, NONE
-    world["A"].info = {}
-    return world
-
-
 @pytest.mark.parametrize("dead", ["A", "aA"])
 def test_a_server_starts_only_once_all_copies_are_held_and_its_log_comes_before_an_empty_one(dead) -> None:
     world = shards(dead)
@@ -139,22 +131,6 @@ def test_a_server_that_is_stuck_is_killed_only_as_a_last_resort() -> None:
     wait, kill, *_ = str(way_out(world, "aA", held(living(world)), silent)["a"].unless).splitlines()
     assert wait.endswith("resume the process or wait for it, and stop here")
     assert kill.startswith("only if the process stays stuck, kill a and A with 'kill -9'")
-
-
-def test_a_former_primary_starts_last_and_without_nodes_conf() -> None:
-    world = failed_over("aB")
-    problems = way_out(world, "aB")
-    assert [*problems] == ["B", "a"]
-    assert problems["a"].advice == "leave it alone for now, and follow the steps above first"
-    problem = way_out(failed_over("a"), "a")["a"]
-    assert str(problem.unless).startswith("delete nodes.conf")
-    assert (problem.retire, problem.commands) == ((world["a"].id,), (REBALANCE,))
-
-
-def test_a_former_primary_stays_off_while_a_replica_follows_its_address() -> None:
-    world = failed_over("a")
-    world["B"].info |= {"master_link_status": "down", "master_host": "10.0.0.1", "master_port": "7001"}
-    assert "start a " not in way_out(world, "a")["a"].advice
 
 
 def test_a_member_without_cluster_support_is_restarted_and_not_given_up() -> None:

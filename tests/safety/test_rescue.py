@@ -34,6 +34,7 @@ def shards(dead: str = "", emptied: str = "") -> World:
         world[name.upper()].info = {"role": "slave", "slave_repl_offset": "70"}
         world[name.upper()].info |= cut if name in dead + emptied else {}
         world[name].keys = 0 if name in emptied else 9
+        world[name].info |= {"rdb_changes_since_last_save": "0"} if name in emptied else {}
     world.join(*world.servers)
     return world
 
@@ -224,3 +225,31 @@ def test_a_primary_that_has_ignored_its_rdb_file_is_killed_and_not_shut_down(inf
         assert problem.code == "rdb-ignored"
         assert "kill a with 'kill -9'" in str(problem.unless)
         assert "--appendonly no" in str(problem.unless)
+        # The way out without a dump.rdb is one step, and is the same on the screen and in `unless`.
+        assert f"stop here:\n  {on('a', 'BGREWRITEAOF')}\nkill" in str(problem.unless)
+        assert problem.commands == (on("a", "CONFIG SET appendonly yes"),)
+
+
+@pytest.mark.parametrize(
+    ("info", "save", "ignored"),
+    [
+        ({}, "3600 1", True),
+        ({}, "", False),
+        ({"aof_current_size": "1464"}, "3600 1", False),
+        ({"total_net_repl_input_bytes": "200"}, "3600 1", False),
+    ],
+    ids=["empty", "empty, and nothing saves", "loaded", "rewritten after a sync"],
+)
+def test_an_aof_without_a_preamble_is_suspect_only_while_it_is_empty(info, save, ignored) -> None:
+    views = living(shards())
+    empty = {"aof_base_size": "0", "aof_current_size": "0", "total_net_repl_input_bytes": "0"}
+    config = {"aof-use-rdb-preamble": "no", "save": save}
+    views["a"] = replace(views["a"], info={**views["a"].info, **empty, **info}, config=config)
+    assert [problem.code for problem in urgent_problems(views, {})] == ["rdb-ignored"] * ignored
+
+
+def test_promoting_the_replica_of_a_primary_that_may_have_deleted_its_keys_says_so() -> None:
+    world = shards(emptied="a")
+    assert "may come back" not in urgent_problems(living(world), {})[0].advice
+    world["a"].info["rdb_changes_since_last_save"] = "9"
+    assert "may come back" in urgent_problems(living(world), {})[0].advice
