@@ -37,14 +37,14 @@ from clusterboot.loop.act import Actor
 from clusterboot.loop.lock import Lock, hold
 from clusterboot.loop.look import look_at, restarted_since
 from clusterboot.loop.refuse import missing_permissions
-from clusterboot.loop.request import Keep
+from clusterboot.loop.request import Keep, ListAdded
 from clusterboot.loop.unserved_keys import unserved, unserved_warnings
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.plan import restart_order
 from clusterboot.plan.restart_order import Restart, after_upgrade
 from clusterboot.plan.steps import Failover
-from clusterboot.rebalance.role_changes import fail_over
+from clusterboot.rebalance.role_changes import fail_over, until_resynced
 from clusterboot.results import RollResult, UpResult
 from clusterboot.safety.absent_nodes import READ_LOG
 from clusterboot.settings.boost import Helper
@@ -73,7 +73,7 @@ class Request:
     `time` returns the current time. Both use Unix timestamps. If `nodes` is not empty, only those restart.
 
     `helper` is a separate process that restores settings if this process is killed while slots are moving.
-    `keep` saves any values that a move removes. `lock` is set once this run holds the cluster lock.
+    `keep` and `list_added` are as for `up`. `lock` is set once this run holds the cluster lock.
     """
 
     topology: Topology
@@ -87,6 +87,7 @@ class Request:
     dry_run: bool = False
     helper: Helper | None = None
     keep: Keep | None = None
+    list_added: ListAdded | None = None
     lock: Lock | None = None
 
 
@@ -211,6 +212,7 @@ async def _do(
         topology = restart_order.with_emptied_primary(topology, views, step.node)
         await _up(request, topology, rebalance=True)
     await _restart(request, step.node, views, finished)
+    await until_resynced(request.fleet, views[step.node], views)
     up = await _up(request, topology)
     if others := restarted_since(views, await _views_now(request)).keys() - {step.node}:
         message = f"{shortened(sorted(others))} {agree('was', others)} restarted along with {step.node}."
@@ -260,6 +262,7 @@ async def _up(
         helper=request.helper,
         rebalance=rebalance,
         keep=request.keep,
+        list_added=request.list_added,
         lock=request.lock,
     )
     return await (bootstrap.dry_run if dry_run else bootstrap.up)(up_request)

@@ -68,7 +68,7 @@ MODULES: dict[str, str] = {
     ),
     "nodes": (
         "views history ports memory saves parsing timeouts borrowed versions addressing clones masterauth "
-        "disputes leftover_settings lost_primaries failovers waiting_replicas"
+        "disputes leftover_settings lost_primaries failovers waiting_replicas disks"
     ),
     "plan": "spread placement copy_pace steps shares contents open_slots restart_order",
     "safety": (
@@ -80,18 +80,18 @@ MODULES: dict[str, str] = {
     ),
     "goal": "primaries stages situation refusals standalone differences adopt examine describe",
     "wire": "node_commands replies traffic raw ask pauses tls connection resolve failures client",
-    "disk": "records kept_values installation topology_file log new_backup rdb_files",
+    "disk": "records kept_values added_keys installation topology_file log new_backup rdb_files",
     "local": "process binary server spawned spawn_plan launch shutdown clusters",
     "settings": "restore boost grace helper helper_client",
     "jobs": "arrival job valkey redis running",
     "loop": (
-        "extra_meets key_copies node_keys compare_values compare_replicas "
+        "extra_meets write_disks key_copies node_keys compare_values compare_replicas "
         "standalone_server unserved_keys survey look discovery clone_search "
         "closer_look members watch act meets lock request run new_primaries refuse first_goal investigate "
-        "standstill nudges follow form final_result response_times status call reset"
+        "standstill nudges slow_syncs follow form final_result response_times status call reset"
     ),
     "rebalance": (
-        "big_keys schedule slot_owners conflicting_values role_changes slot_survey "
+        "big_keys schedule slot_owners conflicting_values merge after_moves role_changes slot_survey "
         "target_memory claims successors modules functions measure copying resurrected_keys balance atomic "
         "move half_moved_slots epoch_bump detach retire take_over rights rebalance"
     ),

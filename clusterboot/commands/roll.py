@@ -19,6 +19,7 @@ from clusterboot.commands.connect import OVERTIME, ConnectOptions, connected, re
 from clusterboot.commands.node_arguments import chosen_nodes
 from clusterboot.commands.process import limit_output, run_async, without_option
 from clusterboot.commands.shell import Shell
+from clusterboot.disk.added_keys import list_added
 from clusterboot.disk.kept_values import KeptValues
 from clusterboot.errors import RESUME, ClusterbootError, Exit, Interrupted, Kind, usage_error
 from clusterboot.passwords import masked
@@ -82,6 +83,7 @@ def roll(
                     dry_run=dry_run,
                     helper=helper,
                     keep=KeptValues().keep,
+                    list_added=list_added,
                 )
                 return await rolling.roll(request)
 

@@ -57,7 +57,7 @@ def up(
         raise usage_error("--exit-code needs --dry-run.", "add --dry-run, or omit --exit-code")
     _check(spawn=spawn, dry_run=dry_run, rebalance=rebalance, mesh_only=mesh_only, take_over=bool(take_over))
     access = read_access(file, options, strategy, _check_slots if rebalance else lambda topology: None)
-    warnings, local, keep = access.warnings, None, None
+    warnings, local, keep, added = access.warnings, None, None, None
     if rebalance and options.timeout is None:
         limit_only_standstill(access.deadline)
     if spawn:
@@ -67,10 +67,11 @@ def up(
         warnings += local.warnings
         shell.changed = bool(local.names)
     if rebalance:
+        from clusterboot.disk.added_keys import list_added
         from clusterboot.disk.kept_values import KeptValues
 
         values = KeptValues()
-        keep = values.keep
+        keep, added = values.keep, list_added
         warnings += values.earlier()
         if not take_over:
             # On a machine with few cores, moving slots would otherwise slow down local clients and servers.
@@ -86,6 +87,7 @@ def up(
         take_over=tuple(map(client_address, take_over)),
         warnings=warnings,
         keep=keep,
+        list_added=added,
     )
     # Print nothing until the screen is cleared and the event loop has stopped.
     try:

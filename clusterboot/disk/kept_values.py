@@ -11,7 +11,7 @@ import errno
 import json
 import os
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -45,15 +45,20 @@ class KeptValues:
             if self._path is None:
                 name = f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{os.getpid()}.jsonl"
                 self._path = private_folder("kept", create=True) / name
-            descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
-            with os.fdopen(descriptor, "wb", buffering=0) as stream:
-                end = os.fstat(descriptor).st_size
-                line = json.dumps(value).encode() + b"\n"
-                try:
-                    if stream.write(line) < len(line):
-                        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-                    os.fsync(descriptor)
-                except OSError:
-                    os.ftruncate(descriptor, end)  # on a full disk, part of the line may have been written
-                    raise
+            append_lines(self._path, [value])
         return str(self._path)
+
+
+def append_lines(path: Path, values: Iterable[Mapping[str, object]]) -> None:
+    """Append each value to a private file as a line of JSON, durably and entirely or not at all."""
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
+    with os.fdopen(descriptor, "wb", buffering=0) as stream:
+        end = os.fstat(descriptor).st_size
+        lines = b"".join(json.dumps(value).encode() + b"\n" for value in values)
+        try:
+            if stream.write(lines) < len(lines):
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            os.fsync(descriptor)
+        except OSError:
+            os.ftruncate(descriptor, end)  # on a full disk, part of a line may have been written
+            raise

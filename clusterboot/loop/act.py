@@ -19,9 +19,6 @@ from clusterboot.wire.replies import Command, Rejected, explain
 
 # Max commands per pipeline. The node that sends all MEETs in a 1,000-node cluster needs ten pipelines.
 _MAX_PIPELINED = 100
-# FLUSHALL does not delete function libraries, but this command does. Replicas reject it, which is harmless,
-# because CLUSTER RESET deletes a replica's libraries.
-FLUSH_FUNCTIONS: Command = ("FUNCTION", "FLUSH")
 _WITHOUT_ARGUMENTS = {steps.BumpEpoch: "BUMPEPOCH", steps.Failover: "FAILOVER", steps.Reset: "RESET HARD"}
 
 
@@ -77,13 +74,15 @@ class Actor:
         *,
         again: bool = False,
         extra: bool = False,
+        then: Sequence[Command] = (),
     ) -> set[steps.OneCommand]:
         """Send a plan's steps; return those that were rejected for a transient reason.
 
         `again` means that the steps are being resent, and `extra` that they are not part of the plan. Both
         flags are recorded in `done`. Permissions for such steps were not checked up front, so a permission
         error counts as transient. Any other error that is not transient raises NodeFailed. Nodes that do not
-        answer are skipped.
+        answer are skipped. The commands in `then` follow a node's steps in the same packet, and their replies
+        are ignored.
         """
         by_node = grouped((step.node, step) for step in plan)
         refused: set[steps.OneCommand] = set()
@@ -93,12 +92,12 @@ class Actor:
             for start in range(0, len(planned), _MAX_PIPELINED):
                 batch = planned[start : start + _MAX_PIPELINED]
                 try:
-                    replies = await self._fleet.ask(node, *(command(step, views) for step in batch))
+                    replies = await self._fleet.ask(node, *(command(step, views) for step in batch), *then)
                 except NodeFailed as failed:
                     self.failures[node] = failed.problems[0]
                     return
                 self.failures.pop(node, None)
-                for step, reply in zip(batch, replies, strict=True):
+                for step, reply in zip(batch, replies, strict=False):
                     self.refusals.pop(step, None)
                     if not isinstance(reply, Rejected):
                         self.done.append(Done(step, again=again, extra=extra))

@@ -14,6 +14,7 @@ from clusterboot.loop.meets import PAIR_SECONDS
 from clusterboot.loop.new_primaries import Newcomers
 from clusterboot.loop.nudges import Nudges
 from clusterboot.loop.run import Run
+from clusterboot.loop.slow_syncs import SlowSyncs
 from clusterboot.loop.standstill import Standstill
 from clusterboot.loop.watch import Watch
 from clusterboot.nodes.ports import dials_old_address
@@ -45,7 +46,7 @@ async def follow(
     watch = Watch(run.fleet, goal.views, goal.judge)
     serving = _serving(watch)
     attaching = Attaching(run, goal)
-    helpers: list[Helper] = [attaching, joining]
+    helpers: list[Helper] = [attaching, joining, SlowSyncs(run)]
     # Fresh nodes have no old addresses, and no existing cluster for newcomers to join.
     if run.topology.extra_meets and not goal.views.fresh:
         helpers.append(ExtraMeets(run, attaching, watch))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 Keep = Callable[[Mapping[str, object]], str]
 """Writes a value to a file and returns the path. Raises ClusterbootError on failure."""
+ListAdded = Callable[[str, Sequence[Mapping[str, object]]], str | None]
+"""Appends keys to the list for a node's ID, and returns its path if it exists. Raises like `Keep`."""
 
 
 @dataclass(frozen=True)
@@ -29,6 +31,7 @@ class Request:
     `take_over`: the nodes that the user declared permanently lost.
     `warnings`: warnings to report before anything else.
     `keep`: saves a key's conflicting value to a file before the value is deleted.
+    `list_added`: lists keys in a file before a merge adds them to the cluster.
     `recorded`: the original settings of nodes that an earlier version of clusterboot left lowered
         (`borrowed.with_marks`). A dry run warns about these nodes.
     `lock`: the cluster's lock, if the caller already holds it.
@@ -46,5 +49,6 @@ class Request:
     take_over: tuple[str, ...] = ()
     warnings: tuple[Problem, ...] = ()
     keep: Keep | None = None
+    list_added: ListAdded | None = None
     recorded: Mapping[str, Settings] = field(default_factory=dict)
     lock: Lock | None = None

@@ -13,13 +13,14 @@ from clusterboot.command_lines import REBALANCE
 from clusterboot.deadline import Deadline
 from clusterboot.errors import Exit, Kind, NodeFailed, OutOfTime, Problem, from_problems, not_ready
 from clusterboot.events import Phase, Reporter, Warned
-from clusterboot.loop.act import FLUSH_FUNCTIONS
 from clusterboot.loop.clone_search import find_clones
 from clusterboot.loop.investigate import find_away
 from clusterboot.loop.lock import find_other_run
 from clusterboot.loop.look import look_at
 from clusterboot.loop.refuse import missing_permissions
+from clusterboot.loop.write_disks import FLUSH_FUNCTIONS, read_disk, write_disk
 from clusterboot.nodes.borrowed import handshake_seconds
+from clusterboot.nodes.disks import SAVE
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.steps import connected_groups
 from clusterboot.safety import preflight
@@ -81,6 +82,9 @@ async def reset(
                 return ()
             report(Phase("down", count(len(names), "node")))
             await _reset(fleet, views, boost, flush=flush)
+            for problems in await asyncio.gather(*(_save(fleet, view) for view in views.values() if flush)):
+                for problem in problems:
+                    report(Warned(problem))
             if boost.must_restore:
                 await boost.restore()
     finally:
@@ -106,6 +110,7 @@ async def _refuse(
         problems += [_has_keys(name, view.keys, empty) for name, view in views.items() if view.keys]
     if not problems:
         commands = [(name, command) for name, view in views.items() for command in _commands(view)]
+        commands += [(name, ("FLUSHALL",)) for name, view in views.items() if view.keys]
         problems = await missing_permissions(fleet, commands)
     if problems:
         raise from_problems(problems)
@@ -136,14 +141,15 @@ async def _reset(fleet: Asker, views: Views, boost: Boost, *, flush: bool) -> No
 async def _empty(fleet: Asker, views: Iterable[View], *, flush: bool) -> None:
     """Reset the nodes concurrently. After trying all of them, raises NodeFailed with any failures.
 
-    `flush` also deletes function libraries, if there are any and the user is allowed to.
+    `flush` also deletes function libraries and empties the files, as far as the user is allowed to.
     """
 
     async def empty(view: View) -> list[Problem]:
         commands = _commands(view)
         try:
-            functions = [FLUSH_FUNCTIONS] if flush else []
-            replies = await fleet.ask(view.name, *commands, *functions, timeout=_RESET_SECONDS)
+            replies = await fleet.ask(
+                view.name, *commands, *(_flushes(view) if flush else ()), timeout=_RESET_SECONDS
+            )
         except NodeFailed as failed:
             return list(failed.problems)
         refused = [reply for reply in replies[: len(commands)] if isinstance(reply, Rejected)]
@@ -152,6 +158,23 @@ async def _empty(fleet: Asker, views: Iterable[View], *, flush: bool) -> None:
     failures = await asyncio.gather(*map(empty, views))
     if any(failures):
         raise NodeFailed(*(problem for problems in failures for problem in problems))
+
+
+def _flushes(view: View) -> list[Command]:
+    """Return the commands that empty a node's files. They follow the reset, which writes nothing to them.
+
+    An empty node with an AOF keeps its dump.rdb, which it has ignored and which may be somebody's last copy.
+    """
+    if view.keys:
+        return [FLUSH_FUNCTIONS, ("FLUSHALL",), (SAVE,)]
+    return [FLUSH_FUNCTIONS] if view.info.get("aof_enabled") == "1" else [FLUSH_FUNCTIONS, (SAVE,)]
+
+
+async def _save(fleet: Asker, view: View) -> Iterable[Problem]:
+    """Make sure that a flushed node's dump.rdb is empty; return a warning if that is not allowed."""
+    disk = await read_disk(fleet, view)
+    saved = disk.aof or (view.keys and disk.config.get("save"))  # with save points, FLUSHALL saves
+    return await write_disk(fleet, disk, () if saved else [SAVE])
 
 
 def _commands(view: View) -> list[Command]:

@@ -9,7 +9,7 @@ target that the owner redirects them to. Keys on any other primary are called le
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -216,9 +216,12 @@ def has_opened(before: Views, after: Views) -> bool:
     return bool(open_ends(after) - open_ends(before))
 
 
-def settle(views: Views, keys: Keys) -> Settlement:
-    """Return the steps for open and disputed slots and for leftover keys. `keys` covers all primaries."""
-    return _Settling(views, keys).settlement()
+def settle(views: Views, keys: Keys, merged: Container[str] = ()) -> Settlement:
+    """Return the steps for open and disputed slots and for leftover keys. `keys` covers all primaries.
+
+    `merged` names the nodes whose keys came from their own disks, so that their marks do not show a move.
+    """
+    return _Settling(views, keys, merged).settlement()
 
 
 def _owned(views: Views) -> dict[str, Slots]:
@@ -234,9 +237,10 @@ def _owned(views: Views) -> dict[str, Slots]:
 class _Settling:
     """Decides slot by slot, and collects the slots that belong to each step and problem."""
 
-    def __init__(self, views: Views, keys: Keys) -> None:
+    def __init__(self, views: Views, keys: Keys, merged: Container[str]) -> None:
         self._views = views
         self._keys = keys
+        self._merged = merged
         self._names = views.names
         self._owners = {slot: self._names[id_] for id_, slots in _owned(views).items() for slot in slots}
         self._strangers = [peer for peer in views.lines if peer.id not in self._names and peer.slots]
@@ -303,6 +307,7 @@ class _Settling:
         # Ignore an IMPORTING mark that does not name the owner. It remains from an interrupted deletion of
         # leftovers (`rebalance.half_moved_slots`), not from a move.
         taking = [name for name in importers if target_id or self._sender(name, slot) in (None, owner)]
+        taking = [name for name in taking if name not in self._merged]
         targets = [name for name in holders if lost or name == marked or name in taking]
         if marked in targets:
             targets = [marked]  # clients are redirected there for keys that the owner does not have

@@ -8,40 +8,32 @@ Its value is outdated, so the other node's value is kept.
 from __future__ import annotations
 
 from base64 import b64encode
-from collections import Counter, defaultdict
-from collections.abc import Callable, Container, Sequence
-from itertools import accumulate
+from collections import defaultdict
+from collections.abc import Callable, Container
 from shlex import quote
 
-from clusterboot.deadline import progress, work_counter
+from clusterboot.deadline import progress
 from clusterboot.errors import Cause, ClusterbootError, Kind, NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.loop.compare_values import same_value
 from clusterboot.loop.node_keys import (
     ASKING,
     ask_each,
     ask_in,
-    batches,
     counts,
     keys_in,
-    restored,
     unwatched_afterward,
 )
 from clusterboot.loop.request import Keep
 from clusterboot.nodes.ports import port
-from clusterboot.nodes.views import View, grouped, number
+from clusterboot.nodes.views import View, number
 from clusterboot.rebalance.big_keys import max_dumped
 from clusterboot.rebalance.slot_owners import replication
 from clusterboot.slots import Slots, slot_of
 from clusterboot.wire.ask import Asker, text
-from clusterboot.wire.replies import Command
-from clusterboot.wording import count
 
 # A primary's replication offset also grows by 14 with each PING to its replicas. These are the totals for
 # zero to three PINGs. Even a single write adds more, because a SELECT is sent before it.
 _PINGS = (0, 14, 28, 42)
-# Max keys copied to their owner in one batch, and max bytes per request on top of its first value. Requests
-# and replies count toward a node's maxmemory.
-_AT_ONCE, _BYTES = 64, 2**20
 # Max characters of a key name to show.
 _MAX_SHOWN = 60
 _WRITABLE = "set CLUSTERBOOT_STATE to a writable directory; or, "
@@ -76,12 +68,7 @@ async def _unwritten(fleet: Asker, name: str) -> bool:
 
 
 class ConflictingValues:
-    """Removes one of a key's two values, saves it to a file, and calls `warn` with the file's name.
-
-    `loaded` names the nodes that have just joined with keys of their own. If no other node has such a key, it
-    is copied to the slot's owner, where clients can see it. This is not done for an existing member's keys,
-    because clients may have deleted them on the owner.
-    """
+    """Removes one of a key's two values, saves it to a file, and calls `warn` with the file's name."""
 
     def __init__(
         self, fleet: Asker, keep: Keep | None, warn: Callable[[Problem], None] = lambda problem: None
@@ -90,8 +77,6 @@ class ConflictingValues:
         self._keep = keep
         self._warn = warn
         self._warned = False
-        self._brought: Counter[str] = Counter()
-        self.loaded: frozenset[str] = frozenset()
 
     async def prefer_target(self, source: View, target: View, slots: Slots) -> None:
         """Remove the values that `outdated_keys` finds on `source`, because `target` has newer ones."""
@@ -145,37 +130,6 @@ class ConflictingValues:
                 # writes, so a plain DEL cannot lose one.
                 [done] = await ask_in(*where, ("DEL", key), asking=True)
         progress()
-
-    async def bring(self, view: View, owner: View, database: int, keys: Sequence[str]) -> frozenset[str]:
-        """Copy `keys` that `owner` lacks from a `loaded` node. Returns the keys that `owner` accepted."""
-        brought: set[str] = set()
-        copied = work_counter("bring", view.name)
-        # If a killed run added the node, it is not in `loaded`. Epoch 0 shows that it has not owned a slot
-        # since it joined.
-        loaded = view.name in self.loaded or not view.me.epoch
-        for batch in batches(keys if loaded else [], _AT_ONCE):
-            sizes = await ask_each(self._fleet, view.name, database, "MEMORY USAGE", batch)
-            weighed, most = zip(batch, sizes, strict=True), max_dumped(owner)
-            light = {key: size for key, size in weighed if isinstance(size, int) and size <= most}
-            requests = (total // _BYTES for total in accumulate(light.values()))
-            for part in grouped(zip(requests, light, strict=True)).values():
-                reading: list[Command] = [(command, key) for key in part for command in ("PTTL", "DUMP")]
-                values = await ask_in(self._fleet, view.name, database, *reading, asking=True)
-                brought |= await restored(self._fleet, owner.name, database, part, values)
-                copied()
-        self._brought[view.name] += len(brought)
-        return frozenset(brought)
-
-    def report_brought(self) -> None:
-        """Warn about the keys that `bring` has copied."""
-        for name, keys in (+self._brought).items():
-            message = (
-                f"recovered {count(keys, 'key')} that only {name} had. This can include writes that no other "
-                "node had, but also keys that clients deleted after it left the cluster."
-            )
-            hint = "if your application deletes keys, check whether any of them have come back"
-            self._warn(warning("keys-brought-back", message, name, hint=hint, kind=Kind.KEYS_AT_RISK))
-        self._brought.clear()
 
 
 def _value_kept(view: View, file: str) -> Problem:

@@ -1,17 +1,18 @@
 """Takes spare replicas out of their shards, one at a time, and turns them into empty primaries.
 
-A replica loses its keys in the process, so it is checked immediately beforehand. Its primary must answer and
-must have everything that the replica has. `plan/steps` chooses the command. If that command is a reset, the
-node rejoins the cluster in the next plan, like any new node.
+A replica loses its keys in the process, in memory and on disk, so it is checked immediately beforehand. Its
+primary must answer and must have everything that the replica has. `plan/steps` chooses the command. If that
+command is a reset, the node rejoins the cluster in the next plan, like any new node.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from clusterboot.command_lines import STATUS
-from clusterboot.errors import NodeFailed
+from clusterboot.errors import NodeFailed, Problem
 from clusterboot.loop.act import Actor
+from clusterboot.loop.write_disks import read_disk, until_saved, with_reset, write_disk
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import Detach, Forget
 from clusterboot.rebalance.role_changes import send_or_fail
@@ -22,10 +23,18 @@ from clusterboot.wire.ask import Asker, until
 _SYNC_SECONDS = 5.0
 
 
-async def detach(fleet: Asker, actor: Actor, steps: Iterable[Detach], views: Views) -> None:
+async def detach(
+    fleet: Asker,
+    actor: Actor,
+    steps: Iterable[Detach],
+    views: Views,
+    warn: Callable[[Iterable[Problem]], None] = lambda problems: None,
+) -> None:
     """Turn replicas into empty primaries. Raises NodeFailed if a replica is not spare or a node fails."""
     members = dict(views)
     for step in steps:
+        await until_saved(fleet, views[step.node])
+        disk = await read_disk(fleet, views[step.node])
         await _check_spare(fleet, step)
         if step.changes_id:
             # Forget the old ID before the reset. In the other order, a run that is killed in between would
@@ -35,7 +44,8 @@ async def detach(fleet: Asker, actor: Actor, steps: Iterable[Detach], views: Vie
             if failures := [actor.failures[name] for name in members if name in actor.failures]:
                 raise NodeFailed(*failures)
             await _check_spare(fleet, step)
-        await send_or_fail(actor, [step], views, seconds=0.0)
+        await send_or_fail(actor, [step], views, seconds=0.0, then=with_reset(disk))
+        warn(await write_disk(fleet, disk, disk.after_reset))
 
 
 def was_interrupted(step: Detach, views: Views) -> bool:

@@ -35,6 +35,7 @@ from clusterboot.plan.open_slots import (
 )
 from clusterboot.plan.open_slots import settle as decide
 from clusterboot.rebalance.conflicting_values import ConflictingValues
+from clusterboot.rebalance.merge import from_disk
 from clusterboot.rebalance.move import Mover
 from clusterboot.rebalance.slot_owners import replication, set_slots, times_run, until_ok
 from clusterboot.results import Transfer
@@ -70,7 +71,8 @@ async def settle(
     holders = await unserved(fleet, views.values())
     if not (needs_settling(views) or holders):
         return True
-    todo = decide(views, await _count(fleet, views, holders))
+    mover.merge.nodes |= await from_disk(fleet, views.values())
+    todo = decide(views, await _count(fleet, views, holders), mover.merge.nodes)
     if todo.problems:
         raise from_problems(todo.problems)
     for give in todo.gives:
@@ -114,13 +116,13 @@ async def _drop_all(fleet: Asker, views: Views, leftovers: Sequence[Leftover], m
     async def drop_in_order(leftovers: Sequence[Leftover]) -> None:
         for leftover in leftovers:
             await until_ok(fleet, views[leftover.node])
-            mover.stuck |= await drop(fleet, views, leftover, mover.doubles)
+            mover.stuck |= await drop(fleet, views, leftover, mover)
 
     by_node = grouped((leftover.node, leftover) for leftover in leftovers)
     try:
         await asyncio.gather(*map(drop_in_order, by_node.values()))
     finally:
-        mover.doubles.report_brought()
+        mover.merge.report((views[name] for name in by_node), mover.warn)
 
 
 async def _give(fleet: Asker, views: Views, view: View, slots: Slots) -> None:
@@ -192,9 +194,7 @@ _INDEXES = frozenset({"ft_index0", "ft_invidx", "ft_tagidx", "numericdx", "triet
 _MAX_MARKED, _MAX_DELETED = 32, 100
 
 
-async def drop(
-    fleet: Asker, views: Views, leftover: Leftover, doubles: ConflictingValues
-) -> dict[int, Problem]:
+async def drop(fleet: Asker, views: Views, leftover: Leftover, mover: Mover) -> dict[int, Problem]:
     """Delete the keys of `leftover`. Returns the slots in which a key has to stay, with the reason."""
     holder, places = views[leftover.node], [views[name] for name in leftover.places]
     outdated = not holder.me.importing and await _outdated(fleet, holder, places)
@@ -210,7 +210,7 @@ async def drop(
             # Without this mark, the holder would reply MOVED.
             await set_slots(fleet, holder, batch, "IMPORTING", other)
             for database in await databases(fleet, holder):
-                stuck |= await _drop(fleet, holder, places, database, batch, None if outdated else doubles)
+                stuck |= await _drop(fleet, holder, places, database, batch, None if outdated else mover)
         finally:
             await set_slots(fleet, holder, batch, "STABLE")
         cleared()
@@ -223,9 +223,9 @@ async def _drop(
     places: Sequence[View],
     database: int,
     slots: Slots,
-    doubles: ConflictingValues | None,
+    mover: Mover | None,
 ) -> dict[int, Problem]:
-    """Delete the keys of `slots` in one database, after `doubles` has saved values that no other node has.
+    """Delete the keys of `slots` in one database, after `mover` has merged or saved those that differ.
 
     Returns the slots in which a key has to stay, with the reason. RediSearch indexes are kept.
     """
@@ -237,12 +237,12 @@ async def _drop(
         slots_by_key = {key: slot for slot, reply in lists for key in words(reply)}
         kinds = await ask_each(fleet, holder.name, database, "TYPE", [*slots_by_key])
         keys = [key for key, kind in zip(slots_by_key, kinds, strict=True) if kind not in _INDEXES]
-        if doubles is not None:
+        if mover is not None:
             unlike = await _unlike(fleet, holder, places, database, keys)
-            brought = await doubles.bring(holder, places[0], database, unlike)
+            brought = await mover.merge.add(holder, places[0], database, unlike)
             for key in (key for key in unlike if not (key in brought or slots_by_key[key] in stuck)):
                 try:
-                    await doubles.give_way(holder, places[0], database, key)
+                    await mover.doubles.give_way(holder, places[0], database, key)
                 except Refused as refused:
                     stuck[slots_by_key[key]] = refused.problems[0]
         keys = [key for key in keys if slots_by_key[key] not in stuck]

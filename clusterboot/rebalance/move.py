@@ -21,7 +21,7 @@ from clusterboot.errors import Cause, ClusterbootError, Exit, Kind, NodeFailed, 
 from clusterboot.events import Done, Moved, Note, Reporter, Warned
 from clusterboot.jobs.job import JobPace
 from clusterboot.jobs.running import pace as pace_of
-from clusterboot.loop.request import Keep
+from clusterboot.loop.request import Keep, ListAdded
 from clusterboot.nodes.views import View, Views, grouped
 from clusterboot.plan.copy_pace import Pace, first_window
 from clusterboot.plan.steps import MoveSlots
@@ -29,6 +29,7 @@ from clusterboot.rebalance.atomic import JobMover
 from clusterboot.rebalance.claims import hear_claims, may_lose_slots
 from clusterboot.rebalance.conflicting_values import ConflictingValues
 from clusterboot.rebalance.copying import CopyMover, WindowState
+from clusterboot.rebalance.merge import Merge
 from clusterboot.rebalance.resurrected_keys import warn_of_resurrected
 from clusterboot.rebalance.schedule import Schedule
 from clusterboot.rebalance.slot_owners import agreed, until_ok
@@ -52,10 +53,13 @@ class Mover:
     `stuck` maps each slot that has to stay open to the reason.
     """
 
-    def __init__(self, fleet: Asker, report: Reporter, keep: Keep | None = None) -> None:
+    def __init__(
+        self, fleet: Asker, report: Reporter, keep: Keep | None = None, list_added: ListAdded | None = None
+    ) -> None:
         self._fleet = fleet
         self.report = report
         self.doubles = ConflictingValues(fleet, keep, self.warn)
+        self.merge = Merge(fleet, list_added)
         self._received: Counter[str] = Counter()  # number of slots received, by target ID
         self._schedule = Schedule()
         self._first_windows: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # by target

@@ -35,6 +35,7 @@ from clusterboot.plan.steps import (
     TakeOver,
     connected_groups,
 )
+from clusterboot.rebalance.after_moves import DiskUpdate
 from clusterboot.rebalance.atomic import slowed_by_job_logs
 from clusterboot.rebalance.balance import read
 from clusterboot.rebalance.detach import detach, was_interrupted
@@ -42,6 +43,7 @@ from clusterboot.rebalance.epoch_bump import end_disputes
 from clusterboot.rebalance.functions import copy_functions
 from clusterboot.rebalance.half_moved_slots import settle
 from clusterboot.rebalance.measure import measure
+from clusterboot.rebalance.merge import planned_merges
 from clusterboot.rebalance.move import Mover
 from clusterboot.rebalance.retire import retire
 from clusterboot.rebalance.rights import needed_rights
@@ -70,8 +72,9 @@ class Rebalance(NoRebalance):
         super().__init__(run)
         self._taking_over = TakingOver(run) if run.request.take_over else None
         self._begun = False
-        self._mover = Mover(run.fleet, self._report, run.request.keep)
+        self._mover = Mover(run.fleet, self._report, run.request.keep, run.request.list_added)
         self._failed = 0
+        self._disks = DiskUpdate(run)
         # Both have each node's count of keys that clients cannot reach. `_unserved` is set if the keys were
         # counted at the first look. `_strays` is set while they are counted in the background.
         self._unserved: Mapping[str, int] | None = None
@@ -110,6 +113,7 @@ class Rebalance(NoRebalance):
         Nodes that have keys but are not members yet join before `begin`, so that `begin` can examine their
         keys. If a killed run was detaching a replica, that step is finished before any node joins.
         """
+        self._disks.note_keys(goal.views)
         if _heirs(goal):
             return self._take_over
         if self._begun and any(was_interrupted(step, goal.views) for step in _detaches(*goal.stages[:1])):
@@ -117,7 +121,7 @@ class Rebalance(NoRebalance):
         if self._begun or not self.has_work(goal):
             return None
         loaded = lone_nodes_with_keys(goal.views)
-        self._mover.doubles.loaded |= loaded
+        self._mover.merge.nodes |= loaded
         return None if loaded else self.begin
 
     async def unserved(self, goal: Goal) -> Mapping[str, int]:
@@ -152,6 +156,8 @@ class Rebalance(NoRebalance):
         run = self._run
         if _heirs(goal):
             return goal  # the next stages are not known yet
+        if run.dry_run:
+            run.warn(await planned_merges(run.fleet, goal.views, self._unserved or ()))
         if self.contents is None and run.topology.balance != "slots":
             if by_contents(run.topology, goal.views):
                 goal = await read(run, goal)
@@ -222,7 +228,7 @@ class Rebalance(NoRebalance):
         self._mover.joined = frozenset()
         if await settle(run.fleet, run.names, goal.views, self._mover, lost):
             await end_disputes(run.fleet, run.actor, run.names)
-            self.transfers, self.repaired = (), True
+            self.transfers, self.repaired, self._disks.due = (), True, True
             return await next_goal(run)
         return goal
 
@@ -236,6 +242,8 @@ class Rebalance(NoRebalance):
         first = goal.stages[0] if goal.stages else ()
         if stuck and all(isinstance(step, MoveSlots) and stuck.keys() >= {*step.slots} for step in first):
             raise from_problems(dict.fromkeys(stuck.values()))
+        if self._disks.due and not _moves(chain(*goal.stages)):
+            return self._disks
         return self._do_stage if goal.stages else None
 
     async def _do_stage(self, goal: Goal) -> Goal:
@@ -287,7 +295,7 @@ class Rebalance(NoRebalance):
             await fail_over(run.fleet, run.actor, first, views, self._waiting)
         elif isinstance(first, Detach):
             self.new_ids |= {step.node for step in _detaches(stage) if step.changes_id}
-            await detach(run.fleet, run.actor, _detaches(stage), views)
+            await detach(run.fleet, run.actor, _detaches(stage), views, run.warn)
         elif isinstance(first, Replicate):
             replicates = [step for step in stage if isinstance(step, Replicate)]
             await attach(run.fleet, run.actor, run.boost, replicates, views, run.deadline.progress)
@@ -295,7 +303,7 @@ class Rebalance(NoRebalance):
             await self._move(_moves(stage), views)
         else:
             staying = [node.name for node in run.members.own.nodes]
-            names = await retire(run.fleet, run.actor, staying, run.members.leaving.leavers)
+            names = await retire(run.fleet, run.actor, staying, run.members.leaving.leavers, run.warn)
             self.retired += tuple(name for name in names if name not in self.retired)
 
     def _waiting(self, why: str) -> None:
@@ -303,7 +311,7 @@ class Rebalance(NoRebalance):
         self._run.deadline.progress()
 
     async def _move(self, steps: list[MoveSlots], views: Views) -> None:
-        run = self._run
+        run, self._disks.due = self._run, True
         # Reuse the result of `measure` from just before the first stage, if it has the same steps.
         transfers, self.transfers = self.transfers, ()
         if [transfer.step for transfer in transfers] != steps:

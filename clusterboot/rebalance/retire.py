@@ -13,13 +13,17 @@ was paused.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 
 from clusterboot.errors import NodeFailed, Problem, Refused, refusal
-from clusterboot.loop.act import FLUSH_FUNCTIONS, Actor
+from clusterboot.loop.act import Actor
 from clusterboot.loop.key_copies import losing
 from clusterboot.loop.look import Look, look_at
+from clusterboot.loop.write_disks import FLUSH_FUNCTIONS, read_disk, until_saved, with_reset, write_disk
+from clusterboot.nodes.disks import Disk
 from clusterboot.nodes.parsing import parse_fields
+from clusterboot.nodes.saves import is_saving
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.steps import Forget, Reset
 from clusterboot.safety.leaving import Leaver
@@ -47,7 +51,11 @@ _MYID: Command = ("CLUSTER", "MYID")
 
 
 async def retire(
-    fleet: Asker, actor: Actor, staying: Sequence[str], leavers: Sequence[Leaver]
+    fleet: Asker,
+    actor: Actor,
+    staying: Sequence[str],
+    leavers: Sequence[Leaver],
+    warn: Callable[[Iterable[Problem]], None] = lambda problems: None,
 ) -> tuple[str, ...]:
     """Make all members forget `leavers`, reset those nodes, and return the names of the nodes removed.
 
@@ -62,16 +70,19 @@ async def retire(
     look = await _look_before(fleet, staying, leavers)
     names = {leaver.id: leaver.name for leaver in leavers}
     ids = {leaver.name: leaver.id for leaver in _running(leavers) if look.views[leaver.name].id == leaver.id}
-    if await _until_unused(fleet, ids):
+    saving = [view for view in look.views.only(ids).values() if is_saving(view.info)]
+    await asyncio.gather(*(until_saved(fleet, view) for view in saving))
+    if await _until_unused(fleet, ids) or saving:
         # A retiring replica may have been promoted during the wait, so check again.
         look = await _look_before(fleet, staying, leavers)
     quiet_seconds = _QUIET_SECONDS if any(view.kind == "valkey" for view in look.views.values()) else 0.0
     start = quiet_since = now()
+    disks: dict[str, Disk] = {}
     while True:
         why = next((problem.message for problem in look.away.values()), None)
         why = why or _trace(staying, ids, names, look.views)
         if why is None and now() - quiet_since >= quiet_seconds:
-            return tuple(leaver.name for leaver in leavers)
+            break
         if why is not None:
             if now() - start >= _MAX_SECONDS:
                 passed = duration(_MAX_SECONDS)
@@ -82,12 +93,17 @@ async def retire(
             views = look.views
             await _forget(actor, views, staying, ids, names)
             members = {name: ids[name] for name in ids if name in views and not _is_alone(views[name])}
-            new_ids = await _reset(fleet, actor, members, views)
+            new_ids = await _reset(fleet, actor, members, views, disks)
             ids |= new_ids
             names |= {new_id: name for name, new_id in new_ids.items()}
             quiet_since = now()
         await asyncio.sleep(PAUSE)
         look = await look_at(fleet, (*staying, *ids))
+    for warnings in await asyncio.gather(
+        *(write_disk(fleet, disk, disk.after_reset) for disk in disks.values())
+    ):
+        warn(warnings)
+    return tuple(leaver.name for leaver in leavers)
 
 
 async def _look_before(fleet: Asker, staying: Sequence[str], leavers: Sequence[Leaver]) -> Look:
@@ -206,22 +222,28 @@ async def _forget(
         raise NodeFailed(*failures)
 
 
-async def _reset(fleet: Asker, actor: Actor, ids: Mapping[str, str], views: Views) -> dict[str, str]:
+async def _reset(
+    fleet: Asker, actor: Actor, ids: Mapping[str, str], views: Views, disks: dict[str, Disk]
+) -> dict[str, str]:
     """Reset the nodes in `ids` (IDs by name), and return the new IDs of those that were reset.
 
     Replicas go first. A node that does not answer is retried after the next look. Raises NodeFailed if a node
-    rejects the reset.
+    rejects the reset. `disks` gets each node's state from before its first reset.
     """
     new_ids: dict[str, str] = {}
 
     async def reset(name: str) -> None:
+        disk = None
+        with suppress(NodeFailed):
+            disk = await read_disk(fleet, views[name])
         # Check the ID, because another server may have taken this address since the look.
-        if await _ask(fleet, name, _MYID) == ids[name]:
+        if disk and await _ask(fleet, name, _MYID) == ids[name]:
+            disks.setdefault(name, disk)
             # Disconnect the clients, and delete the functions, because clusterboot would refuse to add a node
             # with old functions to a cluster. If the user may not run these commands, the functions stay, and
             # clients have to notice the reset on their own.
             await _ask(fleet, name, _SEND_AWAY, FLUSH_FUNCTIONS)
-            await actor.send([Reset(name, ids[name])], views)
+            await actor.send([Reset(name, ids[name])], views, then=with_reset(disks[name]))
             new_id = await _ask(fleet, name, _MYID)
             if new_id not in (None, ids[name]):
                 new_ids[name] = str(new_id)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 
 from clusterboot.command_lines import STATUS
 from clusterboot.deadline import Deadline
@@ -35,6 +36,7 @@ from clusterboot.wire.ask import (
     text,
     until,
 )
+from clusterboot.wire.replies import Command
 from clusterboot.wording import duration
 
 # Max seconds that a sync may go without progress. A busy primary needs a long time for its snapshot.
@@ -46,6 +48,8 @@ _MAX_LAG = 1_000_000
 _LAG_SECONDS = 10.0
 # Max seconds for a node to learn of its new primary.
 _SEND_SECONDS = 10.0
+# Max seconds for a restarted replica to ask for its sync.
+_RECONNECT_SECONDS = 5.0
 _FAILOVERS = 2
 
 
@@ -191,14 +195,21 @@ async def attach(
 
 
 async def send_or_fail(
-    actor: Actor, steps: Sequence[OneCommand], views: Views, seconds: float = _SEND_SECONDS
+    actor: Actor,
+    steps: Sequence[OneCommand],
+    views: Views,
+    seconds: float = _SEND_SECONDS,
+    then: Sequence[Command] = (),
 ) -> None:
-    """Send steps, retrying temporary rejections for `seconds`. Raises NodeFailed if any step fails."""
+    """Send steps, retrying temporary rejections for `seconds`. Raises NodeFailed if any step fails.
+
+    For `then`, see `Actor.send`.
+    """
     refused: set[OneCommand] = {*steps}
 
     async def send() -> set[OneCommand]:
         nonlocal refused
-        refused = await actor.send([step for step in steps if step in refused], views)
+        refused = await actor.send([step for step in steps if step in refused], views, then=then)
         return refused
 
     await until(send, seconds)
@@ -224,6 +235,29 @@ async def _synced(fleet: Asker, step: Replicate, primary: View, progress: Callab
             hint = f"run '{STATUS}' to look for the cause and fix it, then rerun the same command"
             raise NodeFailed.of("replica-out-of-sync", message, node=step.node, hint=hint)
         await asyncio.sleep(PAUSE)
+
+
+async def until_resynced(fleet: Asker, replica: View, views: Views) -> None:
+    """Wait while a restarted replica syncs from its unchanged primary. `views` are from before the restart.
+
+    Until then, the replica has keys that clients have deleted, which a look could take for the primary's
+    loss. If the primary changes or the sync stalls, this returns, so that the next look finds out why.
+    """
+    primary = views.get(views.names.get(replica.me.primary or "", ""))
+    if primary is None or not replica.keys:
+        return
+    step = Replicate(replica.name, primary.name)
+    delay = min(number(primary.config.get(DELAY, "5")), _SYNC_SECONDS)
+    deadline = Deadline(delay + _RECONNECT_SECONDS, bounded=False)
+
+    async def syncing() -> bool:
+        why, stage, numbers = await _sync(fleet, step, primary)
+        deadline.progress(*numbers, of=stage)
+        history = (await replication(fleet, primary.name)).get("master_replid")
+        return why is not None and history == primary.info.get("master_replid") and not deadline.over
+
+    with suppress(NodeFailed):
+        await until(syncing)
 
 
 async def _sync(fleet: Asker, step: Replicate, primary: View) -> tuple[str | None, str, list[int]]:

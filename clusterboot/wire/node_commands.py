@@ -36,7 +36,7 @@ _ALL, _READ = Row("all"), ("+@read",)
 # Commands with the same properties share a row.
 _TABLE = {
     "CONNECT": _ALL,  # stands for opening a connection
-    "PING, INFO, ROLE, DBSIZE, SELECT, FLUSHALL, CLIENT GETNAME, CLIENT KILL": _ALL,
+    "PING, INFO, ROLE, DBSIZE, SELECT, FLUSHALL, SAVE, BGREWRITEAOF, CLIENT GETNAME, CLIENT KILL": _ALL,
     "ASKING, READONLY, MULTI, CLUSTER MYID, CLUSTER GETSLOTMIGRATIONS": Row("all", ""),
     "EXEC": Row("command", ""),
     "CLUSTER INFO, CLUSTER NODES, CLUSTER LINKS, CLUSTER COUNTKEYSINSLOT": _ALL,

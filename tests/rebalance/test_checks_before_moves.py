@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain, repeat
 from typing import Any
@@ -21,8 +21,8 @@ from clusterboot.nodes.views import View, Views
 from clusterboot.plan.open_slots import Leftover
 from clusterboot.rebalance import half_moved_slots as module
 from clusterboot.rebalance import retire
-from clusterboot.rebalance.conflicting_values import ConflictingValues
 from clusterboot.rebalance.half_moved_slots import drop
+from clusterboot.rebalance.move import Mover
 from clusterboot.rebalance.slot_owners import caught_up
 from clusterboot.safety.leaving import Leaver
 from clusterboot.slots import ALL, NONE, Slots, split
@@ -273,9 +273,15 @@ class Cluster(Model):
             return "/kept/1"
 
         left = Leftover("n1", ("n0",), Slots(((7, 7),)))
-        doubles = ConflictingValues(self, keep)
-        doubles.loaded = frozenset(["n1"] if joins else [])
-        stuck = asyncio.run(drop(self, views, left, doubles))
+        self.listed: list[object] = []
+
+        def list_added(node_id: str, keys: Sequence[Mapping[str, object]]) -> None:
+            assert not any(line["key"] in self.nodes["n0"].keys[7] for line in keys), "added before listed"
+            self.listed += [line["key"] for line in keys]
+
+        mover = Mover(self, lambda event: None, keep, list_added)
+        mover.merge.nodes = frozenset(["n1"] if joins else [])
+        stuck = asyncio.run(drop(self, views, left, mover))
         assert self.marks == 0
         assert ["the disk is full" in problem.message for problem in stuck.values()] == [True] * full
         return kept
@@ -320,6 +326,7 @@ def test_keys_that_only_a_joining_node_has_are_served_afterwards() -> None:
         cluster.nodes["n1"].epoch = epoch
         assert cluster.drop(joins=joins) == kept
         assert cluster.nodes["n0"].keys[7] == served
+        assert cluster.listed == [*served][1:]
         assert cluster.nodes["n1"].keys[7] == {}
 
 

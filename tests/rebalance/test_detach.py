@@ -24,12 +24,15 @@ class Members:
     """Nodes that answer INFO replication; `fault` appears after `after` other commands."""
 
     def __init__(self, fault=("", {}), after=0):
-        self.sent = []
+        self.sent, self.packets, self.info = [], [], ""
         self._fault, self._after = fault, after
 
     async def ask(self, name, *commands):
+        if commands[0] == ("INFO",):
+            return [self.info, "", [], []]
         if commands[0][0] != "INFO":
-            self.sent += [(name, command[1]) for command in commands]
+            self.sent += [(name, command[:2][-1]) for command in commands]
+            self.packets.append([command[:2][-1] for command in commands])
             return ["OK"] * len(commands)
         fields = {
             "role": "master" if name == "p1" else "slave",
@@ -48,6 +51,13 @@ def run(members):
 def test_all_members_forget_a_replica_before_it_gets_a_new_id():
     run(members := Members())
     assert members.sent == [("p1", "FORGET"), ("p1-2", "FORGET"), ("p1-1", "RESET")]
+
+
+def test_the_disk_is_emptied_in_the_packet_of_the_reset():
+    members = Members()
+    members.info = "aof_enabled:1\r\ndb0:keys=5,expires=0\r\n"
+    run(members)
+    assert ["RESET", "SAVE", "BGREWRITEAOF"] in members.packets
 
 
 @pytest.mark.parametrize("after", [0, 2], ids=["at first", "after the FORGETs"])

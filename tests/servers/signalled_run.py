@@ -2,7 +2,7 @@
 
     python -m tests.servers.signalled_run K MOMENT [with-helper] up TOPOLOGY …
 
-MOMENT is one of these:
+K may also be a command's name, such as `CLUSTER MEET`, for its first use. MOMENT is one of these:
 
 - `answered`: the run is killed once the reply to the k-th changing command has arrived.
 - `sent`: the run is killed after that command is sent, but before its reply is read.
@@ -33,6 +33,7 @@ from clusterboot.wire.replies import Command
 from tests.harness.servers import PROBES, changes
 
 _MOVES = {("CLUSTER", name) for name in ("SETSLOT", "MIGRATESLOTS", "MIGRATION")}
+_RESETS = {("CLUSTER", "RESET"), ("CLUSTER", "REPLICATE")}
 
 
 def changing(commands: Sequence[Command]) -> bool:
@@ -48,8 +49,11 @@ def units(commands: Sequence[Command]) -> Iterator[tuple[Command, ...]]:
     """Yield commands one at a time, but keep transactions whole and `SETSLOT n STABLE` with the next one.
 
     Between those two commands, a slot that is changing owners redirects clients in a loop. Clients never
-    notice if both commands arrive in one packet.
+    notice if both commands arrive in one packet. A reset also stays with the commands that empty the disk.
     """
+    if commands and commands[0][:2] in _RESETS:
+        yield tuple(commands)
+        return
     unit: list[Command] = []
     for command in commands:
         unit.append(command)
@@ -63,7 +67,7 @@ def units(commands: Sequence[Command]) -> Iterator[tuple[Command, ...]]:
 class Striker:
     """Sends the signal at command number `last`."""
 
-    def __init__(self, last: int, moment: str, *, with_helper: bool) -> None:
+    def __init__(self, last: str, moment: str, *, with_helper: bool) -> None:
         self._last, self._moment, self._with_helper = last, moment, with_helper
         self._count = 0
         self.helper: int | None = None
@@ -73,7 +77,8 @@ class Striker:
         """Count the commands that are about to be sent, and return whether the signal is due with them."""
         counts = moving(commands) if self._moment.startswith("kill:") else changing(commands)
         self._count += counts
-        due = counts and self._count == self._last
+        names = (" ".join(command[:words]) for command in commands for words in (1, 2))
+        due = counts and self._last in (str(self._count), *names)
         self.strikes_after_sending = due and self._moment == "sent"
         return due
 
@@ -124,5 +129,5 @@ def install(striker: Striker) -> None:
 if __name__ == "__main__":
     _, last, moment, *arguments = sys.argv
     with_helper = arguments[0] == "with-helper"
-    install(Striker(int(last), moment, with_helper=with_helper))
+    install(Striker(last, moment, with_helper=with_helper))
     main(arguments[with_helper:])

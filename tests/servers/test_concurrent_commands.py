@@ -26,7 +26,7 @@ from tests.harness.ready import why_not_ready
 from tests.harness.servers import Servers
 from tests.harness.witness import Witness
 from tests.servers.pool import Nodes, finish
-from tests.servers.test_roll import Unit
+from tests.servers.unit import Unit
 
 _NODES = 4
 # Timeout for one command, in seconds. A roll moves all slots off each node and back again.

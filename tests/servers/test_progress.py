@@ -35,6 +35,7 @@ from clusterboot.wire.raw import packed
 from clusterboot.wire.replies import Command, Reply
 from tests.harness.asking import fleet_of, views_of
 from tests.harness.resp import Connection
+from tests.servers.conftest import Start
 from tests.servers.pool import Nodes
 from tests.servers.test_atomic import SOURCE, Cluster, on_both
 from tests.servers.test_leftover_keys import left_over
@@ -220,3 +221,21 @@ def test_keys_that_clients_add_do_not_keep_a_stuck_job_alive(
     finally:
         cluster.hold(on=False)
     assert max(reported) == 10
+
+
+def test_a_new_replica_waits_for_a_slow_save_that_advances(start: Start) -> None:
+    """The save takes longer than the limit, and nothing is sent until it is done."""
+    nodes = start(2, extra=("--repl-diskless-sync", "no", "--rdb-key-save-delay", "400"))
+    nodes.up(nodes.file(nodes=nodes.addresses[:1]))
+    set_keys(nodes, 0, keys_in(range(100), 25_000))
+    topology = load(nodes.file(replicas=1).read_text(), "topology.yaml")
+
+    async def add_replica() -> bool:
+        fleet = fleet_of(nodes.addresses)
+        try:
+            deadline = Deadline(8, bounded=False)
+            return (await up(Request(topology, fleet, lambda event: None, deadline, rebalance=True))).ready
+        finally:
+            await fleet.close()
+
+    assert asyncio.run(add_replica())

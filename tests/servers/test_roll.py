@@ -7,9 +7,6 @@ import os
 import re
 import shlex
 import signal
-import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -21,47 +18,11 @@ from tests.harness.witness import Witness
 from tests.servers.conftest import Start
 from tests.servers.pool import Nodes, finish, problems, run
 from tests.servers.trio import keys_in
+from tests.servers.unit import Unit
 
 SECURITY = (ROOT / "docs/security.md").read_text()
 # Without this, each full sync waits for other replicas.
 QUICK = ["--repl-diskless-sync-delay", "0"]
-
-
-class Unit:
-    """Acts as a service manager: restarts a server when the command that `roll` runs asks for it."""
-
-    def __init__(self, nodes: Nodes) -> None:
-        self.restarted: list[str] = []
-        self._failed: list[Exception] = []
-        self.restart: Callable[[int], object] = nodes.servers.restart
-        self._nodes = nodes
-        self._asked, self._done = nodes.folder / "asked", nodes.folder / "done"
-        os.mkfifo(self._asked)
-        os.mkfifo(self._done)
-        self.command = ("--", "sh", "-c", f"echo {{port}} >{self._asked}; exit $(cat {self._done})")
-
-    @contextmanager
-    def working(self) -> Iterator[None]:
-        """Handle restart requests during the block."""
-        thread = threading.Thread(target=self._work)
-        thread.start()
-        try:
-            yield
-        finally:
-            self._asked.write_text("over")
-            thread.join()
-        assert self._failed == []
-
-    def _work(self) -> None:
-        while (port := self._asked.read_text().strip()) != "over":
-            tls = self._nodes.servers.tls_ports
-            index = [tls.get(plain, plain) for plain in self._nodes.ports].index(int(port))
-            self.restarted.append(self._nodes.addresses[index])
-            try:
-                self.restart(index)
-            except Exception as error:  # otherwise the test would wait for this thread
-                self._failed.append(error)
-            self._done.write_text(str(len(self._failed)))
 
 
 def versions(nodes: Nodes) -> set[str]:

@@ -1,0 +1,29 @@
+"""Lists the keys that a merge adds to a cluster, because clients may have deleted some of them on purpose.
+
+The list is `added/NODE-ID.jsonl` (0600) in the state directory, one JSON object per line. It is named after
+the node that had the keys, so that a resumed merge continues the same list.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from clusterboot.disk.kept_values import append_lines
+from clusterboot.disk.records import explained, private_folder
+from clusterboot.errors import Refused
+
+
+def list_added(node_id: str, keys: Sequence[Mapping[str, object]]) -> str | None:
+    """Append `keys` to a node's list so that they survive a crash. Returns its path, or None if it is empty.
+
+    Raises Refused if the state directory is not safe to use, and UsageError if it is not writable.
+    """
+    name = f"{node_id}.jsonl"
+    if keys:
+        with explained():
+            append_lines(private_folder("added", create=True) / name, keys)
+    with suppress(OSError, Refused):
+        path = private_folder("added", create=False) / name
+        return str(path) if path.exists() else None
+    return None

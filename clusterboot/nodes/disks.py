@@ -1,0 +1,85 @@
+"""Decides when a node's files would bring back other data than it has in memory, and what fixes that. Pure.
+
+CLUSTER RESET and REPLICATE NO ONE empty a replica's memory and write nothing, so its AOF still has the former
+shard. So does dump.rdb, which a full sync leaves even on a node without save points.
+
+The fix is to write the memory to disk. FLUSHALL would do too, but it has to be sent together with the reset,
+and would delete a whole shard if the replica had just been promoted and refused the reset.
+
+A node that was empty already is mostly left alone, because its files may have the last copy of keys: after
+FLUSHALL, or if it ignored dump.rdb at its start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from clusterboot.errors import Kind, Problem, warning
+from clusterboot.nodes.ports import port, redis_cli
+from clusterboot.nodes.views import View, number
+
+SAVE, REWRITE = "SAVE", "BGREWRITEAOF"
+
+
+class Disk(NamedTuple):
+    """A node's current INFO fields, including commandstats, and its persistence settings (if readable)."""
+
+    node: View
+    info: Mapping[str, str]
+    config: Mapping[str, str]
+
+    @property
+    def aof(self) -> bool:
+        """Whether it loads an AOF at its next start, and ignores dump.rdb."""
+        return self.info.get("aof_enabled") == "1"
+
+    @property
+    def has_functions(self) -> bool:
+        """Whether it has function libraries in memory."""
+        return number(self.info.get("number_of_libraries", "")) > 0
+
+    def ran(self, *commands: str) -> bool:
+        """Whether any of these commands has succeeded since the node started. Probes do not count."""
+        for command in commands:
+            counts = dict(
+                pair.partition("=")[::2] for pair in self.info.get(f"cmdstat_{command}", "").split(",")
+            )
+            if number(counts.get("calls", "")) > number(counts.get("failed_calls", "")):
+                return True
+        return False
+
+    @property
+    def stale_rdb(self) -> bool:
+        """Whether an empty node would load keys or functions from dump.rdb that it has since lost."""
+        # Redis does not count the keys that it deletes after an atomic move as changes.
+        changed = self.info.get("rdb_changes_since_last_save", "0") != "0" or self.ran("cluster|syncslots")
+        return not self.aof and (changed or self.has_functions) and not self.ran("flushall", "flushdb")
+
+    @property
+    def after_reset(self) -> tuple[str, ...]:
+        """The commands that empty the files of a node once it has been reset."""
+        if self.node.keys:
+            return (SAVE, REWRITE) if self.aof else (SAVE,)
+        return (SAVE,) if self.stale_rdb else ()
+
+
+def logs_moves_wrongly(view: View) -> bool:
+    """Whether a node has an AOF, and a version that can write moved keys to it wrongly.
+
+    Before 7.0, Redis logs them with relative TTLs, which start again at every restart. Valkey 9 leaves the
+    keys of a running import out of a rewrite, unless the rewrite has the RDB preamble.
+    """
+    faulty = view.version.major < 7 if view.kind == "redis" else view.version.major >= 9
+    return faulty and view.info.get("aof_enabled") == "1"
+
+
+def not_written(disk: Disk, why: str) -> Problem:
+    """Return the warning that a node's files are out of date, with a remedy that stays safe."""
+    view = disk.node
+    message = f"{view.name} would load outdated data at its next start, because {why}."
+    problem = warning("disk-outdated", message, view.name, kind=Kind.KEYS_AT_RISK)
+    if not disk.aof and disk.config.get("save") == "":
+        return problem.with_hint(unless=f"before {view.name} restarts, delete its dump.rdb if it has one")
+    command = f"{redis_cli(view.ip, port(view, tls=False), None)} {REWRITE if disk.aof else 'BGSAVE'}"
+    return problem.with_hint("before it restarts, run this as an administrator:", commands=(command,))

@@ -1,0 +1,79 @@
+"""Brings the files of sources and targets up to date once all slots have moved."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from clusterboot.errors import Cause, NodeFailed
+from clusterboot.events import Note
+from clusterboot.goal.examine import Goal
+from clusterboot.jobs.job import entries
+from clusterboot.jobs.valkey import JOBS
+from clusterboot.loop.run import Run, next_goal
+from clusterboot.loop.write_disks import read_disk, write_disk
+from clusterboot.nodes.disks import REWRITE, SAVE, Disk, logs_moves_wrongly
+from clusterboot.nodes.history import PREAMBLE
+from clusterboot.nodes.views import Views
+from clusterboot.wire.ask import Asker, now
+from clusterboot.wire.replies import Rejected
+
+# If the update takes longer than this many seconds, the next stage needs a new look.
+_FRESH_SECONDS = 0.5
+
+
+class DiskUpdate:
+    """The work of updating the nodes' files. It is `due` at the start of a run, and again after any move."""
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self._had_keys: set[str] = set()
+        self.due = True
+
+    def note_keys(self, views: Views) -> None:
+        """Remember the nodes that have keys, to tell later which ones this run has drained."""
+        self._had_keys |= {name for name, view in views.items() if view.keys}
+
+    async def __call__(self, goal: Goal) -> Goal:
+        """Update the files, and return the next goal. If a node is lost, wait for it and stay due."""
+        run, start = self._run, now()
+        moved = bool(run.rebalance.moved.slots) or run.rebalance.repaired
+        try:
+            await _update(run, goal.views, self._had_keys, moved=moved)
+        except NodeFailed as failed:
+            if failed.problems[0].cause not in Cause.MAY_PASS:
+                raise
+            return await next_goal(run)
+        self.due = False
+        return await next_goal(run) if now() - start > _FRESH_SECONDS else goal
+
+
+async def _update(run: Run, views: Views, had_keys: Collection[str], *, moved: bool) -> None:
+    """Save the drained nodes, and rewrite the AOFs that may have wrong copies of moved keys.
+
+    `had_keys` names the nodes that had keys during the run, and `moved` means that it has moved any keys.
+    If not, this only completes the work of a killed run. Nodes fork one at a time, because they may share a
+    host's memory.
+    """
+    for name, view in views.items():
+        primary = views.get(views.names.get(view.me.primary or "", ""), view)
+        drained = not primary.me.slots
+        if not (drained or logs_moves_wrongly(view)):
+            continue
+        disk = await read_disk(run.fleet, view)
+        if drained and not disk.node.keys and (name in had_keys or disk.stale_rdb):
+            run.warn(await write_disk(run.fleet, disk, [SAVE]))
+        # Nodes do not report when they last rewrote their AOF, only whether they were ever told to.
+        due = not drained and (moved or not disk.ran("bgrewriteaof"))
+        if due and await _has_wrong_log(run.fleet, disk):
+            run.report(Note(f"rewriting the AOF of {name}"))
+            run.warn(await write_disk(run.fleet, disk, [REWRITE]))
+
+
+async def _has_wrong_log(fleet: Asker, disk: Disk) -> bool:
+    """Return whether a node that `logs_moves_wrongly` has received slots in the way that it gets wrong."""
+    if disk.node.kind == "redis":
+        return disk.ran("restore-asking")
+    if disk.config.get(PREAMBLE) == "yes" or not disk.ran("cluster|syncslots"):
+        return False
+    [jobs] = await fleet.ask(disk.node.name, JOBS)
+    return isinstance(jobs, Rejected) or any(job["operation"] == "IMPORT" for job in entries(jobs))
