@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import NamedTuple
 
+from tests.harness.cli import run
 from tests.harness.marked import wait_until
 from tests.harness.netns import Hosts
 from tests.harness.resp import Error
@@ -24,7 +25,7 @@ class Scenario(NamedTuple):
     """A cluster, its disasters (at first, and `later` during the repair), and how the advice is read.
 
     When two copies are merged, one of the two values is saved to a file. With `exact`, the cluster must serve
-    the newest value.
+    the newest value. In an `ordinary` incident, no deleted key may come back, even if the advice says so.
     """
 
     setup: Setup
@@ -32,6 +33,7 @@ class Scenario(NamedTuple):
     later: Disaster | None = None
     from_screen: bool = False
     exact: bool = False
+    ordinary: bool = False
 
 
 def _restart(world: World, indexes: Iterable[int], *options: str) -> None:
@@ -325,6 +327,38 @@ def _two_overlaps(world: World) -> str:
     return "one shard has lost nodes.conf, and the primary of another its data"
 
 
+def _failover(world: World) -> str:
+    primary, successor = world.shards()[1][:2]
+    if world.setup.persistence == "rdb":
+        world.save([primary])
+    died = _kill(world, [primary])
+    wait_until(lambda: primary not in [shard[0] for shard in world.shards() if shard[1:]], "it is replaced")
+    wait_until(lambda: "cluster_state:ok" in world.servers.call(successor, "CLUSTER", "INFO"), "it serves")
+    return died
+
+
+def _new_owner_restarts_empty(world: World) -> str:
+    shard = world.shards()[1]
+    died = _failover(world)
+    running = [index for index in shard if world.runs(index)]
+    _kill(world, running)
+    for index in running:
+        world.lose(index, configuration=False)
+    _restart(world, running)
+    return f"{died}, and after the failover {world.addresses_of(running)} came back without data"
+
+
+def _machines_gone_during_a_hold(world: World) -> str:
+    primaries = [shard[0] for shard in world.shards()[1:]]
+    for index in range(world.setup.size):
+        world.servers.call(index, "CONFIG", "SET", "repl-diskless-sync", "yes")
+        world.servers.call(index, "CONFIG", "SET", "repl-diskless-sync-delay", 3600)
+    _lost_disks(world, primaries)
+    options = [word for index in primaries for word in ("--take-over", world.name(index))]
+    run("up", world.clusters[0].file, "--rebalance", *options, env=world.env, exit=5, timeout=120)
+    return f"{world.addresses_of(primaries)} are gone, syncs are on hold, and their replicas have taken over"
+
+
 _AOF, _RDB = Setup(), Setup("rdb")
 CASES = {
     "appendonly-switched-on": Scenario(_RDB, [_switched_to_aof], exact=True),
@@ -349,6 +383,10 @@ CASES = {
     "two-overlaps-at-once": Scenario(Setup(size=9, replicas=2), [_two_overlaps], exact=True),
     "two-clusters-merged": Scenario(Setup(second_cluster=True), [_wrong_meet], exact=True),
     "successor-dies-behind-a-cut": Scenario(Setup(hosts=True), [_successor_dies], exact=True),
+    "deleted-keys-come-back": Scenario(_RDB, [_failover], exact=True, ordinary=True),
+    "deleted-keys-come-back-aof": Scenario(_AOF, [_failover], exact=True, ordinary=True),
+    "new-owner-restarts-empty": Scenario(_AOF, [_new_owner_restarts_empty], exact=True),
+    "machines-gone-during-a-hold": Scenario(_AOF, [_machines_gone_during_a_hold], exact=True, ordinary=True),
 }
 # Disasters happen in this order: those that need a working cluster first, and the most urgent one last.
 _RANDOM = (

@@ -4,7 +4,9 @@
 
 It ignores problem codes and reads only the advice text, from the JSON or from the screen. In the end, the
 cluster must be Ready, with every key that existed at the first check and every write confirmed since. The
-test also fails if the robot cannot follow the advice, or gets the same advice twice.
+exception is writes that a primary never replicated before its replica took over. No deleted key or older
+value may come back, unless the advice has said so. The test also fails if the robot cannot follow the advice,
+or gets the same advice twice.
 """
 
 from __future__ import annotations
@@ -46,7 +48,10 @@ _SERVER = re.compile(r"[\w.]+:\d{4,5}")
 _COMMAND = re.compile(r"(clusterboot|redis-cli|REDISCLI_AUTH=)")
 # Steps that need no action here: there is no backup, every node is in its cluster's topology, and servers
 # always start with cluster-enabled yes.
-_NOTHING_TO_DO = re.compile(r"if .*stop here|make sure that|set 'cluster-enabled yes'|correct the problems")
+_NOTHING_TO_DO = re.compile(
+    r"if .*stop here|make sure that|copy the data|set 'cluster-enabled yes'|correct the problems"
+)
+_ANNOUNCED = "may come back"
 _URGENT = re.compile(r"in seconds|within \d+ s\.|now\.|once the hold is released")
 
 
@@ -97,7 +102,7 @@ def from_screen(output: str) -> Advice | None:
 
 
 class Result(NamedTuple):
-    """A run's journal, and its outcome: one of `GOOD`, "lost keys", "stuck", "split" or "bad command"."""
+    """A run's journal, and its outcome: one of `GOOD`, the `outcome` of a `BadAdvice`."""
 
     name: str
     outcome: str
@@ -128,6 +133,7 @@ class Person:
         self.env["PATH"] = f"{folder / 'bin'}:{self.env['PATH']}"
         self.needed: Versions = {}
         self.complete = True
+        self.warned = False  # whether advice that was followed has said that keys may come back
         self.options: list[str] = []  # the extra options from the last step that started servers
         self.tried: list[int] = []
         self.started = False  # whether a server has started in this round
@@ -178,11 +184,17 @@ class Person:
             self.needed = newest((world.existing(), world.overlooked))
             self.complete &= not missing(world.confirmed, self.needed)
             world.confirmed = dict(self.needed)
-        self.note(f"{len(self.needed)} keys are left")
+            world.deleted = world.surviving_deletions()
+        self.note(f"{len(self.needed)} keys and {len(world.deleted)} deletions are left")
 
     def save(self) -> str:
         """Follow the advice until the cluster is Ready, and return the outcome."""
         time.sleep(2 * self.world.timeout / 1000 + 1)  # the time until an alert wakes the operator
+        # In an `exact` scenario, a write to a restarted primary would make a merge unavoidable.
+        untouched = self.scenario.exact and not self.scenario.ordinary
+        if not (untouched or self.world.setup.second_cluster or self.world.setup.spares):
+            with self.world.writing:  # the application has carried on where it could
+                self.world.delete(30)
         self.count_survivors()
         followed: list[object] = []
         later, waiting_since = self.scenario.later, time.monotonic()
@@ -218,15 +230,19 @@ class Person:
         if "check the name" in advice.hint:
             self.world.resolve()
             return True
-        for step in advice.steps:
-            if "no dump.rdb, skip to the last step" in step:
-                homes = (self.servers.home(index) for index in self.named(step))
-                if any((home / "dump.rdb").exists() for home in homes):
-                    continue
-                break
+        former = [
+            index for step in advice.steps if "unreplicated writes" in step for index in self.named(step)
+        ]
+        if former:
+            self.give_up_late_writes(former)
+        for step in filter(self.applies, advice.steps):
             self.note(f"    · {' '.join(step.split())[:130]}")
+            self.warned |= _ANNOUNCED in step
             if self.on_servers(step):
                 return True
+        self.warned |= _ANNOUNCED in advice.hint
+        if re.match("if (it is|they are) gone, list (an )?empty server", advice.hint):
+            self.start_empty(former)
         retire = self.world.retire[self.cluster]
         retire += [member for member in advice.retire if member not in retire]
         self.world.write_file(self.cluster)
@@ -237,6 +253,22 @@ class Person:
             self.world.heal()
             return True
         return bool(advice.steps or advice.commands)
+
+    def applies(self, step: str) -> bool:
+        """Check the condition of a step that depends on files or keys."""
+        named = self.named(step)
+        if re.match("if .* no dump.rdb", step):
+            return not any((self.servers.home(index) / "dump.rdb").exists() for index in named)
+        if step.startswith("if the cluster lacks no keys"):
+            with self.world.writing:
+                if self.world.lacks_keys_of(named):
+                    return False
+            self.give_up_late_writes(named)
+        return True
+
+    def give_up_late_writes(self, former: Sequence[int]) -> None:
+        with self.world.writing:
+            self.world.confirmed = self.world.without_late_writes(former)
 
     def named(self, sentence: str) -> list[int]:
         numbers = self.world.numbers
@@ -252,20 +284,20 @@ class Person:
             cut = any(index in world.cut and world.runs(index) for index in named) or "between" in sentence
             world.heal() if cut else None
             return cut and stop
-        if re.match(r"(if .* data from a cluster, |then )?start .* with (its|their) data", sentence):
+        if re.match(
+            r"(if .* (data from a cluster|no keys), |then )?start .* with (its|their) data", sentence
+        ):
             older = "Redis 6.2, omit the last" in sentence and self.servers.kind == "redis62"
             self.options = below.split()[: -2 if older else None]
             self.start(index for index in named if index not in world.lost_disks)
-        elif "exits right after it starts" in sentence:
+            return stop and self.started
+        if "exits right after it starts" in sentence:
             broken = [index for index in self.tried if index in world.repairs]
             for index in broken:
                 world.repairs.pop(index)()
             self.start(broken)
         elif "start an empty server" in sentence or "no data, start the server" in sentence:
-            named = named or self.cluster.members
-            for index in (dead := [index for index in named if not world.runs(index)]):
-                world.lose(index)
-            self.start(dead)
+            self.start_empty(named or self.cluster.members)
         elif sentence.startswith("if any of these servers is now running"):
             return self.started
         elif sentence.startswith("delete nodes.conf"):
@@ -296,6 +328,11 @@ class Person:
             raise BadAdvice("bad command", f"cannot follow: {sentence}")
         return bool(command)
 
+    def start_empty(self, indexes: Sequence[int]) -> None:
+        for index in (dead := [index for index in indexes if not self.world.runs(index)]):
+            self.world.lose(index)
+        self.start(dead)
+
     def start(self, indexes) -> None:
         """Start the given servers one at a time, skipping any that are already running."""
         self.tried = [index for index in indexes if not self.world.runs(index)]
@@ -325,7 +362,7 @@ class Person:
     def lost(self, present: Versions) -> list[str]:
         # Redis 6.2 loses its replication history when it restarts, so the advice can only merge the keys.
         exact = self.scenario.exact and self.servers.kind != "redis62"
-        excused = set() if exact else self.set_aside() & present.keys()
+        excused = self.set_aside() & present.keys() if self.warned and not exact else set()
         return [key for key in missing(self.world.confirmed, present) if key not in excused]
 
     def check(self) -> None:
@@ -348,6 +385,11 @@ class Person:
                 raise BadAdvice(
                     "lost keys", f"{absent} keys are gone and {len(lost) - absent} are outdated: {lost[:3]}"
                 )
+            replies = world.ask_owners(world.clusters[0], [("EXISTS", key) for key in world.deleted])
+            back = sorted(key for key, exists in replies.items() if exists)
+            self.note(f"{len(back)} of {len(replies)} deleted keys are back")
+            if back and (self.scenario.ordinary or not self.warned):
+                raise BadAdvice("keys came back", f"{len(back)} deleted keys exist again, such as {back[:3]}")
         return "ready" if self.complete else "true loss"
 
 
@@ -388,7 +430,8 @@ def play(name: str, kind: str, pace: tuple[float, float] = SLOW, *, screen: bool
     return Result(name, outcome, "\n  ".join([f"{outcome}: {command}", *world.journal]))
 
 
-def _names(text: str) -> list[str]:
+def seeds_or_cases(text: str) -> list[str]:
+    """Expand a command-line argument."""
     if match := re.fullmatch(r"(\d+)-(\d+)", text):
         return [*map(str, range(int(match[1]), int(match[2]) + 1))]
     return [*CASES] if text == "cases" else [text]
@@ -396,7 +439,7 @@ def _names(text: str) -> list[str]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.servers.robot", description=__doc__)
-    parser.add_argument("names", nargs="+", type=_names, metavar="SEED|FIRST-LAST|CASE|cases")
+    parser.add_argument("names", nargs="+", type=seeds_or_cases, metavar="SEED|FIRST-LAST|CASE|cases")
     parser.add_argument(
         "--server", default="redis70,redis810,valkey91", help="server kinds; seeds rotate through them"
     )

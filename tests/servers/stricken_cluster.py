@@ -1,6 +1,7 @@
 """A cluster of real servers for disaster tests, with a writing client and a view of each server's keys.
 
-A value's length is its version, so newer and older values can be told apart on any server.
+A value's length is its version, so newer and older values can be told apart on any server. Each key that
+the client may delete has a witness in its slot, so a copy with only the witness has seen the deletion.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ PASSWORD_VARIABLE, _PASSWORD = "CLUSTER_PASSWORD", "not for the screen"
 # advice really does lose keys.
 SLOW_COPY = ("--repl-diskless-sync", "yes", "--repl-diskless-sync-delay", "45")
 _MAX_NEW_KEYS = 600
+_TO_DELETE = [f"key:{{gone{number}}}" for number in range(200)]
 
 Versions = dict[str, int]
 
@@ -71,6 +73,18 @@ def newest(copies: Iterable[Mapping[str, int]]) -> Versions:
     return versions
 
 
+def own_ports(stack: ExitStack, count: int) -> range | None:
+    """Enter a separate loopback, where no other process takes a stopped server's port, and return its ports.
+
+    Only root can do that. For other users, this returns None.
+    """
+    with suppress(netns.Unavailable):
+        netns.check()
+        stack.enter_context(stack.enter_context(Hosts("", 0)).inside())
+        return range(7001, 7001 + count)
+    return None
+
+
 class World:
     """The servers, the writes that they have acknowledged, and a journal."""
 
@@ -82,6 +96,9 @@ class World:
         self.unresolved: Collection[int] = ()
         self.sent: Versions = {}
         self.confirmed: Versions = {}
+        self.replicated: Versions = {}  # acknowledged by all of the shard's replicas
+        self.deleted: set[str] = set()
+        self._deletions = 0  # how many of _TO_DELETE the client has tried to delete
         self.overlooked: Versions = {}  # in files that running servers have not loaded
         self.retire: defaultdict[Cluster, list[str]] = defaultdict(list)
         self.lost_disks: set[int] = set()
@@ -129,12 +146,7 @@ class World:
             servers = stack.enter_context(Hosts(self.kind, count, extra=self.options, **common))
             stack.enter_context(servers.inside())
             return servers
-        ports = None
-        # Root can create a separate loopback, where no other process takes a stopped server's port.
-        with suppress(netns.Unavailable):
-            netns.check()
-            stack.enter_context(stack.enter_context(Hosts("", 0)).inside())
-            ports = range(7001, 7001 + count)
+        ports = own_ports(stack, count)
         options = self.options.__getitem__
         return stack.enter_context(
             Servers(self.kind, count, ports=ports, extra=options, slowlog=False, **common)
@@ -164,13 +176,16 @@ class World:
         self.write_file(cluster, by_name=False)
         run("up", cluster.file, "--timeout", "100", env=self.env, timeout=120)
         self.write(cluster, [f"{cluster.prefix}:{number}" for number in range(300)])
-        assert len(self.confirmed) == len(self.sent), "the cluster takes writes"
+        if cluster is self.clusters[0]:
+            self.write(cluster, [name for key in _TO_DELETE for name in (key, f"{key}:witness")])
+        assert self.sent.keys() == {*self.confirmed, *self.deleted}, "the cluster takes writes"
         self.settle()
         if self.setup.persistence == "rdb":
             # Each node saves at a different time, and the latest writes are not in any file.
             self.save(cluster.members)
             for wave, members in enumerate((self.choose(0, self.setup.size), ()), 1):
                 self.write(cluster, [f"{cluster.prefix}:{number}" for number in range(250, 300 + 50 * wave)])
+                self.delete(10)
                 self.settle()
                 self.save(index for index in members if index in cluster.members)
 
@@ -214,20 +229,66 @@ class World:
         """
         return self.servers.addresses[self.numbers[address]] if address in self.numbers else address
 
-    def ask_owners(self, cluster: Cluster, commands: Sequence[Sequence[str]]) -> dict[str, object]:
-        """Send each command to the owner of its key, and return the replies by key."""
+    def ask_owners(
+        self, cluster: Cluster, commands: Sequence[Sequence[str]], replicated: list[str] | None = None
+    ) -> dict[str, object]:
+        """Send each command to the owner of its key, and return the replies by key.
+
+        `replicated` gets the keys whose writes all replicas have acknowledged.
+        """
         owners, replies = self.owners(cluster), {}
         for owner in set(owners.values()):
             own = [command for command in commands if owners.get(key_slot(command[1].encode())) == owner]
             with suppress(OSError), Connection(owner, timeout=2.0, password=self.password) as connection:
                 replies |= dict(zip((command[1] for command in own), connection.call_all(own), strict=True))
+                if own and replicated is not None:
+                    # The client that writes in the background must not be held up by missing replicas.
+                    acknowledged = connection.call("WAIT", cluster.replicas, 1000 if len(own) > 10 else 50)
+                    replicated += [command[1] for command in own if acknowledged == cluster.replicas]
         return replies
 
     def write(self, cluster: Cluster, keys: Sequence[str]) -> None:
         """Write the next version of these keys, and record the acknowledged writes."""
         self.sent |= {key: self.sent.get(key, 0) + 1 for key in keys}
-        replies = self.ask_owners(cluster, [("SET", key, "x" * self.sent[key]) for key in keys])
+        replicated: list[str] = []
+        replies = self.ask_owners(cluster, [("SET", key, "x" * self.sent[key]) for key in keys], replicated)
         self.confirmed |= {key: self.sent[key] for key, reply in replies.items() if reply == "OK"}
+        self.replicated |= {key: self.sent[key] for key in replicated if replies[key] == "OK"}
+
+    def delete(self, count: int) -> None:
+        """Delete the next keys, and record the acknowledged deletions."""
+        keys = _TO_DELETE[self._deletions :][:count]
+        self._deletions += len(keys)
+        replies = self.ask_owners(self.clusters[0], [("DEL", key) for key in keys])
+        self.deleted |= {key for key, reply in replies.items() if reply == 1}
+        for key in keys:
+            self.confirmed.pop(key, None)
+
+    def surviving_deletions(self) -> set[str]:
+        """Return the deletions that some copy has seen, and that no running primary has undone yet."""
+        copies = {index: self._has(index) for index in range(len(self.servers))}
+        seen = {
+            key
+            for key in self.deleted
+            for has in copies.values()
+            if f"{key}:witness" in has and key not in has
+        }
+        for index in filter(self.runs, copies):
+            with suppress(OSError):
+                if self.servers.call(index, "ROLE")[0] == "master" and index not in self.cut:
+                    seen -= copies[index].keys()
+        return seen
+
+    def without_late_writes(self, former: Collection[int]) -> Versions:
+        """Return the confirmed writes, except those that only these former primaries have ever had."""
+        others = newest(self._has(index) for index in range(len(self.servers)) if index not in former)
+        safe = newest((others, self.replicated))
+        return {key: min(version, safe[key]) for key, version in self.confirmed.items() if key in safe}
+
+    def lacks_keys_of(self, former: Collection[int]) -> bool:
+        """Return whether these former primaries have the last copy of a write that was replicated."""
+        others = newest(self._has(index) for index in range(len(self.servers)) if index not in former)
+        return any(others.get(key, 0) < version for key, version in self.without_late_writes(former).items())
 
     def _keep_writing(self) -> None:
         number = 0
@@ -236,10 +297,13 @@ class World:
             with self.writing:
                 new = [f"key:new{(number + more) % _MAX_NEW_KEYS}" for more in range(3)]
                 self.write(self.clusters[0], [*new, f"key:{number % 300}"])
+                self.delete(1)
 
     def existing(self) -> Versions:
         """Return the newest version of each key on any running server, or on the disk of a stopped one."""
-        return newest(self._has(index) for index in range(len(self.servers)))
+        versions = newest(self._has(index) for index in range(len(self.servers)))
+        unwanted = {*_TO_DELETE[: self._deletions]}
+        return {key: version for key, version in versions.items() if key not in unwanted}
 
     def _has(self, index: int) -> Versions:
         if not self.runs(index):

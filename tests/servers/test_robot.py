@@ -24,6 +24,8 @@ SHORT = {
     "appendonly-switched-on": "redis810",
     "call-names-a-retired-node": "valkey91",
     "delslots-on-two-primaries": "redis810",
+    "machines-gone-during-a-hold": "redis70",
+    "new-owner-restarts-empty": "valkey91",
 }
 
 pytestmark = pytest.mark.server
