@@ -9,6 +9,7 @@ from dataclasses import replace
 from itertools import starmap
 
 from clusterboot.errors import NodeFailed
+from clusterboot.nodes.failovers import had_data
 from clusterboot.nodes.history import shares_history
 from clusterboot.nodes.ports import dials
 from clusterboot.nodes.views import Peer, View, Views, number
@@ -40,7 +41,7 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
         async with gate:
             try:
                 if source is not None:
-                    return await _compared(fleet, view, source, slots)
+                    return await _compared(fleet, view, source, slots, had_data(source, views))
                 return replace(view, shard_keys=sum(await key_counts(fleet, view, slots)))
             except NodeFailed as failed:
                 if source is not None:
@@ -64,16 +65,17 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
     return views.updated({view.name: view for view in await asyncio.gather(*starmap(compare, doubtful))})
 
 
-async def _compared(fleet: Asker, view: View, source: View, slots: list[int]) -> View:
+async def _compared(fleet: Asker, view: View, source: View, slots: list[int], took_over: bool) -> View:
     """Return a replica's view with the number of its keys that are missing on `source`, its sync source.
 
-    Raises NodeFailed if either node does not answer or rejects a command.
+    `took_over` means that `source` was promoted with its shard's data. Raises NodeFailed if either node does
+    not answer or rejects a command.
     """
     counts = await key_counts(fleet, view, slots)
     if not any(counts):
         return view
     at_source = await key_counts(fleet, source, slots)
-    if any(at_source) and superseded(view, source):
+    if took_over and any(at_source) and superseded(view, source):
         return view
     pairs = [*zip(counts, at_source, strict=True)]
     missing = sum(max(0, replica - primary) for replica, primary in pairs)

@@ -7,7 +7,8 @@ result is checked once all pending handshakes have expired.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 
 from clusterboot.command_lines import REBALANCE
 from clusterboot.deadline import Deadline
@@ -20,7 +21,7 @@ from clusterboot.loop.look import look_at
 from clusterboot.loop.refuse import missing_permissions
 from clusterboot.loop.write_disks import FLUSH_FUNCTIONS, read_disk, write_disk
 from clusterboot.nodes.borrowed import handshake_seconds
-from clusterboot.nodes.disks import SAVE
+from clusterboot.nodes.disks import SAVE, Disk, not_written
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.steps import connected_groups
 from clusterboot.safety import preflight
@@ -81,10 +82,10 @@ async def reset(
             if not sure:
                 return ()
             report(Phase("down", count(len(names), "node")))
-            await _reset(fleet, views, boost, flush=flush)
-            for problems in await asyncio.gather(*(_save(fleet, view) for view in views.values() if flush)):
-                for problem in problems:
-                    report(Warned(problem))
+            disks = await asyncio.gather(*(read_disk(fleet, view) for view in views.values() if flush))
+            await _reset(fleet, views, boost, {disk.node.name: _flushes(disk) for disk in disks})
+            for problem in chain(*await asyncio.gather(*(_check_flushed(fleet, disk) for disk in disks))):
+                report(Warned(problem))
             if boost.must_restore:
                 await boost.restore()
     finally:
@@ -124,9 +125,9 @@ def _has_keys(node: str, keys: int, empty: Sequence[str]) -> Problem:
     return Problem("has-keys", f"{node} holds {count(keys, 'key')}.", node, hint=hint, exit=Exit.REFUSED)
 
 
-async def _reset(fleet: Asker, views: Views, boost: Boost, *, flush: bool) -> None:
+async def _reset(fleet: Asker, views: Views, boost: Boost, flushes: Mapping[str, Sequence[Command]]) -> None:
     """Keep resetting nodes until none has peers or slots. The caller sets the time limit."""
-    await _empty(fleet, views.values(), flush=flush)
+    await _empty(fleet, views.values(), flushes)
     # The nodes no longer own slots, so short timers are safe. Handshakes then expire in one second.
     wait = handshake_seconds(await boost.lower(views, linking=False))
     while True:
@@ -135,20 +136,20 @@ async def _reset(fleet: Asker, views: Views, boost: Boost, *, flush: bool) -> No
         connected = [view for view in look.views.values() if len(view.peers) > 1 or view.me.slots]
         if not connected and not look.away:
             return
-        await _empty(fleet, connected, flush=flush)
+        await _empty(fleet, connected, flushes)
 
 
-async def _empty(fleet: Asker, views: Iterable[View], *, flush: bool) -> None:
+async def _empty(fleet: Asker, views: Iterable[View], flushes: Mapping[str, Sequence[Command]]) -> None:
     """Reset the nodes concurrently. After trying all of them, raises NodeFailed with any failures.
 
-    `flush` also deletes function libraries and empties the files, as far as the user is allowed to.
+    Each node's `flushes` follow its reset in the same packet. The user may not be allowed to run them.
     """
 
     async def empty(view: View) -> list[Problem]:
         commands = _commands(view)
         try:
             replies = await fleet.ask(
-                view.name, *commands, *(_flushes(view) if flush else ()), timeout=_RESET_SECONDS
+                view.name, *commands, *flushes.get(view.name, ()), timeout=_RESET_SECONDS
             )
         except NodeFailed as failed:
             return list(failed.problems)
@@ -160,21 +161,19 @@ async def _empty(fleet: Asker, views: Iterable[View], *, flush: bool) -> None:
         raise NodeFailed(*(problem for problems in failures for problem in problems))
 
 
-def _flushes(view: View) -> list[Command]:
-    """Return the commands that empty a node's files. They follow the reset, which writes nothing to them.
-
-    An empty node with an AOF keeps its dump.rdb, which it has ignored and which may be somebody's last copy.
-    """
-    if view.keys:
+def _flushes(disk: Disk) -> list[Command]:
+    """Return the commands that delete a node's functions and empty its files, which a reset does not."""
+    if disk.node.keys:
         return [FLUSH_FUNCTIONS, ("FLUSHALL",), (SAVE,)]
-    return [FLUSH_FUNCTIONS] if view.info.get("aof_enabled") == "1" else [FLUSH_FUNCTIONS, (SAVE,)]
+    return [FLUSH_FUNCTIONS, *((command,) for command in disk.after_reset)]
 
 
-async def _save(fleet: Asker, view: View) -> Iterable[Problem]:
-    """Make sure that a flushed node's dump.rdb is empty; return a warning if that is not allowed."""
-    disk = await read_disk(fleet, view)
-    saved = disk.aof or (view.keys and disk.config.get("save"))  # with save points, FLUSHALL saves
-    return await write_disk(fleet, disk, () if saved else [SAVE])
+async def _check_flushed(fleet: Asker, disk: Disk) -> Iterable[Problem]:
+    """Make sure that a node will start empty, or else return a warning. `disk` is from before the reset."""
+    if not disk.node.keys and disk.flushed:
+        return [not_written(disk, "it was empty already, so its dump.rdb was kept as a possible last copy")]
+    saved = disk.aof or (disk.node.keys and disk.config.get("save"))  # with save points, FLUSHALL saves
+    return await write_disk(fleet, disk, () if saved else disk.after_reset)
 
 
 def _commands(view: View) -> list[Command]:

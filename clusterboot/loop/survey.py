@@ -54,7 +54,11 @@ _KEPT = {
 _SECRETS = ("masterauth", "requirepass")
 _SURVEY: tuple[Command, ...] = (CLUSTER_NODES, *(("CONFIG", "GET", pattern) for pattern in _PATTERNS))
 # Facts for `View.info`, and the commands that prove them. CONFIG RESETSTAT is itself counted after the reset.
-_HISTORY = {"stats_reset": "config|resetstat", "given_slots": "cluster|addslots"}
+_HISTORY = {
+    "stats_reset": "config|resetstat",
+    "given_slots": "cluster|delslots",
+    "told_to_fail_over": "cluster|failover",
+}
 _MIN_REPLICAS: Command = ("CONFIG", "GET", "min-replicas-to-write")
 
 
@@ -80,7 +84,8 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
         nodes, *more = await fleet.ask(name, *_SURVEY, *min_replicas, *ping)
     view = replace(view, config=_config(more), misconf=misconf(more[-1]) if ping else "")
     view = await with_links(fleet, with_peers(fleet, view, replies[1], nodes), nodes)
-    if created_aof(view) or was_promoted(view):
+    misses_primary = view.me.slots and any(peer.flags >= {"master", "fail"} for peer in view.peers)
+    if created_aof(view) or was_promoted(view) or misses_primary:
         view = await _with_history(fleet, view)
     return replace(view, last_heard=heard) if (heard := parsing.last_heard(text(nodes), view)) else view
 

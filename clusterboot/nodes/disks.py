@@ -50,11 +50,21 @@ class Disk(NamedTuple):
         return False
 
     @property
+    def changed(self) -> bool:
+        """Whether it has had writes since it last saved or loaded dump.rdb."""
+        return self.info.get("rdb_changes_since_last_save", "0") != "0"
+
+    @property
+    def flushed(self) -> bool:
+        """Whether an empty node may have been flushed since its last save, so that dump.rdb has the keys."""
+        return not self.aof and self.changed and self.ran("flushall", "flushdb")
+
+    @property
     def stale_rdb(self) -> bool:
-        """Whether an empty node would load keys or functions from dump.rdb that it has since lost."""
+        """Whether an empty node would load keys or functions from dump.rdb that it has since given up."""
         # Redis does not count the keys that it deletes after an atomic move as changes.
-        changed = self.info.get("rdb_changes_since_last_save", "0") != "0" or self.ran("cluster|syncslots")
-        return not self.aof and (changed or self.has_functions) and not self.ran("flushall", "flushdb")
+        differs = self.changed or self.has_functions or self.ran("cluster|syncslots")
+        return differs and not self.aof and not self.flushed
 
     @property
     def after_reset(self) -> tuple[str, ...]:
@@ -82,4 +92,7 @@ def not_written(disk: Disk, why: str) -> Problem:
     if not disk.aof and disk.config.get("save") == "":
         return problem.with_hint(unless=f"before {view.name} restarts, delete its dump.rdb if it has one")
     command = f"{redis_cli(view.ip, port(view, tls=False), None)} {REWRITE if disk.aof else 'BGSAVE'}"
-    return problem.with_hint("before it restarts, run this as an administrator:", commands=(command,))
+    return problem.with_hint(
+        "before it restarts, run this with an administrator's login and TLS options, if any:",
+        commands=(command,),
+    )

@@ -13,6 +13,8 @@ from clusterboot.nodes.views import View, Views
 
 # `View.last_heard` stays below this for a peer that has been silent since the node started.
 _AT_START_SECONDS = 1.2
+# A primary that gets another's slots without their keys has twice the slots, and half the keys per slot.
+_CLEARLY = 1.3
 
 
 def why_last_copy(former: Collection[str], views: Views) -> str | None:
@@ -34,13 +36,31 @@ def why_last_copy(former: Collection[str], views: Views) -> str | None:
         heard = (view.last_heard.get(node_id, _AT_START_SECONDS) for node_id in former)
         if (view.id in candidates or view.me.primary in latest) and min(heard) < _AT_START_SECONDS:
             return f"{view.name} has restarted since it last heard from it"
-    if len(latest) < len(former) or not all(_had_data(views[views.names[id_]], views) for id_ in latest):
+    given = any("given_slots" in views[views.names[node_id]].info for node_id in candidates)
+    had = [had_data(views[views.names[node_id]], views) for node_id in latest]
+    if given or len(latest) < len(former) or not all(had):
         return "no running node is known to have taken over its data"
     return None
 
 
-def _had_data(primary: View, views: Views) -> bool:
+def had_data(primary: View, views: Views) -> bool:
     """Whether a primary took over with its shard's data, rather than empty or with another shard's."""
     histories = {view.info.get("master_replid") for view in views.primaries}
     empty = not primary.keys and any(view.keys for view in views.values())
-    return took_over(primary) and not empty and primary.info.get("master_replid2") not in histories
+    lacks_data = empty or _has_empty_slots(primary, views)
+    return took_over(primary) and not lacks_data and primary.info.get("master_replid2") not in histories
+
+
+def _has_empty_slots(primary: View, views: Views) -> bool:
+    """Whether a primary has clearly more slots than all others, and clearly fewer keys per slot.
+
+    That is the only trace of slots that were given away with SETSLOT, or on Redis 6.2.
+    """
+    slots = len(primary.me.slots)
+    others = [
+        (len(view.me.slots), view.keys) for view in views.primaries if view.me.slots and view is not primary
+    ]
+    return bool(others) and all(
+        slots > _CLEARLY * their_slots and _CLEARLY * primary.keys * their_slots < keys * slots
+        for their_slots, keys in others
+    )

@@ -26,7 +26,8 @@ def was_promoted(view: View) -> bool:
 def took_over(view: View) -> bool:
     """Whether a primary got its slots in a failover, and has not restarted since.
 
-    `loop/survey` records "given_slots" if it was also assigned slots, which come without their keys.
+    `loop/survey` records "given_slots" if it has run DELSLOTS, as it must before it takes another node's
+    slots with ADDSLOTS. Such slots come without their keys.
     """
     return was_promoted(view) and "given_slots" not in view.info
 

@@ -56,12 +56,16 @@ def superseded(replica: View, primary: View) -> bool:
     """Whether a node has restarted as the replica of a primary that took over while it was running.
 
     Keys that only the replica has were deleted since, or were never replicated. Dropping them is part of
-    every failover, unless the operator has put full syncs on hold to protect such keys.
+    every failover. The exception is a restarted primary that kept serving until the operator put full syncs
+    on hold and promoted its replica: the hold protects the writes that it took.
     """
     # The uptimes are whole seconds, and a rolling restart can do both nodes within one.
     restarted_later = silent_seconds(replica) is None and primary.uptime >= replica.uptime - 1
-    follows = replica.me.primary == primary.id
-    return follows and restarted_later and took_over(primary) and not delays_copies(primary)
+    follows = replica.me.primary == primary.id and not (replica.shard_keys or replica.given_away)
+    elected = "cluster_stats_messages_auth-ack_received" in primary.cluster
+    by_operator = "told_to_fail_over" in primary.info or not elected
+    protected = delays_copies(primary) and by_operator and replica.info.get("sync_full") != "0"
+    return follows and restarted_later and took_over(primary) and not protected
 
 
 def unwritten(view: View) -> bool:
@@ -91,12 +95,10 @@ def may_be_newer(replica: View, source: View) -> bool:
     Unless full syncs are on hold, two cases are routine: the source restarted from an AOF, or only the
     replica restarted. In those cases, the key count in `shard_keys` is enough to detect a loss.
     """
-    if contained(replica, source):
+    if contained(replica, source) or superseded(replica, source):
         return False
     if delays_copies(source) or replica.shard_keys or replica.given_away:
         return True
-    if superseded(replica, source):
-        return False
     restarted = source.info.get("aof_enabled") == "0" and not ran_on(source, replica)
     return restarted or (bytes_ahead(replica, source) < inf and replica.uptime < 2 * replica.node_timeout)
 

@@ -60,7 +60,7 @@ async def _update(run: Run, views: Views, had_keys: Collection[str], *, moved: b
         if not (drained or logs_moves_wrongly(view)):
             continue
         disk = await read_disk(run.fleet, view)
-        if drained and not disk.node.keys and (name in had_keys or disk.stale_rdb):
+        if drained and not (disk.node.keys or disk.aof) and (name in had_keys or disk.stale_rdb):
             run.warn(await write_disk(run.fleet, disk, [SAVE]))
         # Nodes do not report when they last rewrote their AOF, only whether they were ever told to.
         due = not drained and (moved or not disk.ran("bgrewriteaof"))

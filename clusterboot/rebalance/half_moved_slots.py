@@ -71,7 +71,7 @@ async def settle(
     holders = await unserved(fleet, views.values())
     if not (needs_settling(views) or holders):
         return True
-    mover.merge.nodes |= await from_disk(fleet, views.values())
+    mover.merge.nodes |= await from_disk(fleet, views, holders)
     todo = decide(views, await _count(fleet, views, holders), mover.merge.nodes)
     if todo.problems:
         raise from_problems(todo.problems)

@@ -30,10 +30,11 @@ from clusterboot.wording import count
 _AT_ONCE, _BYTES = 64, 2**20
 
 
-async def from_disk(fleet: Asker, views: Iterable[View]) -> frozenset[str]:
+async def from_disk(fleet: Asker, views: Views, unserved: Container[str]) -> frozenset[str]:
     """Return the primaries whose keys in other nodes' slots came from their disks, and not from a move.
 
-    The nodes themselves show this, so that a resumed merge ends as an uninterrupted one does.
+    The nodes themselves show this, so that a resumed merge ends as an uninterrupted one does. `unserved`
+    names the nodes with unreachable keys.
     """
 
     async def loaded(view: View) -> bool:
@@ -46,22 +47,26 @@ async def from_disk(fleet: Asker, views: Iterable[View]) -> frozenset[str]:
             joined = gave_up and read_file and has_met(view)
         else:
             joined = gave_up or read_file or len(view.peers) == 1
-        # With nodes.conf, it marks other nodes' slots as importing if it has keys in them, before Redis 8.4.
-        marked = bool(view.me.importing) and view.version.major >= 7 and not disk.ran("cluster|setslot")
-        return joined or marked
+        # With nodes.conf, it loads keys that have moved since its file was written. Before Redis 8.4, it
+        # keeps them, and marks their slots as importing. A move's target has received keys since it started.
+        received = disk.ran("restore-asking", "cluster|syncslots")
+        stale = (read_file or disk.aof) and not (received or gave_up)
+        return joined or (stale and (bool(view.me.importing) or view.version.major >= 7))
 
-    holders = [view for view in views if view.keys and not (view.me.replica or was_promoted(view))]
+    holders = [
+        view
+        for view in views.primaries
+        if view.keys and not was_promoted(view)
+        if view.name in unserved or view.me.importing or not view.me.slots
+    ]
     answers = zip(holders, await asyncio.gather(*map(loaded, holders)), strict=True)
     return frozenset(view.name for view, merged in answers if merged)
 
 
 async def planned_merges(fleet: Asker, views: Views, unserved: Container[str]) -> list[Problem]:
-    """Return a dry run's warning for each merge; `unserved` names the nodes with unreachable keys."""
-    holders = (
-        view for view in views.values() if view.name in unserved or view.me.importing or not view.me.slots
-    )
+    """Return a dry run's warning for each node that `from_disk` finds."""
     warnings = []
-    for name in sorted(await from_disk(fleet, holders)):
+    for name in sorted(await from_disk(fleet, views, unserved)):
         message = f"{name} has keys from its own disk, and any that the cluster lacks would be added to it. "
         hint = "the run lists the added keys in a file, for your application to check"
         warnings.append(warning("merge-planned", f"{message}{KEYS_COME_BACK}.", name, hint=hint))

@@ -19,6 +19,7 @@ from clusterboot.nodes.waiting_replicas import (
     delays_copies,
     is_held,
     loses_nothing,
+    superseded,
     waiting_replicas,
 )
 from clusterboot.wording import agree, clause, it_or_them, join_words, shortened
@@ -136,6 +137,11 @@ def copies_held(views: Views) -> Iterator[Problem]:
     # A primary's extra keys may be new writes, or deletions that it lost in a restart.
     extra_keys = any(view.difference and view.difference.others for view in views.values())
     risk = " Deleted keys may come back if a primary has restarted from an older file." if extra_keys else ""
+    waiting = waiting_replicas(views).items()
+    if former := [
+        replica.name for name, group in waiting for replica in group if superseded(replica, views[name])
+    ]:
+        risk += f" As after any failover, unreplicated writes on {join_words(former)} are dropped."
     hint = (
         f"you can release the hold without losing a key.{risk} (Later, once the cluster is Ready, restore "
         "any original settings that you noted, and omit the extra options at the next start.) Run this now, "
@@ -166,7 +172,7 @@ def reasons_to_hold(views: Views) -> Iterator[str]:
     for name, view in views.items():
         replicas = waiting.get(name, [])
         for replica in replicas:
-            if not (contained(replica, view) or loses_nothing(replica, view)):
+            if not (contained(replica, view) or superseded(replica, view) or loses_nothing(replica, view)):
                 yield f"{replica.name} may have newer data than {name}"
         members = len(replicas) + sum(
             other.me.primary == view.id and other.in_sync for other in views.values()

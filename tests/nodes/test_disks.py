@@ -31,6 +31,7 @@ def disk(info, keys=0, config=()):
         (0, {"cmdstat_cluster|syncslots": RAN}, ("SAVE",)),
         (0, CHANGED | {"cmdstat_flushall": RAN}, ()),
         (0, CHANGED | {"cmdstat_flushall": PROBED}, ("SAVE",)),
+        (0, {"number_of_libraries": "1", "cmdstat_flushall": RAN}, ("SAVE",)),
         (0, CHANGED | AOF, ()),
     ],
 )

@@ -107,6 +107,19 @@ def test_a_disk_that_may_be_the_last_copy_is_copied_first(info, keys, restarted,
     assert advice(world, restarted=restarted, hold=True)["a"].commands == (STATUS,)
 
 
+def test_slots_that_were_given_away_are_noticed_after_a_later_failover() -> None:
+    world = failed_over()
+    world["c"].info = {"given_slots": "1"}
+    assert advice(world)["a"].advice.startswith("1. copy the data directory")
+
+
+@pytest.mark.parametrize(("keys", "first"), [(9, "copy"), (18, "start")], ids=["given away", "a weight"])
+def test_more_slots_without_more_keys_show_that_they_were_given_away(keys, first) -> None:
+    world = failed_over()
+    world["A"].slots, world["c"].slots, world["A"].keys = world["A"].slots | world["c"].slots, NONE, keys
+    assert advice(world)["a"].advice.startswith(f"1. {first}")
+
+
 def test_a_node_that_cannot_be_the_new_owner_may_have_restarted() -> None:
     assert advice(failed_over(), restarted="bBC")["a"].advice.startswith("1. start a")
 
@@ -134,9 +147,19 @@ def test_a_former_primary_stays_off_while_a_replica_follows_its_address() -> Non
         ({"total_net_repl_input_bytes": "0"}, {}, False, False),
         ({"given_slots": "1"}, {}, False, False),
         ({}, {"master_link_down_since_seconds": "2"}, False, False),
-        ({}, {}, True, False),
+        ({}, {"sync_full": "0"}, True, True),
+        ({}, {"sync_full": "1"}, True, False),
     ],
-    ids=["ordinary", "a fast roll", "started later", "restarted", "given slots", "kept running", "on hold"],
+    ids=[
+        "ordinary",
+        "a fast roll",
+        "started later",
+        "restarted",
+        "given slots",
+        "kept running",
+        "on hold",
+        "served during the hold",
+    ],
 )
 def test_the_extra_keys_of_a_former_primary_cause_no_alarm(primary, replica, hold, expected) -> None:
     world = failed_over("")
@@ -144,4 +167,4 @@ def test_the_extra_keys_of_a_former_primary_cause_no_alarm(primary, replica, hol
     world["A"].info |= {"uptime_in_seconds": "600", **primary}
     world["a"].info = {"uptime_in_seconds": "3", "master_link_down_since_seconds": "-1", **replica}
     views = held(living(world)) if hold else living(world)
-    assert superseded(views["a"], views["A"]) == expected
+    assert superseded(replace(views["a"], shard_keys=0), views["A"]) == expected

@@ -90,6 +90,16 @@ def test_flushed_nodes_restart_empty(start: Start, server_kind: str, options) ->
         assert contents(nodes, index) == (0, 0)
 
 
+@pytest.mark.about("clusterboot")
+def test_a_dump_from_before_a_flushall_is_kept_with_a_warning(start: Start, server_kind: str) -> None:
+    nodes = pair(start, server_kind)
+    nodes.ok(0, "FLUSHALL")
+    nodes.wait_replicated(0)
+    assert "disk-outdated" in run("down", nodes.file(), "--reset", "--flush", "--yes").err
+    nodes.servers.restart(0)
+    assert nodes.ok(0, "DBSIZE") == len(KEYS)
+
+
 @pytest.mark.about("atomic")
 def test_a_drained_primary_restarts_empty(start: Start, server_kind: str) -> None:
     nodes = start(2, kind=server_kind)
@@ -108,7 +118,9 @@ def test_an_ignored_rdb_file_survives_forming_retiring_and_a_reset(start: Start,
     for file in files:
         file.write_text("the last copy")
     nodes.ready_up(two_primaries(nodes))
+    nodes.ok(1, "SET", KEYS[0], "moved")
     nodes.up(retiring(nodes, primaries=1), "--rebalance")
+    nodes.ok(0, "DEL", KEYS[0])
     run("down", nodes.file(), "--reset", "--flush", "--yes")
     assert [file.read_bytes() for file in files] == [b"the last copy"] * 2
 

@@ -23,8 +23,11 @@ def listed(outcome) -> set[str]:
     return {json.loads(line)["key"] for line in file.read_text().splitlines()}
 
 
+@pytest.mark.parametrize("hold", [False, True], ids=["as advised", "during a hold"])
 @pytest.mark.about("growing")
-def test_a_former_primary_rejoins_without_an_alarm_or_a_deleted_key(start: Start, server_kind: str) -> None:
+def test_a_former_primary_rejoins_without_an_alarm_or_a_deleted_key(
+    start: Start, server_kind: str, hold: bool
+) -> None:
     nodes = start(6, kind=server_kind, node_timeout=2000, extra=(*AOF, "--repl-diskless-sync", "yes"))
     nodes.ready_up(file := nodes.file(replicas=1))
     for key in KEYS:
@@ -40,7 +43,11 @@ def test_a_former_primary_rejoins_without_an_alarm_or_a_deleted_key(start: Start
         return str(first["unless"]).startswith(f"start {nodes.addresses[0]} with its data, and stop here")
 
     nodes.until(advised, "the advice is to start it")
+    if hold:
+        nodes.ok(3, "CONFIG", "SET", "repl-diskless-sync-delay", 3600)
     nodes.servers.restart(0)
+    if hold:
+        nodes.follow(file)
     # For the five seconds of the sync delay, it is a replica that has far more keys than its primary.
     assert run("status", file, "--wait", "60", "-o", "json").json()["ready"]
     assert [nodes.ok(index, "DBSIZE") for index in (0, 3)] == [1, 1]
@@ -87,19 +94,22 @@ def test_a_resumed_merge_ends_like_an_uninterrupted_one(start: Start, server_kin
     assert listed(outcome) == {*KEYS[30:]}
 
 
-@pytest.mark.about("clusterboot copying")
-def test_moved_keys_in_an_old_rdb_file_do_not_come_back_unannounced(start: Start, server_kind: str) -> None:
-    nodes = start(2, kind=server_kind, node_timeout=1000)
+@pytest.mark.parametrize("kind", ["redis62", "redis70"])
+def test_moved_keys_in_an_old_rdb_file_come_back_only_as_a_listed_merge(start: Start, kind: str) -> None:
+    """Newer servers delete such keys when they start."""
+    nodes, keys = start(2, kind=kind, node_timeout=1000), keys_in(range(40), 40)
     nodes.ready_up(nodes.file(nodes=nodes.entries(slots=["0-16382", "16383"])))
-    nodes.ok(0, "SET", "{b}deleted", "value")
+    for key in keys:
+        nodes.ok(0, "SET", key, "value")
     nodes.ok(0, "SAVE")
-    file = nodes.file(nodes=nodes.entries(slots=["0-3299,3301-16382", "3300,16383"]))
+    file = nodes.file(nodes=nodes.entries(slots=["40-16382", "0-39,16383"]))
     nodes.ready_up(file, "--rebalance")
-    nodes.ok(1, "DEL", "{b}deleted")
+    for key in keys:
+        nodes.ok(1, "DEL", key)
     nodes.servers.restart(0)
-    status = run("status", file, "--wait", "30", "-o", "json")
-    if not nodes.ok(0, "DBSIZE"):
-        return  # newer servers delete such keys when they start
-    assert "may come back" in problems(status, "warnings", "slots-open")[0]["hint"]
-    if nodes.kind != "redis62":  # which does not report the commands that tell this from a move
-        assert listed(nodes.ready_up(file, "--rebalance", "-o", "json", module=QUICK)) == {"{b}deleted"}
+    [warning] = problems(run("status", file, "--wait", "30", "-o", "json"), "warnings", "slots-open")
+    assert "may come back" in warning["hint"]
+    run("RESTORE-ASKING", "SIGINT", "up", file, "--rebalance", module="tests.servers.signalled_run", exit=130)
+    assert "merge-planned" in nodes.up(file, "--rebalance", "--dry-run", "-o", "json").codes("warnings")
+    assert listed(nodes.ready_up(file, "--rebalance", "-o", "json", module=QUICK)) == {*keys}
+    assert nodes.ok(1, "DBSIZE") == len(keys)
