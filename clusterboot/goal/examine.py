@@ -23,7 +23,7 @@ from clusterboot.plan.steps import Plan, Step, plan
 from clusterboot.safety import preflight, rescue
 from clusterboot.safety.absent_nodes import retire
 from clusterboot.safety.leaving import Leaving
-from clusterboot.safety.separate_clusters import without_copies
+from clusterboot.safety.separate_clusters import announcing_merge, without_copies
 from clusterboot.topology import Topology
 
 _NOBODY = Leaving()
@@ -98,6 +98,7 @@ def examine(
         # If a replica is about to take over, wait for it.
         urgent = (problem for problem in rescue.urgent_problems(views, {}) if not problem.passes)
         refusals = in_order((*urgent, *refusals))
+    refusals = tuple(announcing_merge(problem, views) for problem in refusals)
     ids = {**views.ids, **away}
     steps = Plan((), 1)
     if not (refusals or away):

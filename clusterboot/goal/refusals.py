@@ -17,7 +17,6 @@ from clusterboot.goal.situation import Situation
 from clusterboot.nodes.views import grouped, number
 from clusterboot.plan.contents import load_not_counted, load_word
 from clusterboot.plan.placement import called_primaries
-from clusterboot.safety.held_copies import KEYS_COME_BACK
 from clusterboot.safety.separate_clusters import outranked_owners, split_refusals
 from clusterboot.slots import NONE, union
 from clusterboot.wording import agree, count, join_words, shortened
@@ -112,7 +111,7 @@ def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
     for name, view in views.items():
         if not view.keys or view.me.slots or view.me.replica or view.me.moving:
             continue
-        hint = f"run '{REBALANCE}' with this topology to merge its keys into the cluster. {KEYS_COME_BACK}"
+        hint = f"run '{REBALANCE}' with this topology to merge its keys into the cluster"
         unless = None
         if not served:
             # The node claims the slots when it loads the keys (verifyClusterConfigWithData).

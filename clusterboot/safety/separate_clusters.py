@@ -78,6 +78,20 @@ def split_refusals(
         yield _served_outside(parts, views) or _parts(parts, views)
 
 
+def announcing_merge(problem: Problem, views: Views) -> Problem:
+    """Return the problem with a caution if its `up --rebalance` would also bring in a node's own keys.
+
+    The problem may be about something else entirely, such as an old ID to retire.
+    """
+    joining = (view for view in views.primaries if len(view.peers) == 1 or not view.me.slots)
+    merges = REBALANCE in problem.commands and any(view.keys for view in joining)
+    if not merges or KEYS_COME_BACK in problem.advice:
+        return problem
+    if problem.commands_below:  # a remark would come between the hint and its commands
+        return problem._replace(message=f"{problem.message} {KEYS_COME_BACK} when the nodes rejoin.")
+    return problem._replace(remarks=(KEYS_COME_BACK.lower(), *problem.remarks))
+
+
 def without_copies(views: Views) -> tuple[Views, tuple[DropSlots, ...]]:
     """Plan for every node that has a copy of another node's keys (`copy_of`) to drop its slots.
 

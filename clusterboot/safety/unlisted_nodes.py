@@ -23,7 +23,6 @@ from clusterboot.nodes.lost_primaries import all_lost
 from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.plan.steps import connected_groups
 from clusterboot.safety.absent_nodes import retire
-from clusterboot.safety.held_copies import KEYS_COME_BACK
 from clusterboot.safety.rescue import give_up
 from clusterboot.slots import Slots, union
 from clusterboot.wording import agree, clause, count, it_or_them, join_words, shortened
@@ -233,8 +232,7 @@ def _has_backup(lost: _Outsider, heir: View, leave: Remedy) -> Problem:
     )
     unless = None if lost.successor or not lost.peer.ip else _list_again(lost)
     problem = refusal("data-lost", message, names[0], heir.name, **leave)._replace(unless=unless)
-    takes_over = f"{heir.name} then takes its place and keeps all its keys"
-    return problem.with_remarks(f"{KEYS_COME_BACK.lower()}, because {takes_over}")
+    return problem.with_remarks(f"{heir.name} then takes its place and keeps all its keys")
 
 
 def _ghost(dead: _Outsider, views: Views, guess: str | None, leave: Remedy) -> Problem:

@@ -8,7 +8,9 @@ from clusterboot.errors import Problem
 from clusterboot.goal.adopt import adopt
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import DropSlots, Meet, plan
-from clusterboot.safety.separate_clusters import without_copies
+from clusterboot.safety.absent_nodes import retire
+from clusterboot.safety.rescue import give_up
+from clusterboot.safety.separate_clusters import announcing_merge, without_copies
 from clusterboot.slots import ALL, NONE
 from clusterboot.topology import Tls, Topology
 from tests.harness.problem_cases import sections, shown
@@ -43,6 +45,16 @@ def test_a_copy_gives_up_its_slots_before_it_meets_the_original_and_keeps_its_ke
 def test_without_the_flag_both_copies_are_named_with_their_keys() -> None:
     _, views = torn()
     assert shown(adopt(FOUR, views).refusals) == sections("adopt.txt")["nodes that lost nodes conf"]
+
+
+def test_any_advice_that_would_also_merge_keys_says_so() -> None:
+    _, views = torn()
+    joined = build(FOUR, "a:0-16383 a*9", "abcd").views()
+    for remedy in (retire(["old"]), give_up("old", views)):
+        ghost = Problem("ghost", "a lists a node that is gone.", **remedy)
+        announced = announcing_merge(ghost, views)
+        assert "keys and older values may come back" in announced.message + announced.advice
+        assert announcing_merge(ghost, joined) == ghost
 
 
 def test_keys_that_are_not_a_copy_may_belong_to_another_cluster() -> None:

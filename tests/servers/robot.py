@@ -240,7 +240,7 @@ class Person:
             self.warned |= _ANNOUNCED in step
             if self.on_servers(step):
                 return True
-        self.warned |= _ANNOUNCED in advice.hint
+        self.warned |= _ANNOUNCED in advice.message + advice.hint
         if re.match("if (it is|they are) gone, list (an )?empty server", advice.hint):
             self.start_empty(former)
         retire = self.world.retire[self.cluster]
