@@ -17,6 +17,7 @@ from clusterboot.goal.situation import Situation
 from clusterboot.nodes.views import grouped, number
 from clusterboot.plan.contents import load_not_counted, load_word
 from clusterboot.plan.placement import called_primaries
+from clusterboot.plan.steps import connected_groups
 from clusterboot.safety.separate_clusters import outranked_owners, split_refusals
 from clusterboot.slots import NONE, union
 from clusterboot.wording import agree, count, join_words, shortened
@@ -151,9 +152,10 @@ def _role_out_of_reach(situation: Situation) -> Iterator[Problem]:
 
 
 def _failing_members(situation: Situation) -> Iterator[Problem]:
-    if not situation.stages:
-        return
     views = situation.views
+    # Members that have lost each other's addresses flag each other until the run's MEETs, which come first.
+    if not situation.stages or len(connected_groups(views)) > len(connected_groups(views, connected=False)):
+        return
     lines = ((view.name, peer) for view in views.values() for peer in view.peers if peer.id in views.names)
     failing = grouped((views.names[peer.id], name) for name, peer in lines if peer.flags & {"fail", "fail?"})
     for name, tellers in failing.items():

@@ -20,6 +20,7 @@ from clusterboot.nodes.lost_primaries import heir_of, silent_seconds
 from clusterboot.nodes.views import Difference, View, Views, number
 from clusterboot.nodes.waiting_replicas import (
     SYNC,
+    contained,
     is_held,
     loses_nothing,
     newest,
@@ -99,13 +100,15 @@ def replicas_in_danger(views: Views) -> Iterator[Problem]:
 
 def _at_risk(replica: View, source: View) -> bool:
     difference = replica.difference
-    if loses_nothing(replica, source):
+    # If the source has all of the replica's writes, the replica's extra keys have been deleted since.
+    if loses_nothing(replica, source) or (source.keys and contained(replica, source)):
         return False
+    down = difference.down if difference else not (source.state_ok and replica.state_ok)
+    if down and source.keys and is_held(source) and replica.me.primary == source.id:
+        # Values cannot be read until the cluster is back up, and the hold leaves time for `up` to do that.
+        return difference is not None and outlived(replica, source)
     if difference is None or not source.keys:
         return bool(replica.shard_keys or replica.given_away)
-    if difference.down and is_held(source) and replica.me.primary == source.id:
-        # Values cannot be read until the cluster is back up, and the hold leaves time for that.
-        return outlived(replica, source)
     if difference.down and replica.me.primary != source.id and source.info.get("aof_enabled") == "1":
         return bool(replica.shard_keys or replica.given_away)
     return True

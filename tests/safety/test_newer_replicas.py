@@ -95,6 +95,12 @@ def test_a_replica_is_promoted_only_if_no_other_copy_has_writes_that_it_lacks(
     assert next_step(held(views)) == step
 
 
+def test_extra_keys_on_a_replica_that_is_known_to_be_older_were_deleted() -> None:
+    views = waiting(None, replica={"slave_repl_offset": "60"})
+    views["A"] = replace(views["A"], shard_keys=1)
+    assert (next_step(views), next_step(held(views))) == ("wait", "release")
+
+
 def test_a_replica_that_is_not_ahead_of_the_file_needs_no_comparison() -> None:
     views = held(waiting(None, replica={"slave_repl_offset": "60"}))
     assert not may_be_newer(views["A"], views["a"])

@@ -269,6 +269,17 @@ def _moved_and_cut(world: World) -> str:
     return f"{_moved(world, everyone=True)}; {_cut(world, side, console=False)}"
 
 
+def _moved_with_stale_replicas(world: World) -> str:
+    """The replicas miss some deletions, and the keys cannot be compared until the nodes have met again."""
+    shards = world.shards()
+    with world.writing:
+        _kill(world, (index for shard in shards for index in shard[1:]))
+        world.delete(10)
+        if world.setup.persistence == "rdb":
+            world.save(shard[0] for shard in shards)
+    return _moved(world, everyone=True)
+
+
 def _names_lost(world: World) -> str:
     world.resolve(without=world.choose(2, 2))
     return f"the names of {world.addresses_of(world.unresolved)} do not resolve"
@@ -383,6 +394,8 @@ CASES = {
     "two-overlaps-at-once": Scenario(Setup(size=9, replicas=2), [_two_overlaps], exact=True),
     "two-clusters-merged": Scenario(Setup(second_cluster=True), [_wrong_meet], exact=True),
     "successor-dies-behind-a-cut": Scenario(Setup(hosts=True), [_successor_dies], exact=True),
+    "moved-with-stale-replicas": Scenario(_AOF, [_moved_with_stale_replicas]),
+    "moved-with-stale-replicas-rdb": Scenario(_RDB, [_moved_with_stale_replicas]),
     "deleted-keys-come-back": Scenario(_RDB, [_failover], exact=True, ordinary=True),
     "deleted-keys-come-back-aof": Scenario(_AOF, [_failover], exact=True, ordinary=True),
     "new-owner-restarts-empty": Scenario(_AOF, [_new_owner_restarts_empty], exact=True),

@@ -269,6 +269,7 @@ class Person:
     def give_up_late_writes(self, former: Sequence[int]) -> None:
         with self.world.writing:
             self.world.confirmed = self.world.without_late_writes(former)
+            self.world.deleted = self.world.surviving_deletions()
 
     def named(self, sentence: str) -> list[int]:
         numbers = self.world.numbers
