@@ -17,6 +17,7 @@ import sys
 import time
 import traceback
 from collections import Counter
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from itertools import product
@@ -28,7 +29,7 @@ from tests.harness.marked import wait_until
 from tests.harness.ready import wait_ready
 from tests.harness.servers import AOF, Servers
 from tests.harness.shards import shards
-from tests.servers.pool import Nodes
+from tests.servers.pool import Nodes, problems
 from tests.servers.robot import Advice, from_json, seeds_or_cases
 from tests.servers.stricken_cluster import own_ports
 from tests.servers.unit import Unit
@@ -152,10 +153,13 @@ class Life:
 
     def follow_advice(self, victim: int, *, gone: bool) -> bool:
         """Take the first step that `status` advises; return whether the cluster is Ready instead."""
-        advice = from_json(self.run("status", self.file, "-o", "json", exit=None).out)
-        if advice is None:
+        status = self.run("status", self.file, "-o", "json", exit=None)
+        if (advice := from_json(status.out)) is None:
+            for warning in problems(status, "warnings", "copies-held"):
+                self.type(warning["commands"])
             return True
-        self.journal.append(f"  {advice}")
+        if (line := f"  {advice}") != self.journal[-1]:
+            self.journal.append(line)
         assert "come back" not in str(advice), "an ordinary crash needs no merge"
         down = self.servers.processes[victim].poll() is not None
         start = next((step for step in advice.steps if re.match(r"start \S+ with its data", step)), None)
@@ -167,20 +171,20 @@ class Life:
             self.servers.restart(victim)
             self.options[victim] = own
         elif not advice.steps:
-            self.type(advice)
+            self.type(advice.commands)
         return False
 
     def replace_machine(self, victim: int, advice: Advice) -> None:
         self.join(1)
         self.members = [index for index in self.members if index != victim]
         self.write_file([*advice.retire])
-        self.type(advice)
+        self.type(advice.commands)
         self.servers.wipe(victim)
         self.spares.append(victim)
         self.counts["machines gone"] += 1
 
-    def type(self, advice: Advice) -> None:
-        for line in advice.commands:
+    def type(self, commands: Sequence[str]) -> None:
+        for line in commands:
             self.run(*shlex.split(line)[1:])
             if "repl-diskless-sync-delay 5" in line:  # the advice is to restore the original value later
                 self.run(*shlex.split(line)[1:-1], 0)
