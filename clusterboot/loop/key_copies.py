@@ -9,7 +9,7 @@ from dataclasses import replace
 from itertools import starmap
 
 from clusterboot.errors import NodeFailed
-from clusterboot.nodes.failovers import had_data
+from clusterboot.nodes.failovers import had_data, was_elected
 from clusterboot.nodes.history import shares_history
 from clusterboot.nodes.ports import dials
 from clusterboot.nodes.views import Peer, View, Views, number
@@ -75,7 +75,8 @@ async def _compared(fleet: Asker, view: View, source: View, slots: list[int], to
     if not any(counts):
         return view
     at_source = await key_counts(fleet, source, slots)
-    if took_over and any(at_source) and superseded(view, source):
+    # An elected primary may be empty because clients have deleted every key since.
+    if took_over and (any(at_source) or was_elected(source)) and superseded(view, source):
         return view
     pairs = [*zip(counts, at_source, strict=True)]
     missing = sum(max(0, replica - primary) for replica, primary in pairs)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from clusterboot.nodes.history import took_over
-from clusterboot.nodes.views import View, Views
+from clusterboot.nodes.views import View, Views, number
 
 # `View.last_heard` stays below this for a peer that has been silent since the node started.
 _AT_START_SECONDS = 1.2
@@ -37,18 +37,31 @@ def why_last_copy(former: Collection[str], views: Views) -> str | None:
         if (view.id in candidates or view.me.primary in latest) and min(heard) < _AT_START_SECONDS:
             return f"{view.name} has restarted since it last heard from it"
     given = any("given_slots" in views[views.names[node_id]].info for node_id in candidates)
-    had = [had_data(views[views.names[node_id]], views) for node_id in latest]
-    if given or len(latest) < len(former) or not all(had):
+    new = [views[views.names[node_id]] for node_id in latest]
+    # Clients may have emptied the shard, but a copy of the directory is cheap.
+    empty = not all(view.keys for view in new) and any(view.keys for view in views.values())
+    if given or empty or len(new) < len(former) or not all(had_data(view, views) for view in new):
         return "no running node is known to have taken over its data"
     return None
 
 
 def had_data(primary: View, views: Views) -> bool:
-    """Whether a primary took over with its shard's data, rather than empty or with another shard's."""
+    """Whether a primary took over with data from its own shard. If it has no keys, see `was_elected`."""
     histories = {view.info.get("master_replid") for view in views.primaries}
-    empty = not primary.keys and any(view.keys for view in views.values())
-    lacks_data = empty or _has_empty_slots(primary, views)
-    return took_over(primary) and not lacks_data and primary.info.get("master_replid2") not in histories
+    own_shard = primary.info.get("master_replid2") not in histories
+    return took_over(primary) and own_shard and not _has_empty_slots(primary, views)
+
+
+def was_elected(primary: View) -> bool:
+    """Whether a primary won an automatic election, which a replica starts only if it was recently in sync.
+
+    Redis 6.2 does not count CLUSTER FAILOVER, so there the offset has to show that it had synced.
+    """
+    voted = "cluster_stats_messages_auth-ack_received" in primary.cluster
+    automatic = not primary.info.keys() & {"told_to_fail_over", "stats_reset"}
+    checked = primary.config.get("cluster-replica-validity-factor", "0") != "0"
+    synced = primary.version.major >= 7 or number(primary.info.get("second_repl_offset", "")) > 1
+    return voted and automatic and checked and synced
 
 
 def _has_empty_slots(primary: View, views: Views) -> bool:

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from clusterboot.command_lines import LOOK_AGAIN, STATUS, TAKEOVER, call
 from clusterboot.errors import Lasting, Problem, Remedy, Urgency, refusal
 from clusterboot.nodes.borrowed import DELAY
-from clusterboot.nodes.history import bytes_ahead
+from clusterboot.nodes.history import bytes_ahead, was_promoted
 from clusterboot.nodes.lost_primaries import heir_of, silent_seconds
 from clusterboot.nodes.views import Difference, View, Views, number
 from clusterboot.nodes.waiting_replicas import (
@@ -159,9 +159,10 @@ def _emptied(shards: Sequence[_Shard], views: Views) -> Problem:
     keys = count(sum(heir.shard_keys or heir.given_away for heir in heirs), "key")
     unheld = _unheld(shards)
     what = f"{'put full syncs on hold and ' if unheld else ''}promote {join_words(replicas)} immediately"
+    how = "taken over" if all(was_promoted(shard.source) for shard in shards) else "started"
     return costs_keys(
         "primary-emptied",
-        f"{clause(emptied, 'has started without its')} data. {shortened(replicas)}, which still "
+        f"{clause(emptied, f'has {how} without its')} data. {shortened(replicas)}, which still "
         f"{agree('has', replicas)} {keys}, will sync from {it_or_them(emptied)} {_when(shards[0].source)}.",
         emptied[0],
         replicas[0],

@@ -9,6 +9,7 @@ import pytest
 from clusterboot.command_lines import REBALANCE, STATUS
 from clusterboot.diagnosis.priority import in_order
 from clusterboot.errors import node_problem
+from clusterboot.nodes.failovers import was_elected
 from clusterboot.nodes.views import Views
 from clusterboot.nodes.waiting_replicas import superseded
 from clusterboot.safety.absent_nodes import with_way_out
@@ -168,3 +169,27 @@ def test_the_extra_keys_of_a_former_primary_cause_no_alarm(primary, replica, hol
     world["a"].info = {"uptime_in_seconds": "3", "master_link_down_since_seconds": "-1", **replica}
     views = held(living(world)) if hold else living(world)
     assert superseded(replace(views["a"], shard_keys=0), views["A"]) == expected
+
+
+@pytest.mark.parametrize(
+    ("info", "factor", "votes", "expected"),
+    [
+        ({}, "10", True, True),
+        ({}, "10", False, False),
+        ({}, "0", True, False),
+        ({}, None, True, False),
+        ({"told_to_fail_over": "1"}, "10", True, False),
+        ({"stats_reset": "1"}, "10", True, False),
+        ({"redis_version": "6.2.14"}, "10", True, False),
+        ({"redis_version": "6.2.14", "second_repl_offset": "2"}, "10", True, True),
+    ],
+    ids=["elected", "no votes", "any age", "no CONFIG", "forced", "unknown", "6.2, never synced", "6.2"],
+)
+def test_only_an_automatic_election_proves_that_a_replica_was_in_sync(info, factor, votes, expected) -> None:
+    primary = replace(
+        living(failed_over())["A"],
+        info={"redis_version": "7.0.15", "second_repl_offset": "1", **info},
+        config={"cluster-replica-validity-factor": factor} if factor else {},
+        cluster={"cluster_stats_messages_auth-ack_received": "2"} if votes else {},
+    )
+    assert was_elected(primary) == expected

@@ -23,10 +23,12 @@ def listed(outcome) -> set[str]:
     return {json.loads(line)["key"] for line in file.read_text().splitlines()}
 
 
-@pytest.mark.parametrize("hold", [False, True], ids=["as advised", "during a hold"])
+@pytest.mark.parametrize(
+    ("hold", "left"), [(False, 1), (True, 1), (False, 0)], ids=["as advised", "during a hold", "all deleted"]
+)
 @pytest.mark.about("growing")
 def test_a_former_primary_rejoins_without_an_alarm_or_a_deleted_key(
-    start: Start, server_kind: str, hold: bool
+    start: Start, server_kind: str, hold: bool, left: int
 ) -> None:
     nodes = start(6, kind=server_kind, node_timeout=2000, extra=(*AOF, "--repl-diskless-sync", "yes"))
     nodes.ready_up(file := nodes.file(replicas=1))
@@ -35,7 +37,7 @@ def test_a_former_primary_rejoins_without_an_alarm_or_a_deleted_key(
     nodes.wait_replicated(0)
     nodes.servers.kill(0)
     nodes.until(lambda: nodes.call(3, "DEL", KEYS[0]) == 1, "the replica has taken over")
-    for key in KEYS[1:-1]:
+    for key in KEYS[1 + left :]:
         nodes.ok(3, "DEL", key)
 
     def advised() -> bool:
@@ -50,7 +52,7 @@ def test_a_former_primary_rejoins_without_an_alarm_or_a_deleted_key(
         nodes.follow(file)
     # For the five seconds of the sync delay, it is a replica that has far more keys than its primary.
     assert run("status", file, "--wait", "60", "-o", "json").json()["ready"]
-    assert [nodes.ok(index, "DBSIZE") for index in (0, 3)] == [1, 1]
+    assert [nodes.ok(index, "DBSIZE") for index in (0, 3)] == [left, left]
 
 
 def cluster_and_lone_copy(start: Start, kind: str) -> tuple[Nodes, Path]:
