@@ -92,7 +92,19 @@ def _meet(world: World, index: int, other: int) -> str:
 
 
 def _wrong_meet(world: World) -> str:
-    return _meet(world, world.choose()[0], world.clusters[1].members[0])
+    call, index, other = world.servers.call, world.choose()[0], world.clusters[1].members[0]
+    story, id_ = _meet(world, index, other), call(other, "CLUSTER", "MYID")
+
+    # If the node died before it had told its peers, the merge would stay invisible until the node restarts,
+    # and would then delete keys that the robot has counted as survivors.
+    def spread() -> bool:
+        lines = [line.split() for line in call(index, "CLUSTER", "NODES").splitlines()]
+        linked = {line[1].partition("@")[0] for line in lines if line[7] == "connected"}
+        peers = (peer for peer in world.clusters[0].members if world.servers.addresses[peer] in linked)
+        return all(id_ in call(peer, "CLUSTER", "NODES") for peer in peers)
+
+    wait_until(spread, "its peers know the other cluster")
+    return story
 
 
 def _reset(world: World) -> str:
