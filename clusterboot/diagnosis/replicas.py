@@ -11,7 +11,7 @@ from clusterboot.command_lines import UP
 from clusterboot.diagnosis.bus import Evidence
 from clusterboot.diagnosis.reasons import Findings
 from clusterboot.diagnosis.replica_buffer import earlier_overflows, overflow, raise_limit
-from clusterboot.errors import Cause, Lasting, Problem, Urgency, not_ready, steps
+from clusterboot.errors import Cause, Kind, Lasting, Problem, Urgency, not_ready, steps
 from clusterboot.nodes.history import bytes_ahead
 from clusterboot.nodes.masterauth import give_masterauth
 from clusterboot.nodes.ports import dials_old_address, port, port_for
@@ -266,6 +266,9 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
         problem = replica.because(
             "replica-waits", why, **held.remedy, kind=held.kind, lasting=Lasting.SETTING
         )
+        # While the hold has to stay, other problems come first. Keys are compared once the cluster is up.
+        if held.kind is not Kind.ENDS_HOLD:
+            problem = problem._replace(urgency=Urgency.SYMPTOM)
     yield problem
 
 

@@ -115,3 +115,26 @@ def test_moved_keys_in_an_old_rdb_file_come_back_only_as_a_listed_merge(start: S
     assert "merge-planned" in nodes.up(file, "--rebalance", "--dry-run", "-o", "json").codes("warnings")
     assert listed(nodes.ready_up(file, "--rebalance", "-o", "json", module=QUICK)) == {*keys}
     assert nodes.ok(1, "DBSIZE") == len(keys)
+
+
+def test_missing_slots_come_before_a_hold_that_has_to_stay(start: Start) -> None:
+    """The replica's keys cannot be compared while the cluster is down, so only `up` leads to their merge."""
+    nodes = start(2, kind="redis70", node_timeout=1000)
+    nodes.ready_up(file := nodes.file())
+    for key in KEYS:
+        nodes.ok(0, "SET", key, "value")
+    nodes.ok(1, "SET", *keys_in(range(9000, 9001), 1), "value")
+    nodes.configure({"repl-diskless-sync": "yes", "repl-diskless-sync-delay": "3600"})
+    # The first node loses its last slots to the second, and becomes its replica.
+    nodes.ok(0, "CLUSTER", "DELSLOTSRANGE", 200, 8191)
+    nodes.ok(1, "CLUSTER", "DELSLOTSRANGE", 0, 8191)
+    nodes.ok(1, "CLUSTER", "ADDSLOTSRANGE", 0, 199)
+    nodes.ok(1, "CLUSTER", "BUMPEPOCH")
+    nodes.until(lambda: "wait_bgsave" in nodes.ok(1, "INFO", "replication"), "it waits for a full sync")
+    nodes.until(lambda: " slave " in nodes.ok(1, "CLUSTER", "NODES"), "both agree on its role")
+    assert run("status", file, "-o", "json", exit=4).codes("reasons") == ["slots-missing", "replica-waits"]
+    run("up", file, exit=None)  # 4 or 5, depending on whether the cluster is up before the run gives up
+    nodes.wait_serving()
+    [merge] = problems(run("status", file, "-o", "json", exit=None), "reasons")
+    assert f"has {len(KEYS)} keys that" in merge["message"]
+    assert "merge the keys" in merge["hint"]
