@@ -22,7 +22,6 @@ from clusterboot.command_lines import STATUS
 from clusterboot.disk.rdb_files import RdbFile, verify, with_other_files
 from clusterboot.errors import ClusterbootError, Interrupted, Refused, node_problem, warning
 from clusterboot.local.binary import Binary
-from clusterboot.loop.refuse import missing_permissions
 from clusterboot.nodes.views import Views
 from clusterboot.results import Existing, RestoreResult
 from clusterboot.throwaway.rdb_server import rdb_server, too_big_to_load
@@ -36,6 +35,7 @@ from clusterboot.transfer.session import Session, refuse
 from clusterboot.transfer.shards import caught_up, look_at_shards, owners, refuse_moving_slots, replicas_of
 from clusterboot.transfer.source import FileSource, Source
 from clusterboot.wire.ask import ask_or_raise
+from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import Command
 from clusterboot.wire.traffic import OnExchange
 from clusterboot.wording import clause, count

@@ -6,7 +6,7 @@ imported only for type checking, so that commands that do not contact a cluster 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from clusterboot.errors import Exit, Kind, Problem
@@ -355,3 +355,9 @@ class LsResult(NamedTuple):
 
     clusters: tuple[ClusterRow, ...]
     warnings: tuple[Problem, ...] = ()
+
+
+Keep = Callable[[Mapping[str, object]], str]
+"""Writes a value to a file and returns the path. Raises ClusterbootError on failure."""
+ListAdded = Callable[[str, Sequence[Mapping[str, object]]], str | None]
+"""Appends keys to the list for a node's ID, and returns its path if it exists. Raises like `Keep`."""

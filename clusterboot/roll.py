@@ -36,8 +36,6 @@ from clusterboot.events import Event, Moved, Note, Phase, Reporter, Warned
 from clusterboot.loop.act import Actor
 from clusterboot.loop.lock import Lock, hold
 from clusterboot.loop.look import look_at, restarted_since
-from clusterboot.loop.refuse import missing_permissions
-from clusterboot.loop.request import Keep, ListAdded
 from clusterboot.loop.unserved_keys import unserved, unserved_warnings
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, Views, number
@@ -45,11 +43,12 @@ from clusterboot.plan import restart_order
 from clusterboot.plan.restart_order import Restart, after_upgrade
 from clusterboot.plan.steps import Failover
 from clusterboot.rebalance.role_changes import fail_over, until_resynced
-from clusterboot.results import RollResult, UpResult
+from clusterboot.results import Keep, ListAdded, RollResult, UpResult
 from clusterboot.safety.absent_nodes import READ_LOG
 from clusterboot.settings.boost import Helper
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import PERSISTENCE, Asker, now, text
+from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import loading
 from clusterboot.wording import agree, count, shortened
 

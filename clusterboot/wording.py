@@ -68,3 +68,8 @@ def clause(subjects: Sequence[str], verb: str) -> str:
 def it_or_them(objects: Sized) -> str:
     """Return the object pronoun for `objects`, as in "stop it" or "stop them"."""
     return "it" if len(objects) == 1 else "them"
+
+
+def system_reason(error: OSError | ValueError) -> str:
+    """Return the operating system's error text for the end of a sentence, such as "permission denied"."""
+    return (getattr(error, "strerror", None) or str(error)).lower()

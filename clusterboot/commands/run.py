@@ -19,7 +19,7 @@ from clusterboot.local.binary import find_server
 from clusterboot.throwaway import guardian_client
 from clusterboot.throwaway.cluster import Throwaway, new_topology, server_settings
 from clusterboot.topology import Topology
-from clusterboot.topology.excerpts import system_reason
+from clusterboot.wording import system_reason
 
 if TYPE_CHECKING:
     from clusterboot.results import UpResult

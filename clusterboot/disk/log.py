@@ -19,8 +19,7 @@ from typing import TYPE_CHECKING
 from clusterboot import __version__
 from clusterboot.disk.records import private_folder
 from clusterboot.errors import ClusterbootError, Problem, usage_error
-from clusterboot.topology.excerpts import system_reason
-from clusterboot.wording import beginning, defused
+from clusterboot.wording import beginning, defused, system_reason
 
 if TYPE_CHECKING:
     from clusterboot.wire.traffic import Exchange

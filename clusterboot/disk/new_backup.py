@@ -11,7 +11,7 @@ from pathlib import Path
 
 from clusterboot import manifest
 from clusterboot.errors import Refused, UsageError
-from clusterboot.topology.excerpts import system_reason
+from clusterboot.wording import system_reason
 
 _PARTIAL = ".partial"
 

@@ -16,7 +16,7 @@ from clusterboot import manifest
 from clusterboot.errors import Problem, Refused, UsageError, refusal
 from clusterboot.manifest import Shard
 from clusterboot.slots import ALL, Slots, union
-from clusterboot.topology.excerpts import system_reason
+from clusterboot.wording import system_reason
 
 _MAX_MANIFEST_BYTES = 16 * 2**20
 _PIECE = 4 * 2**20

@@ -31,7 +31,7 @@ from typing import Any, NamedTuple
 
 from clusterboot.errors import ClusterbootError, Problem, Refused, UsageError
 from clusterboot.topology import Topology
-from clusterboot.topology.excerpts import system_reason
+from clusterboot.wording import system_reason
 
 Data = dict[str, Any]
 _OWN_NAMES = {"borrowed", "defect.txt", "kept", "servers", "spawned"}

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from clusterboot.disk.installation import install_command
 from clusterboot.errors import Exit, Problem, UsageError
 from clusterboot.passwords import masked
-from clusterboot.topology.excerpts import system_reason
+from clusterboot.wording import system_reason
 
 # "Valkey server v=9.1.2 sha=…", "Redis server v=7.0.15 sha=…"
 _VERSION = re.compile(r"\b(Redis|Valkey) server v=(\d+(?:\.\d+)*)")

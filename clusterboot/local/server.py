@@ -18,7 +18,7 @@ from clusterboot.addresses import BUS_OFFSET, Endpoint
 from clusterboot.errors import Exit, Kind, NodeFailed, Problem, UsageError, node_problem
 from clusterboot.local.binary import Binary
 from clusterboot.passwords import masked, may_be_secret
-from clusterboot.topology.excerpts import system_reason
+from clusterboot.wording import system_reason
 
 CONFIG = "server.conf"
 LOG = "log"

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
+
+from clusterboot.results import Keep, ListAdded
 
 if TYPE_CHECKING:
     from clusterboot.deadline import Deadline
@@ -15,11 +17,6 @@ if TYPE_CHECKING:
     from clusterboot.settings.boost import Helper
     from clusterboot.topology import Topology
     from clusterboot.wire.ask import Asker
-
-Keep = Callable[[Mapping[str, object]], str]
-"""Writes a value to a file and returns the path. Raises ClusterbootError on failure."""
-ListAdded = Callable[[str, Sequence[Mapping[str, object]]], str | None]
-"""Appends keys to the list for a node's ID, and returns its path if it exists. Raises like `Keep`."""
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,6 @@ from clusterboot.loop.clone_search import find_clones
 from clusterboot.loop.investigate import find_away
 from clusterboot.loop.lock import find_other_run
 from clusterboot.loop.look import look_at
-from clusterboot.loop.refuse import missing_permissions
 from clusterboot.loop.write_disks import FLUSH_FUNCTIONS, read_disk, write_disk
 from clusterboot.nodes.borrowed import handshake_seconds
 from clusterboot.nodes.disks import SAVE, Disk, not_written
@@ -29,6 +28,7 @@ from clusterboot.settings.boost import Boost, Helper
 from clusterboot.settings.grace import borrowing
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker
+from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import Command, Rejected, explain
 from clusterboot.wording import count, duration, join_words
 

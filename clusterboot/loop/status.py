@@ -22,10 +22,9 @@ from clusterboot.loop.compare_replicas import with_differences
 from clusterboot.loop.investigate import why
 from clusterboot.loop.look import Look, end_of_waiting, look_at
 from clusterboot.loop.members import find_members
-from clusterboot.loop.refuse import keys_elsewhere
 from clusterboot.loop.response_times import time_nodes
 from clusterboot.loop.run import RETRY_SECONDS
-from clusterboot.loop.unserved_keys import unchecked_warnings, unserved, unserved_warnings
+from clusterboot.loop.unserved_keys import keys_elsewhere, unchecked_warnings, unserved, unserved_warnings
 from clusterboot.loop.watch import GAP
 from clusterboot.nodes.borrowed import Settings, with_marks
 from clusterboot.nodes.leftover_settings import changed_by_users, lowered_by_other_runs

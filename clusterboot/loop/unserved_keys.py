@@ -8,18 +8,19 @@ keyspace still counts them, so this module takes that total and subtracts the ke
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from clusterboot.command_lines import REBALANCE
-from clusterboot.errors import NodeFailed, Problem, warning
+from clusterboot.errors import NodeFailed, Problem, refusal, warning
 from clusterboot.loop.key_copies import in_database, key_counts
 from clusterboot.nodes.memory import memory
 from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.views import View, Views, number
+from clusterboot.plan.steps import AddSlots, Step
 from clusterboot.safety.held_copies import KEYS_COME_BACK
 from clusterboot.slots import ALL
 from clusterboot.wire.ask import CLUSTER_INFO, DBSIZE, Asker, text, together
-from clusterboot.wire.replies import Command, raise_errors
+from clusterboot.wire.replies import Command, Rejected, explain, raise_errors
 from clusterboot.wording import count
 
 KEYSPACE: Command = ("INFO", "keyspace")
@@ -90,3 +91,54 @@ def unchecked_warnings(failed: NodeFailed) -> Iterator[Problem]:
     for problem in failed.problems:
         message = f"{problem.node} may have keys in slots that it does not own: {problem.message}"
         yield warning("keys-unchecked", message, problem.node, **problem.remedy)
+
+
+# Max slots per pipeline when keys are counted.
+_MAX_COUNTED = 1000
+
+
+async def keys_elsewhere(
+    fleet: Asker, steps: Iterable[Step], holders: Collection[str], lost: Mapping[str, int]
+) -> list[Problem]:
+    """Return a problem for each of `holders` that has keys in a slot that another node would get.
+
+    This happens after DELSLOTS on a node with keys. Clients would no longer find those keys. `lost` has each
+    node's number of keys in slots that it does not own (`unserved`). It is needed because some servers hide
+    those keys from COUNTKEYSINSLOT.
+    """
+    additions = [step for step in steps if isinstance(step, AddSlots)]
+
+    async def ask(node: str) -> list[Problem]:
+        foreign_slots = [(slot, step.node) for step in additions if step.node != node for slot in step.slots]
+        for start in range(0, len(foreign_slots), _MAX_COUNTED):
+            batch = foreign_slots[start : start + _MAX_COUNTED]
+            counts = [("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot, _ in batch]
+            replies = await fleet.ask(node, *counts)
+            for (slot, new_owner), reply in zip(batch, replies, strict=True):
+                if isinstance(reply, Rejected):
+                    return [explain(reply, node)]
+                if reply:
+                    keys = f"keys in slot {slot}, which is unassigned and would go to {new_owner}"
+                    remedy = "assign the slot to the node that has its keys"
+                    return [_stranded(node, new_owner, keys, "would no longer find them", remedy)]
+        if not (foreign_slots and lost.get(node)):
+            return []
+        new_owner = foreign_slots[0][1]
+        keys = f"{count(lost[node], 'key')} in slots that it does not own, and unassigned slots would go "
+        keys += f"to {new_owner}"
+        remedy = "find the keys' slots and preserve the keys"
+        return [_stranded(node, new_owner, keys, "might no longer find these keys", remedy)]
+
+    return [problem for problems in await asyncio.gather(*map(ask, holders)) for problem in problems]
+
+
+def _stranded(node: str, new_owner: str, keys: str, consequence: str, remedy: str) -> Problem:
+    hint = f"run '{REBALANCE}' with this topology to {remedy}"
+    return refusal(
+        "keys-elsewhere",
+        f"{node} holds {keys}. Clients {consequence}.",
+        node,
+        new_owner,
+        hint,
+        commands=(REBALANCE,),
+    )

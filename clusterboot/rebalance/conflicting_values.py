@@ -23,11 +23,11 @@ from clusterboot.loop.node_keys import (
     keys_in,
     unwatched_afterward,
 )
-from clusterboot.loop.request import Keep
 from clusterboot.nodes.ports import port
 from clusterboot.nodes.views import View, number
 from clusterboot.rebalance.big_keys import max_dumped
 from clusterboot.rebalance.slot_owners import replication
+from clusterboot.results import Keep
 from clusterboot.slots import Slots, slot_of
 from clusterboot.wire.ask import Asker, text
 

@@ -12,9 +12,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from clusterboot.errors import Cause, NodeFailed, Problem, refusal
-from clusterboot.loop.refuse import missing_permissions
 from clusterboot.nodes.views import View
 from clusterboot.wire.ask import Asker, text
+from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import Command, Rejected, Reply, explain, items, words
 from clusterboot.wording import it_or_them, join_words
 

@@ -13,7 +13,6 @@ from itertools import chain
 
 from clusterboot.errors import Cause, NodeFailed, Problem, from_problems, node_problem, refusal
 from clusterboot.loop.node_keys import count_keys
-from clusterboot.loop.refuse import missing_permissions
 from clusterboot.nodes.versions import Method, cannot_move, why_copied
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.contents import Contents
@@ -27,6 +26,7 @@ from clusterboot.safety.preflight import databases_needed
 from clusterboot.slots import Slots, union
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.node_commands import probes
+from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import Command, Rejected, allow, explain, items, settings, words
 from clusterboot.wording import shortened
 

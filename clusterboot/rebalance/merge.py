@@ -14,11 +14,11 @@ from itertools import accumulate
 from clusterboot.deadline import work_counter
 from clusterboot.errors import ClusterbootError, Exit, Kind, Problem, Refused, warning
 from clusterboot.loop.node_keys import ask_each, ask_in, batches, restored
-from clusterboot.loop.request import ListAdded
 from clusterboot.loop.write_disks import read_disk
 from clusterboot.nodes.history import has_met, was_promoted
 from clusterboot.nodes.views import View, Views, grouped
 from clusterboot.rebalance.big_keys import max_dumped
+from clusterboot.results import ListAdded
 from clusterboot.safety.held_copies import KEYS_COME_BACK
 from clusterboot.slots import slot_of
 from clusterboot.wire.ask import Asker

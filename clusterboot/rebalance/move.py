@@ -21,7 +21,6 @@ from clusterboot.errors import Cause, ClusterbootError, Exit, Kind, NodeFailed, 
 from clusterboot.events import Done, Moved, Note, Reporter, Warned
 from clusterboot.jobs.job import JobPace
 from clusterboot.jobs.running import pace as pace_of
-from clusterboot.loop.request import Keep, ListAdded
 from clusterboot.nodes.views import View, Views, grouped
 from clusterboot.plan.copy_pace import Pace, first_window
 from clusterboot.plan.steps import MoveSlots
@@ -34,7 +33,7 @@ from clusterboot.rebalance.resurrected_keys import warn_of_resurrected
 from clusterboot.rebalance.schedule import Schedule
 from clusterboot.rebalance.slot_owners import agreed, until_ok
 from clusterboot.rebalance.successors import Successors
-from clusterboot.results import MoveReport, Transfer
+from clusterboot.results import Keep, ListAdded, MoveReport, Transfer
 from clusterboot.slots import Slots, union
 from clusterboot.wire.ask import Asker, finish, now
 

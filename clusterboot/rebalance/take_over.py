@@ -22,7 +22,6 @@ from clusterboot.goal.examine import Goal
 from clusterboot.loop.act import command
 from clusterboot.loop.look import Look, look_at
 from clusterboot.loop.members import Members
-from clusterboot.loop.refuse import missing_permissions
 from clusterboot.loop.run import Run, outcome
 from clusterboot.nodes.addressing import listed_at
 from clusterboot.nodes.lost_primaries import (
@@ -44,6 +43,7 @@ from clusterboot.safety.preflight import ids_of_away
 from clusterboot.slots import NONE
 from clusterboot.topology import Node, Retire
 from clusterboot.wire.ask import now, until
+from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wording import agree, it_or_them, join_words, shortened
 
 # Max seconds to wait for nodes that did not answer last time, and the pause between looks.

@@ -32,11 +32,10 @@ from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.views import View, number
 from clusterboot.throwaway.guardian_client import Keeper
 from clusterboot.topology import Node, Topology
-from clusterboot.topology.excerpts import system_reason
 from clusterboot.wire.ask import PERSISTENCE, Asker, text, until
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.traffic import OnExchange
-from clusterboot.wording import megabytes
+from clusterboot.wording import megabytes, system_reason
 
 _SOCKET, _RDB = "socket", "dump.rdb"
 # Use 1,024 databases, because a server rejects a file that uses a database it does not have.

@@ -1,4 +1,4 @@
-"""Helpers for messages about a file: positions in it, safely quoted values, and operating system errors.
+"""Helpers for messages about a file: positions in it, and safely quoted values.
 
 A value can contain a password or control characters, so messages quote it only through `quoted` or `but_not`.
 """
@@ -76,11 +76,6 @@ def quoted(text: str) -> str:
 def but_not(text: str) -> str:
     """Return ", not 'text'", or an empty string if `text` may contain a password."""
     return "" if may_hold_secret(text) else f", not {quoted(text)}"
-
-
-def system_reason(error: OSError | ValueError) -> str:
-    """Return the operating system's error text for the end of a sentence, such as "permission denied"."""
-    return (getattr(error, "strerror", None) or str(error)).lower()
 
 
 def cut(text: str, limit: int = 300) -> str:

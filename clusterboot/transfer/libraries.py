@@ -6,11 +6,11 @@ from shlex import quote
 
 from clusterboot.command_lines import call
 from clusterboot.errors import Problem, refusal, warning
-from clusterboot.loop.refuse import missing_permissions
 from clusterboot.nodes.views import Views
 from clusterboot.rebalance.functions import Libraries, Library, libraries
 from clusterboot.results import Existing
 from clusterboot.transfer.session import Session, refuse
+from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import Command
 
 

@@ -10,7 +10,6 @@ from dataclasses import replace
 from clusterboot.command_lines import STATUS, UP
 from clusterboot.errors import Cause, ClusterbootError, Problem, from_problems, steps, warning
 from clusterboot.loop.node_keys import used_databases
-from clusterboot.loop.refuse import missing_permissions
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.safety.absent_nodes import look_before_start
@@ -19,6 +18,7 @@ from clusterboot.topology import Topology
 from clusterboot.transfer.batches import Origin, Scan, Work, another_process
 from clusterboot.transfer.session import Session, refuse
 from clusterboot.wire.ask import Asker, ask_or_raise, text
+from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import loading
 
 # These replace the usual hints, which assume a cluster that clusterboot manages.

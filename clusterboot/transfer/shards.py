@@ -12,7 +12,6 @@ from clusterboot.errors import Cause, Exit, NodeFailed, Problem, node_problem, r
 from clusterboot.jobs.running import running_jobs
 from clusterboot.loop.look import look_at
 from clusterboot.loop.members import find_members
-from clusterboot.loop.refuse import missing_permissions
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.safety.preflight import ids_of_away
@@ -21,6 +20,7 @@ from clusterboot.slots import ALL, union
 from clusterboot.transfer.session import Session, refuse
 from clusterboot.wire.ask import PAUSE, REPLICATION, Asker, text, until
 from clusterboot.wire.pauses import timeout_without_pauses
+from clusterboot.wire.permissions import missing_permissions
 
 _LOOKS = 10
 _ASK_STATUS = f"run '{STATUS}' for the next step"

@@ -9,7 +9,6 @@ from clusterboot.command_lines import STATUS
 from clusterboot.disk.rdb_files import RdbFile
 from clusterboot.errors import Problem, UsageError, node_problem, refusal
 from clusterboot.local.binary import Binary
-from clusterboot.loop.refuse import missing_permissions
 from clusterboot.nodes.versions import format_of, missing_modules, reads, server_title
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.safety.preflight import databases_needed
@@ -17,6 +16,7 @@ from clusterboot.transfer.batches import Origin
 from clusterboot.transfer.shards import owners, replicas_of
 from clusterboot.transfer.source import Source
 from clusterboot.wire.ask import Asker
+from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import Rejected, settings
 from clusterboot.wording import count, join_words
 

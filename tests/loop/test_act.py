@@ -14,9 +14,9 @@ from clusterboot.diagnosis.verdict import Judge
 from clusterboot.events import Done, Event, Looked, Moved, Note, Phase
 from clusterboot.loop.act import Actor
 from clusterboot.loop.look import look_at
-from clusterboot.loop.refuse import keys_elsewhere
 from clusterboot.loop.request import Request
 from clusterboot.loop.run import Run
+from clusterboot.loop.unserved_keys import keys_elsewhere
 from clusterboot.plan.placement import place
 from clusterboot.plan.steps import AddSlots, Meet, Replicate
 from clusterboot.slots import Slots

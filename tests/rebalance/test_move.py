@@ -19,7 +19,6 @@ from clusterboot.errors import NodeFailed, Problem
 from clusterboot.events import Event, Moved, Note, Warned
 from clusterboot.jobs import redis, valkey
 from clusterboot.jobs.job import Job, JobPace
-from clusterboot.loop.request import Keep
 from clusterboot.nodes.views import View
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.rebalance import move as module
@@ -29,7 +28,7 @@ from clusterboot.rebalance.conflicting_values import outdated_keys
 from clusterboot.rebalance.move import Mover
 from clusterboot.rebalance.schedule import Schedule
 from clusterboot.rebalance.successors import Successors
-from clusterboot.results import Transfer
+from clusterboot.results import Keep, Transfer
 from clusterboot.slots import NONE, Slots, slot_of, union
 from clusterboot.wire.replies import Rejected
 from tests.harness import by_jobs
