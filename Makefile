@@ -43,8 +43,9 @@ soak: $(VENV)/.all-servers
 	CLUSTERBOOT_TEST_EXAMPLES=1000 $(PYTEST) -m "not soak and not server" -n 4 tests/nodes tests/plan tests/safety tests/goal tests/loop tests/rebalance tests/test_slots.py
 	$(MAKE) mutants
 
-# Mutates the modules that make decisions or restore settings, one change at a time. A fast test has to fail.
+# Removes each safety rule, then mutates the modules that decide or revert settings. A fast test has to fail.
 mutants: $(VENV)/.mutating
+	$(PYTEST) -n 2 tests/mutants/checks.py
 	CLUSTERBOOT_TEST_EXAMPLES=20 $(BIN)/python -m tests.mutants
 
 bench: $(VENV)/.all-servers

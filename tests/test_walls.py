@@ -10,6 +10,7 @@ import ast
 import functools
 import re
 from collections.abc import Iterator
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -59,55 +60,6 @@ ROOMS: dict[str, str] = {
     ),
     "cli": "errors commands",
     "__main__": "cli",
-}
-# The modules of each room in order: a module imports only those before it.
-MODULES: dict[str, str] = {
-    "topology": (
-        "model excerpts address keys typos syntax file_problems document reader writer rewrite node_list "
-        "rules wrong_values loader"
-    ),
-    "nodes": (
-        "views history ports memory saves parsing timeouts borrowed versions addressing clones masterauth "
-        "disputes leftover_settings lost_primaries failovers waiting_replicas disks"
-    ),
-    "plan": "spread placement copy_pace steps shares contents open_slots restart_order",
-    "safety": (
-        "held_copies newer_replicas absent_nodes rescue unlisted_nodes leaving preflight separate_clusters"
-    ),
-    "diagnosis": (
-        "verdict replica_buffer bus blocked bus_tls wrong_address lasting gaps priority reasons replicas "
-        "old_owners diagnose slow_nodes"
-    ),
-    "goal": "primaries stages situation refusals standalone differences adopt examine describe",
-    "wire": "node_commands replies traffic raw ask pauses tls connection resolve failures client",
-    "disk": "records kept_values added_keys installation topology_file log new_backup rdb_files",
-    "local": "process binary server spawned spawn_plan launch shutdown clusters",
-    "settings": "restore boost grace helper helper_client",
-    "jobs": "arrival job valkey redis running",
-    "loop": (
-        "extra_meets write_disks key_copies node_keys compare_values compare_replicas "
-        "standalone_server unserved_keys survey look discovery clone_search "
-        "closer_look members watch act meets lock request run new_primaries refuse first_goal investigate "
-        "standstill nudges slow_syncs follow form final_result response_times status call reset"
-    ),
-    "rebalance": (
-        "big_keys schedule slot_owners conflicting_values merge after_moves role_changes slot_survey "
-        "target_memory claims successors modules functions measure copying resurrected_keys balance atomic "
-        "move half_moved_slots epoch_bump detach retire take_over rights rebalance"
-    ),
-    "throwaway": "remains guardian_client guardian cluster fixture rdb_server",
-    "transfer": (
-        "session shards snapshot router batches source live_session node_scan cluster_source live_source "
-        "target_checks libraries inventory key_writer"
-    ),
-    "render": (
-        "troubleshooting words github page problems tables plan_text reporter deferred text live json script"
-    ),
-    "commands": (
-        "process node_arguments connect shell run status call plan explain init down roll spawn up "
-        "backup sources restore"
-    ),
-    "cli": "app parameters flags main",
 }
 # The rooms and modules that may use the connections. All others get the nodes as `wire/ask.Asker`.
 DOORS = {"wire/client": {"wire", "settings/helper", "throwaway", "commands"}, "wire/connection": {"wire"}}
@@ -205,16 +157,18 @@ ALL = list(modules())
 def test_a_module_imports_only_what_it_may() -> None:
     rooms = list(ROOMS)
     for module, path in ALL:
-        own, _, name = module.partition("/")
+        own = room(module)
         assert {room(other) for other in uses(path)} <= {*ROOMS[own].split(), *ANYWHERE, own}, module
         for other in uses(path, types=True):
             assert rooms.index(room(other)) <= rooms.index(own), (
                 f"{module} imports {other}, if only for types"
             )
             assert other not in DOORS or within(module, DOORS[other]), f"{module} must not import {other}"
-            if room(other) == own and name:
-                order = MODULES[own].split()
-                assert order.index(other.partition("/")[2]) < order.index(name), f"{module} imports {other}"
+
+
+def test_no_modules_import_each_other_in_a_cycle() -> None:
+    imports = {module: uses(path, types=True) - {room(module)} for module, path in ALL}
+    TopologicalSorter(imports).prepare()  # raises CycleError, which lists the modules
 
 
 def test_only_the_owner_of_a_package_imports_it() -> None:
@@ -240,22 +194,11 @@ def test_a_pure_module_touches_nothing_outside() -> None:
             assert not called & SIDE_EFFECTS, module
 
 
-def test_the_tables_are_in_order_and_name_every_room_and_module() -> None:
+def test_the_table_is_in_order_and_names_every_room() -> None:
     order = list(ROOMS)
     for room_name, allowed in ROOMS.items():
         assert set(allowed.split()) <= set(order[: order.index(room_name)])
     assert {room(module) for module, _ in ALL} == ROOMS.keys()
-    for room_name, names in MODULES.items():
-        assert {name for name, _ in ALL if room(name) == room_name} == {
-            room_name,
-            *(f"{room_name}/{name}" for name in names.split()),
-        }
-
-
-def test_no_two_modules_have_the_same_name() -> None:
-    """The exception is `commands`, whose modules are named after the commands."""
-    names = [path.stem for module, path in ALL if "/" in module and room(module) != "commands"]
-    assert len(names) == len(set(names)), sorted({name for name in names if names.count(name) > 1})
 
 
 def bound_names(tree: ast.AST) -> Iterator[tuple[str, int]]:

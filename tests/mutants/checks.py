@@ -1,4 +1,7 @@
-"""Every rule that keeps users safe has a test that needs no server and fails without the rule."""
+"""Every rule that keeps users safe has a test that needs no server and fails without the rule.
+
+`make mutants` runs this.
+"""
 
 from __future__ import annotations
 
@@ -13,32 +16,21 @@ from tests.mutants.rules import RULES, Rule
 _SECONDS = 120.0
 
 
-def _module(folder: Path, rule: Rule) -> Path:
-    return folder / "clusterboot" / f"{rule.module}.py"
-
-
-@pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.name)
-def test_a_module_has_the_text_that_holds_a_rule_once(rule: Rule) -> None:
-    assert _module(tree.ROOT, rule).read_text().count(rule.text) == 1
-    assert all((tree.ROOT / test).exists() for test in rule.tests)
-
-
 @pytest.fixture(scope="module")
 def copied(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return tree.copy(tmp_path_factory.mktemp("rules"))
 
 
-@pytest.mark.soak
 def test_with_all_rules_in_place_the_tests_pass(copied: Path) -> None:
     ended = tree.pytest(copied, sorted({test for rule in RULES for test in rule.tests}), seconds=600)
     assert ended.returncode == 0, ended.stdout
 
 
-@pytest.mark.soak
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.name)
 def test_without_the_rule_a_test_fails(rule: Rule, copied: Path) -> None:
-    module = _module(copied, rule)
+    module = copied / "clusterboot" / f"{rule.module}.py"
     source = module.read_text()
+    assert source.count(rule.text) == 1, "the code has changed: update rules.txt"
     module.write_text(source.replace(rule.text, rule.without))
     try:
         ended = tree.pytest(copied, rule.tests, seconds=_SECONDS)
