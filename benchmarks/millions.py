@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from benchmarks.moving import cli, run_command, run_job
 from benchmarks.targets import SERVER_NAMES, Result, Target
-from clusterboot.slots import COUNT
+from clusterboot.base.slots import COUNT
 from tests.harness import shards
 from tests.harness.ready import wait_ready
 from tests.harness.servers import Servers

@@ -32,7 +32,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from benchmarks.targets import Result, Target
-from clusterboot.slots import Slots
+from clusterboot.base.slots import Slots
 from tests.harness import shards
 from tests.harness.load import Data
 from tests.harness.ready import wait_ready

@@ -18,11 +18,11 @@ from pathlib import Path
 from rich.console import Console
 from rich.terminal_theme import DEFAULT_TERMINAL_THEME, SVG_EXPORT_THEME
 
-from clusterboot import bootstrap
-from clusterboot.deadline import Deadline
+from clusterboot.base.deadline import Deadline
 from clusterboot.events import Event
 from clusterboot.local.clusters import spawn, stop
 from clusterboot.local.spawned import key_of
+from clusterboot.operations import up as bootstrap
 from clusterboot.render import script, text
 from clusterboot.render.live import Screen
 from clusterboot.render.page import Page

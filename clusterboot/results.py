@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
+from clusterboot.base.slots import Slots
 from clusterboot.errors import Exit, Kind, Problem
-from clusterboot.slots import Slots
 
 if TYPE_CHECKING:
+    from clusterboot.base.manifest import Shard
     from clusterboot.diagnosis.verdict import Verdict
     from clusterboot.events import Done
-    from clusterboot.manifest import Shard
     from clusterboot.nodes.views import Views
     from clusterboot.plan.contents import Balanced
     from clusterboot.plan.placement import Placement

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from clusterboot.addresses import Endpoint, is_loopback, is_loopback_address
+from clusterboot.base.addresses import Endpoint, is_loopback, is_loopback_address
 
 
 def test_an_address_is_written_with_brackets_around_ipv6() -> None:

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from clusterboot.deadline import Deadline, progress, work_counter
+from clusterboot.base.deadline import Deadline, progress, work_counter
 from tests.harness import virtual
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from clusterboot.passwords import SECRET_SETTINGS, masked, may_be_secret
+from clusterboot.base.passwords import SECRET_SETTINGS, masked, may_be_secret
 
 
 @pytest.mark.parametrize(

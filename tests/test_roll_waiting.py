@@ -7,12 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from clusterboot import roll
 from clusterboot.commands import roll as command
 from clusterboot.errors import Exit, NodeFailed, Problem
 from clusterboot.events import Event, Note
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View
+from clusterboot.operations import roll
 from clusterboot.render.words import advice
 from clusterboot.results import RollResult
 from clusterboot.wire.replies import Command, Reply

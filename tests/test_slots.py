@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from clusterboot.slots import ALL, COUNT, NONE, Slots, divide, split, union
+from clusterboot.base.slots import ALL, COUNT, NONE, Slots, divide, split, union
 from tests.harness.world import examples
 
 RANGES = st.lists(st.tuples(st.integers(0, COUNT - 1), st.integers(0, 40)), max_size=8).map(

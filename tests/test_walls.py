@@ -9,6 +9,7 @@ from __future__ import annotations
 import ast
 import functools
 import re
+from collections import Counter
 from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -17,21 +18,14 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[1] / "clusterboot"
 
-# The foundation of the pure rooms, and the pure rooms themselves, in order.
-GROUND = "errors slots wording topology"
+# The foundation of all rooms, and the pure rooms on top of it, in order.
+GROUND = "errors base topology"
 PURE_ROOMS = f"{GROUND} nodes plan safety diagnosis events results goal"
 # Each room with the rooms that it may import, in order. No room imports one that is listed further down.
 ROOMS: dict[str, str] = {
     "errors": "",
-    "addresses": "",
-    "command_lines": "",
-    "passwords": "",
-    "slots": "errors",
-    "manifest": "slots",
-    "wording": "",
-    "background": "",
-    "deadline": "",
-    "topology": "errors slots wording",
+    "base": "",
+    "topology": "errors base",
     "nodes": GROUND,
     "plan": f"{GROUND} nodes",
     "safety": f"{GROUND} nodes plan",
@@ -39,32 +33,30 @@ ROOMS: dict[str, str] = {
     "events": "errors",
     "results": f"{GROUND} nodes plan diagnosis",
     "goal": f"{GROUND} nodes plan safety diagnosis results",
-    "wire": "errors wording deadline topology",
-    "disk": "errors slots manifest wording background topology",
-    "local": "errors wording topology disk",
-    "settings": "errors wording background topology nodes events results wire",
-    "jobs": "errors slots wording nodes plan wire",
-    "loop": f"{PURE_ROOMS} deadline wire settings jobs",
-    "rebalance": f"{PURE_ROOMS} deadline wire settings jobs loop",
-    "bootstrap": f"{PURE_ROOMS} wire settings jobs loop rebalance",
-    "roll": f"{PURE_ROOMS} deadline wire settings loop rebalance bootstrap",
-    "throwaway": f"{PURE_ROOMS} background deadline wire disk local loop bootstrap",
-    "transfer": f"{PURE_ROOMS} manifest deadline wire disk local jobs loop rebalance throwaway",
-    "backup": f"{PURE_ROOMS} manifest wire disk transfer",
-    "restore": f"{PURE_ROOMS} wire disk local loop throwaway transfer",
+    "wire": GROUND,
+    "disk": GROUND,
+    "local": f"{GROUND} disk",
+    "keys": f"{PURE_ROOMS} wire",
+    "observe": f"{PURE_ROOMS} wire keys",
+    "control": f"{PURE_ROOMS} wire",
+    "moves": f"{PURE_ROOMS} wire keys observe",
+    "forming": f"{PURE_ROOMS} wire keys observe control",
+    "rebalance": f"{PURE_ROOMS} wire keys observe control moves forming",
+    "transfer": f"{PURE_ROOMS} wire disk local keys observe moves",
+    "operations": f"{PURE_ROOMS} wire disk local keys observe control moves forming rebalance transfer",
+    "throwaway": f"{PURE_ROOMS} wire disk local operations",
     "pytest_plugin": "errors throwaway",
     "render": PURE_ROOMS,
-    "commands": (
-        f"{PURE_ROOMS} background deadline wire disk local settings loop bootstrap roll throwaway "
-        "manifest transfer backup restore render"
-    ),
-    "cli": "errors commands",
+    "commands": f"{PURE_ROOMS} wire disk local observe control forming transfer operations throwaway render",
+    "cli": "errors base commands",
     "__main__": "cli",
 }
+MOST_FILES = 20
 # The rooms and modules that may use the connections. All others get the nodes as `wire/ask.Asker`.
-DOORS = {"wire/client": {"wire", "settings/helper", "throwaway", "commands"}, "wire/connection": {"wire"}}
-# What every room and module may import.
-ANYWHERE = {"addresses", "command_lines", "passwords"}
+DOORS = {
+    "wire/client": {"wire", "control/helper", "transfer/rdb_server", "throwaway", "commands"},
+    "wire/connection": {"wire"},
+}
 PACKAGES = {
     "yaml": {"topology/document", "topology/syntax"},
     # The plugin gives tests a redis-py client.
@@ -73,15 +65,9 @@ PACKAGES = {
     "typer": {"cli"},
 }
 # No I/O, no clock, no asyncio, no random numbers.
-PURE = {
-    *PURE_ROOMS.split(),
-    *ANYWHERE,
-    "manifest",
-    "wire/node_commands",
-    "wire/replies",
-    "wire/traffic",
-    "loop/extra_meets",
-}
+PURE = {*PURE_ROOMS.split(), "wire/node_commands", "wire/replies", "wire/traffic", "forming/extra_meets"}
+# These use the clock or start processes, so pure modules must not import them either.
+IMPURE = {"base/background", "base/deadline"}
 WORLD = {
     *("os", "io", "sys", "socket", "ssl", "select", "signal", "subprocess", "shutil", "tempfile", "glob"),
     *("time", "datetime", "random", "secrets", "uuid", "asyncio", "threading", "multiprocessing", "logging"),
@@ -93,7 +79,7 @@ MOST_LINES = 60
 # The rooms that may read a problem's code. The rest decide by its cause, or by the data it was made from.
 CODE_READERS = {"errors", "render"}
 # Here `code` belongs to other things: entries in docs/troubleshooting.md, and function libraries.
-OTHER_CODES = {"commands/explain", "rebalance/functions"}
+OTHER_CODES = {"commands/explain", "keys/functions"}
 SIDE_EFFECTS = {"open", "print", "input", "exec", "eval", "breakpoint"}
 
 
@@ -158,7 +144,7 @@ def test_a_module_imports_only_what_it_may() -> None:
     rooms = list(ROOMS)
     for module, path in ALL:
         own = room(module)
-        assert {room(other) for other in uses(path)} <= {*ROOMS[own].split(), *ANYWHERE, own}, module
+        assert {room(other) for other in uses(path)} <= {*ROOMS[own].split(), own}, module
         for other in uses(path, types=True):
             assert rooms.index(room(other)) <= rooms.index(own), (
                 f"{module} imports {other}, if only for types"
@@ -187,7 +173,8 @@ def test_a_module_imports_modules_and_not_whole_rooms() -> None:
 
 def test_a_pure_module_touches_nothing_outside() -> None:
     for module, path in ALL:
-        if within(module, PURE):
+        if within(module, PURE) and module not in IMPURE:
+            assert not uses(path) & IMPURE, module
             assert not {name.partition(".")[0] for name in imported(path)} & WORLD, module
             nodes = ast.walk(ast.parse(path.read_text()))
             called = {getattr(node.func, "id", "") for node in nodes if isinstance(node, ast.Call)}
@@ -199,6 +186,11 @@ def test_the_table_is_in_order_and_names_every_room() -> None:
     for room_name, allowed in ROOMS.items():
         assert set(allowed.split()) <= set(order[: order.index(room_name)])
     assert {room(module) for module, _ in ALL} == ROOMS.keys()
+
+
+def test_no_room_outgrows_its_job() -> None:
+    sizes = Counter(room(module) for module, _ in ALL)
+    assert not {name: size for name, size in sizes.items() if size > MOST_FILES}
 
 
 def bound_names(tree: ast.AST) -> Iterator[tuple[str, int]]:
@@ -273,7 +265,7 @@ def test_the_reader_of_imports_finds_every_kind_of_import(
     module.write_text(
         "import os.path as p\nfrom . import y\nfrom ..nodes.views import View\n"
         "def f():\n    from clusterboot.plan import steps\n    import redis\n"
-        "if TYPE_CHECKING:\n    import typer\n    from clusterboot.loop import run\n"
+        "if TYPE_CHECKING:\n    import typer\n    from clusterboot.forming import run\n"
         "else:\n    import rich.table\n"
     )
     assert imported(module) == {
@@ -281,14 +273,14 @@ def test_the_reader_of_imports_finds_every_kind_of_import(
         *("redis", "rich.table"),
     }
     assert uses(module) == {"topology", "nodes/views", "plan/steps"}
-    assert uses(module, types=True) == {"topology", "nodes/views", "plan/steps", "loop"}
+    assert uses(module, types=True) == {"topology", "nodes/views", "plan/steps", "forming"}
 
 
 def test_the_picture_of_the_rooms_shows_the_table() -> None:
     """Each arrow of docs/architecture.md is in the table, and each entry of the table follows from arrows."""
     text = (ROOT.parent / "docs" / "architecture.md").read_text()
     drawn = re.findall(r"^    (\w+)(?:\[.*?\])? --> (\w+)", text, re.MULTILINE)
-    ground = {name for name, allowed in ROOMS.items() if allowed in ("", "errors", "slots")}
+    ground = {"errors", "base", "events"}
 
     def reach(name: str) -> set[str]:
         ends = {end for start, end in drawn if start == name}

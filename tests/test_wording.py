@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from clusterboot.wording import agree, clause
+from clusterboot.base.wording import agree, clause
 
 
 @pytest.mark.parametrize(

@@ -12,12 +12,12 @@ from typing import NoReturn
 import typer
 from typer.exceptions import TyperException
 
+from clusterboot.base.passwords import masked
 from clusterboot.cli.app import WITH_COMMAND, app, complete, shell
 from clusterboot.cli.flags import COMMANDS
 from clusterboot.commands.process import open_streams, unwritable
 from clusterboot.commands.shell import leave
 from clusterboot.errors import Exit, Problem
-from clusterboot.passwords import masked
 
 _GLOBAL_FLAGS = frozenset({"-q", "--quiet", "-v", "--verbose", "--debug", "--no-color"})
 _GLOBAL_OPTIONS = frozenset({"-o", "--output", "--log"})

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from clusterboot import backup as saving
 from clusterboot import render
 from clusterboot.commands.connect import ConnectOptions, connected, limit_only_standstill, read_access
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
-from clusterboot.disk.new_backup import NewBackup
 from clusterboot.errors import Exit, Interrupted, usage_error
+from clusterboot.operations import backup as saving
 from clusterboot.results import BackupResult
+from clusterboot.transfer.new_backup import NewBackup
 from clusterboot.transfer.session import Session
 
 

@@ -8,15 +8,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from clusterboot import render
+from clusterboot.base.passwords import SECRET_SETTINGS, masked
 from clusterboot.commands.connect import ConnectOptions, read_access
 from clusterboot.commands.node_arguments import chosen_nodes
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import Exit, Problem, usage_error, worst
-from clusterboot.loop.call import ENDING, UNANSWERED, begins, with_role
-from clusterboot.loop.call import call as send
-from clusterboot.loop.look import look_at
-from clusterboot.passwords import SECRET_SETTINGS, masked
+from clusterboot.observe.look import look_at
+from clusterboot.operations.call import ENDING, UNANSWERED, begins, with_role
+from clusterboot.operations.call import call as send
 from clusterboot.results import CallResult
 from clusterboot.safety.leaving import nodes_to_ask
 from clusterboot.wire.node_commands import name_of

@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
+from clusterboot.base.deadline import Deadline
 from clusterboot.commands.process import limit_output
-from clusterboot.deadline import Deadline
 from clusterboot.errors import Problem, usage_error
 from clusterboot.render import words
 
@@ -35,7 +35,7 @@ DEFAULT_FILE = Path("topology.yaml")
 # linear time.
 _PORT = r"(?:[^/]*[A-Za-z])?[^A-Za-z/:：]*[:：][^A-Za-z/\d]*\d[^A-Za-z/]*"
 _ADDRESS = rf"{_PORT}|(\d+\.){{3}}[^A-Za-z/]+|\w{{2,}}:/.*|[^/]*:\d+@\d+,.*|[^/]*:\d+[\s,?].*"
-# The helper process (`settings/helper`) restores node settings if a command is killed. It also steps in this
+# The helper process (`control/helper`) restores node settings if a command is killed. It also steps in this
 # many seconds after the command's time limit, in case the command is suspended (SIGSTOP).
 OVERTIME = 10.0
 # Seconds allowed for connecting if clusterboot's startup used up all the time.

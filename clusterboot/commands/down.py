@@ -9,12 +9,12 @@ from itertools import chain, islice
 from pathlib import Path
 
 from clusterboot import render
+from clusterboot.base.wording import agree, join_words
 from clusterboot.commands import connect
 from clusterboot.commands.connect import OVERTIME, ConnectOptions
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import ClusterbootError, Exit, Refused, usage_error
-from clusterboot.wording import agree, join_words
 
 # Seconds to wait for another clusterboot process that is using the same spawned cluster.
 _LOCK_SECONDS = 10.0
@@ -86,11 +86,11 @@ def _missing(file: Path) -> bool:
 
 def _reset(shell: Shell, file: Path, access: connect.Access, *, yes: bool, flush: bool) -> tuple[str, ...]:
     """Reset live nodes and return their names. Without `yes`, ask first, and raise Refused if declined."""
+    from clusterboot.control.helper_client import HelperClient
     from clusterboot.disk import records
     from clusterboot.disk.topology_file import label
-    from clusterboot.loop.final_result import set_marks
-    from clusterboot.loop.reset import reset
-    from clusterboot.settings.helper_client import HelperClient
+    from clusterboot.forming.final_result import set_marks
+    from clusterboot.operations.reset import reset
 
     topology, deadline = access.topology, access.deadline
 

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from clusterboot import render
-from clusterboot.addresses import Endpoint
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.wording import join_words
 from clusterboot.commands.connect import DEFAULT_FILE, ConnectOptions, access_to, is_address
 from clusterboot.commands.node_arguments import given_nodes, in_words_of_options, load_new
 from clusterboot.commands.process import run_async, write
@@ -21,7 +22,6 @@ from clusterboot.results import InitResult
 from clusterboot.topology import Auth, Tls, Topology
 from clusterboot.topology.address import split_list
 from clusterboot.topology.writer import described, starter
-from clusterboot.wording import join_words
 
 if TYPE_CHECKING:
     from clusterboot.wire.client import Fleet
@@ -194,9 +194,9 @@ def _describe(
 ) -> tuple[str, tuple[Problem, ...]]:
     """Return the topology text for the live cluster that `source` belongs to, and any warnings."""
     from clusterboot.goal.describe import describe
-    from clusterboot.loop.clone_search import find_clones
-    from clusterboot.loop.discovery import discover
     from clusterboot.nodes.views import Views
+    from clusterboot.observe.clone_search import find_clones
+    from clusterboot.observe.discovery import discover
 
     auth, tls = security
     if len(given_nodes([source], "--from: ")) > 1:

@@ -6,7 +6,9 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
-from clusterboot.addresses import BUS_OFFSET, Endpoint
+from clusterboot.base.addresses import BUS_OFFSET, Endpoint
+from clusterboot.base.passwords import masked
+from clusterboot.base.wording import join_words
 from clusterboot.errors import (
     ClusterbootError,
     Problem,
@@ -15,11 +17,9 @@ from clusterboot.errors import (
     from_problems,
     usage_error,
 )
-from clusterboot.passwords import masked
 from clusterboot.topology import MAX_NODES, Node, Topology, load
 from clusterboot.topology.address import MAX_PORT, AddressError, client_address, parse
 from clusterboot.topology.writer import starter
-from clusterboot.wording import join_words
 
 # Phrases in messages that refer to the topology file, and their equivalents for command-line options.
 _IN_OPTIONS = {

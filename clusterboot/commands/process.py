@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NoReturn, TextIO, TypeVar
 
-from clusterboot.background import within
+from clusterboot.base.background import within
 from clusterboot.errors import SIGNALS, Exit, Interrupted, Kind, OutOfTime, Problem, UsageError
 
 T = TypeVar("T")

@@ -11,20 +11,20 @@ from pathlib import Path
 from typing import NamedTuple
 
 from clusterboot import render
-from clusterboot import restore as restoring
-from clusterboot.command_lines import DOWN
+from clusterboot.base.command_lines import DOWN
 from clusterboot.commands.connect import ConnectOptions, connected, limit_only_standstill, read_access
 from clusterboot.commands.process import run_async, to_stderr, without_option
 from clusterboot.commands.shell import Shell
 from clusterboot.commands.sources import check_arguments, is_live, live_sources
-from clusterboot.disk.rdb_files import rdb_files
 from clusterboot.errors import RESUME, Cause, ClusterbootError, Exit, OutOfTime, Problem, warning
 from clusterboot.local.binary import find_server, installed_servers
 from clusterboot.local.spawned import key_of, read_cluster
+from clusterboot.operations import restore as restoring
 from clusterboot.render import words
 from clusterboot.results import Existing, RestoreResult
 from clusterboot.topology import Topology
 from clusterboot.transfer.live_session import LiveSession
+from clusterboot.transfer.rdb_files import rdb_files
 from clusterboot.transfer.session import Session
 
 _HINTS = {Cause.OUT_OF_MEMORY: "raise the node's maxmemory", Cause.REFUSED: "correct this on the node"}

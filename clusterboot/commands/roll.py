@@ -14,21 +14,21 @@ from itertools import takewhile
 from pathlib import Path
 
 from clusterboot import render
-from clusterboot import roll as rolling
+from clusterboot.base.passwords import masked
+from clusterboot.base.wording import count
 from clusterboot.commands.connect import OVERTIME, ConnectOptions, connected, read_access
 from clusterboot.commands.node_arguments import chosen_nodes
 from clusterboot.commands.process import limit_output, run_async, without_option
 from clusterboot.commands.shell import Shell
+from clusterboot.control.helper_client import HelperClient
 from clusterboot.disk.added_keys import list_added
 from clusterboot.disk.kept_values import KeptValues
 from clusterboot.errors import RESUME, ClusterbootError, Exit, Interrupted, Kind, usage_error
-from clusterboot.passwords import masked
+from clusterboot.local import guardian_client
+from clusterboot.operations import roll as rolling
 from clusterboot.results import RollResult
-from clusterboot.settings.helper_client import HelperClient
-from clusterboot.throwaway import guardian_client
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import until
-from clusterboot.wording import count
 
 _FIELDS = ("host", "port", "name", "zone")
 # Runs a command and exits with its status. If a signal killed it, the status is 128 + n, as in a shell.

@@ -10,16 +10,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from clusterboot import render
+from clusterboot.base.deadline import Deadline
+from clusterboot.base.wording import system_reason
 from clusterboot.commands.connect import ConnectOptions, read_in_time
 from clusterboot.commands.process import check_interrupted, limit_output, run_async
 from clusterboot.commands.shell import Shell
-from clusterboot.deadline import Deadline
 from clusterboot.errors import Interrupted, OutOfTime, usage_error
+from clusterboot.local import guardian_client
 from clusterboot.local.binary import find_server
-from clusterboot.throwaway import guardian_client
 from clusterboot.throwaway.cluster import Throwaway, new_topology, server_settings
 from clusterboot.topology import Topology
-from clusterboot.wording import system_reason
 
 if TYPE_CHECKING:
     from clusterboot.results import UpResult

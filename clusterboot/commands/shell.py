@@ -199,7 +199,7 @@ def _problems_of(error: Exception) -> Sequence[Problem]:
     if isinstance(error, ClusterbootError):
         return error.problems
     if isinstance(error, ImportError):
-        from clusterboot.disk.installation import reinstall
+        from clusterboot.local.installation import reinstall
 
         message = f"this clusterboot installation is broken: {error}."
         return [Problem("installation-broken", message, **reinstall())]

@@ -8,10 +8,10 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from clusterboot import manifest
-from clusterboot.addresses import Endpoint
+from clusterboot.base import manifest
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.deadline import Deadline
 from clusterboot.commands.connect import Access, ConnectOptions, names_node, read_access
-from clusterboot.deadline import Deadline
 from clusterboot.disk.topology_file import STDIN
 from clusterboot.errors import usage_error
 from clusterboot.topology import MAX_NODES, Node, Topology

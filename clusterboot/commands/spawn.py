@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from clusterboot.addresses import is_loopback
+from clusterboot.base.addresses import is_loopback
+from clusterboot.base.wording import count
 from clusterboot.commands.connect import Access
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import Refused, usage_error
 from clusterboot.local import clusters
 from clusterboot.local.server import Server
-from clusterboot.wording import count
 
 
 def start_servers(shell: Shell, file: Path, access: Access) -> clusters.Spawned:
@@ -24,7 +24,7 @@ def start_servers(shell: Shell, file: Path, access: Access) -> clusters.Spawned:
 
     def check(empty: Sequence[Server], restarted: Sequence[str]) -> None:
         """Raise Refused if an empty server would replace a primary that other nodes still know."""
-        from clusterboot.loop.look import look_at
+        from clusterboot.observe.look import look_at
         from clusterboot.safety.unlisted_nodes import unsafe_to_replace
 
         places = {server.name: server.endpoint for server in empty}

@@ -15,19 +15,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from clusterboot import render
-from clusterboot.command_lines import STATUS
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.wording import agree, join_words
 from clusterboot.commands.connect import Access, ConnectOptions, access_to, connected, names_node, read_access
 from clusterboot.commands.node_arguments import given_nodes, in_words_of_options, load_new
 from clusterboot.commands.process import limit_output, reader_gone, run_async, send, writing
 from clusterboot.commands.shell import Shell
 from clusterboot.disk import records
 from clusterboot.errors import Cause, Exit, Interrupted, NodeFailed, UsageError, usage_error
-from clusterboot.loop.discovery import discover
-from clusterboot.loop.status import status as examine
+from clusterboot.observe.discovery import discover
+from clusterboot.operations.status import status as examine
 from clusterboot.render import words
 from clusterboot.results import StandaloneResult, StatusResult
 from clusterboot.topology import Auth, Topology
-from clusterboot.wording import agree, join_words
 
 if TYPE_CHECKING:
     from clusterboot.wire.client import Fleet
@@ -188,7 +188,7 @@ def _check(login: Login, options: ConnectOptions, *, by_member: bool) -> None:
 def _by_member(shell: Shell, source: str, options: ConnectOptions, login: Login) -> Access | StandaloneResult:
     """Discover a whole cluster from one member, or return a report if the server is not a cluster node."""
     from clusterboot.goal.describe import Answers, describe
-    from clusterboot.loop.standalone_server import examine_server
+    from clusterboot.observe.standalone_server import examine_server
     from clusterboot.topology.writer import described
 
     seed, *others = given_nodes([source])

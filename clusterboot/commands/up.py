@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from clusterboot import render
-from clusterboot.command_lines import DOWN
+from clusterboot.base.command_lines import DOWN
 from clusterboot.commands.connect import (
     OVERTIME,
     Access,
@@ -24,7 +24,7 @@ from clusterboot.commands.connect import (
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import ClusterbootError, Exit, from_problems, usage_error
-from clusterboot.loop.request import Request
+from clusterboot.forming.request import Request
 from clusterboot.render import words
 from clusterboot.topology.address import client_address
 
@@ -125,8 +125,8 @@ async def _connected_run(
     shell: Shell, access: Access, request: Callable[..., Request], *, dry_run: bool
 ) -> UpResult:
     """Connect, and run the request built for these connections. Raises if the cluster is not Ready."""
+    from clusterboot.control.helper_client import HelperClient
     from clusterboot.disk import records
-    from clusterboot.settings.helper_client import HelperClient
     from clusterboot.wire.ask import GREETING
 
     def screen(clock: Clock) -> RunReporter:
@@ -143,8 +143,8 @@ async def _connected_run(
         async with connected(access, None if beats else deadline.left(), tap=shell.tap) as fleet:
             await fleet.greet(*GREETING)
             # These imports take as long as all earlier ones together, so do them while the nodes answer.
-            from clusterboot import bootstrap
-            from clusterboot.loop.final_result import set_marks
+            from clusterboot.forming.final_result import set_marks
+            from clusterboot.operations import up as bootstrap
             from clusterboot.render.deferred import deferred_reporter
 
             # With --verbose, open the screen immediately, so that steps and commands are printed in order.

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from clusterboot.addresses import BUS_OFFSET, Endpoint
-from clusterboot.command_lines import UP
+from clusterboot.base.addresses import BUS_OFFSET, Endpoint
+from clusterboot.base.command_lines import UP
+from clusterboot.base.wording import agree, count, it_or_them, join_words, shortened
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, GapKind, bus_problem
 from clusterboot.errors import Lasting, Problem
-from clusterboot.wording import agree, count, it_or_them, join_words, shortened
 
 _ORDER: tuple[GapKind, ...] = ("handshake", "noaddr", "fail", "fail?", "down", "one-sided", "met")
 

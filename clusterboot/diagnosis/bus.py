@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from typing import Literal, NamedTuple
 
-from clusterboot.addresses import BUS_OFFSET, Endpoint
+from clusterboot.base.addresses import BUS_OFFSET, Endpoint
 from clusterboot.diagnosis.replica_buffer import Buffer
 from clusterboot.errors import Lasting, not_ready
 from clusterboot.nodes.addressing import meeting_point
@@ -55,7 +55,7 @@ class Gap(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """The results of the extra queries in `loop/investigate`. Results that came too late are missing.
+    """The results of the extra queries in `observe/investigate`. Results that came too late are missing.
 
     `rerun`: the last part of a hint, which tells the user how to continue after fixing the cause.
     `ports`: the outcome of connecting from this machine to each bus port.

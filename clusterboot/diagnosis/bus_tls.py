@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from clusterboot.addresses import Endpoint
-from clusterboot.command_lines import configure
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.command_lines import configure
+from clusterboot.base.wording import agree, clause, join_words, shortened
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, bus_problem
 from clusterboot.errors import Lasting, Problem, Remedy
 from clusterboot.nodes.addressing import BUS_PORT
 from clusterboot.nodes.ports import bus_has_tls, default_bus_port, replicates_by_bus_setting
 from clusterboot.nodes.views import View, number
-from clusterboot.wording import agree, clause, join_words, shortened
 
 
 def _derives_port(view: View) -> bool:

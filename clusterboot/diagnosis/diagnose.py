@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from itertools import islice
 
-from clusterboot.command_lines import UP
+from clusterboot.base.command_lines import UP
+from clusterboot.base.wording import shortened
 from clusterboot.diagnosis import wrong_address
 from clusterboot.diagnosis.bus import BusView, Evidence, bus_problem
 from clusterboot.diagnosis.gaps import MAX_ALIKE, explain_gaps
@@ -17,7 +18,6 @@ from clusterboot.diagnosis.priority import in_order
 from clusterboot.diagnosis.reasons import Explained, Findings, symptoms
 from clusterboot.diagnosis.replicas import unsynced
 from clusterboot.errors import Lasting, Problem
-from clusterboot.wording import shortened
 
 
 def diagnose(bus: BusView, findings: Findings, evidence: Evidence) -> tuple[Problem, ...]:

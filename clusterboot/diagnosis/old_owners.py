@@ -10,11 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from clusterboot.command_lines import call
+from clusterboot.base.command_lines import call
+from clusterboot.base.wording import agree, clause, join_words
 from clusterboot.diagnosis.reasons import Findings
 from clusterboot.errors import Problem, not_ready
 from clusterboot.nodes.views import grouped
-from clusterboot.wording import agree, clause, join_words
 
 
 def old_owners(findings: Findings) -> Iterator[Problem]:

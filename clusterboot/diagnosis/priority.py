@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from clusterboot.command_lines import UP
+from clusterboot.base.command_lines import UP
 from clusterboot.errors import Exit, Kind, Problem, Urgency
 from clusterboot.nodes.views import grouped
 

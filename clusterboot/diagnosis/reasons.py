@@ -10,15 +10,15 @@ from collections.abc import Iterator, Mapping, Sequence, Set
 from functools import partial
 from typing import NamedTuple
 
-from clusterboot.command_lines import REBALANCE, UP, call
+from clusterboot.base.command_lines import REBALANCE, UP, call
+from clusterboot.base.slots import NONE, Slots, union
+from clusterboot.base.wording import agree, clause, count, join_words, shortened
 from clusterboot.diagnosis.priority import in_order
 from clusterboot.diagnosis.verdict import Judge, NodeHealth, Verdict
 from clusterboot.errors import Exit, Kind, Lasting, Problem, Urgency, not_ready
 from clusterboot.nodes.disputes import disputes
 from clusterboot.nodes.memory import is_full
 from clusterboot.nodes.views import Views
-from clusterboot.slots import NONE, Slots, union
-from clusterboot.wording import agree, clause, count, join_words, shortened
 
 _UP = f"run '{UP}' to make the missing changes"
 _PATIENCE = "gossip may still be spreading; check again in a moment"

@@ -10,7 +10,7 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple, Self
 
-from clusterboot.command_lines import call
+from clusterboot.base.command_lines import call
 from clusterboot.errors import Lasting, Problem, Remedy, not_ready
 from clusterboot.nodes.views import number
 

@@ -6,8 +6,9 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain
 from typing import Any
 
-from clusterboot.addresses import Endpoint
-from clusterboot.command_lines import UP
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.command_lines import UP
+from clusterboot.base.wording import duration
 from clusterboot.diagnosis.bus import Evidence
 from clusterboot.diagnosis.reasons import Findings
 from clusterboot.diagnosis.replica_buffer import earlier_overflows, overflow, raise_limit
@@ -20,7 +21,6 @@ from clusterboot.nodes.views import View, Views, number
 from clusterboot.nodes.waiting_replicas import LONG_DELAY
 from clusterboot.safety.held_copies import copies_held, stop_with_data
 from clusterboot.topology import Node
-from clusterboot.wording import duration
 
 _LOAD = "make {0} load the same modules as the other nodes (loadmodule in its config), and start it again"
 # The maximum uptime, in seconds, of a server that crashes on every sync and is restarted by its supervisor.

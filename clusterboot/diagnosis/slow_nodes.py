@@ -6,10 +6,10 @@ from collections.abc import Iterator, Mapping
 from statistics import median_low
 from typing import NamedTuple
 
-from clusterboot.command_lines import call
+from clusterboot.base.command_lines import call
+from clusterboot.base.wording import milliseconds
 from clusterboot.errors import Problem, warning
 from clusterboot.nodes.views import grouped
-from clusterboot.wording import milliseconds
 
 # A reply is late if it takes at least FLOOR seconds and at least RATIO times the usual response time.
 FLOOR, RATIO = 0.05, 10

@@ -13,11 +13,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
+from clusterboot.base.slots import COUNT, Slots, union
 from clusterboot.errors import Cause, Problem
 from clusterboot.nodes.memory import is_full
 from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.plan.placement import Placement
-from clusterboot.slots import COUNT, Slots, union
 
 _MAX_LINES_KEPT = 100_000
 # If clusterboot cannot use a node for one of these causes, and no peer sees it either, it serves no clients.

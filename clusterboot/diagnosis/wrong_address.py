@@ -15,8 +15,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from clusterboot.addresses import BUS_OFFSET, Endpoint, is_loopback_address
-from clusterboot.command_lines import UP, call, configure
+from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_loopback_address
+from clusterboot.base.command_lines import UP, call, configure
+from clusterboot.base.slots import COUNT
+from clusterboot.base.wording import agree, it_or_them, join_words, shortened
 from clusterboot.diagnosis.blocked import cannot_reach, observed, stuck
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, bus_problem
 from clusterboot.errors import Lasting, Problem, Remedy, Urgency, steps
@@ -25,8 +27,6 @@ from clusterboot.nodes.ports import bus_has_tls, default_bus_port
 from clusterboot.nodes.views import View, grouped, number
 from clusterboot.safety.held_copies import not_held
 from clusterboot.safety.newer_replicas import promote
-from clusterboot.slots import COUNT
-from clusterboot.wording import agree, it_or_them, join_words, shortened
 
 # Fields of CLUSTER INFO.
 _COUNTS = (

@@ -15,9 +15,9 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from clusterboot.base.wording import count
 from clusterboot.disk.records import explained, private_folder
 from clusterboot.errors import Problem, Refused, warning
-from clusterboot.wording import count
 
 
 class KeptValues:

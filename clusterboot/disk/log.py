@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from clusterboot import __version__
+from clusterboot.base.wording import beginning, defused, system_reason
 from clusterboot.disk.records import private_folder
 from clusterboot.errors import ClusterbootError, Problem, usage_error
-from clusterboot.wording import beginning, defused, system_reason
 
 if TYPE_CHECKING:
     from clusterboot.wire.traffic import Exchange

@@ -29,9 +29,9 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from clusterboot.base.wording import system_reason
 from clusterboot.errors import ClusterbootError, Problem, Refused, UsageError
 from clusterboot.topology import Topology
-from clusterboot.wording import system_reason
 
 Data = dict[str, Any]
 _OWN_NAMES = {"borrowed", "defect.txt", "kept", "servers", "spawned"}

@@ -14,10 +14,10 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from clusterboot.background import within
+from clusterboot.base.background import within
+from clusterboot.base.wording import system_reason
 from clusterboot.errors import Exit, OutOfTime, Problem, TopologyError, UsageError, warning
 from clusterboot.topology import Auth, Credential, Tls, Topology
-from clusterboot.wording import system_reason
 
 STDIN = "-"  # the argument that stands for stdin
 # One byte more than `topology.document` accepts, so that it can detect a longer file.

@@ -11,17 +11,17 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import pairwise
 from pathlib import Path
 
-from clusterboot.addresses import BUS_OFFSET, Endpoint, is_numeric
-from clusterboot.command_lines import REBALANCE, STATUS
+from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_numeric
+from clusterboot.base.command_lines import REBALANCE, STATUS
+from clusterboot.base.slots import COUNT, NONE, Slots
+from clusterboot.base.wording import agree, it_or_them, shortened
 from clusterboot.errors import Problem, warning
 from clusterboot.goal.situation import last_above
 from clusterboot.nodes.addressing import contradictions
 from clusterboot.nodes.views import Peer, View, Views, grouped
 from clusterboot.plan.shares import moves
-from clusterboot.slots import COUNT, NONE, Slots
 from clusterboot.topology import Announce, Auth, Node, Retire, Topology
 from clusterboot.topology.model import Secret
-from clusterboot.wording import agree, it_or_them, shortened
 
 Answers = Mapping[str, tuple[Endpoint, View]]
 """The members that answer, by ID: the address that was dialed, and their view."""

@@ -9,8 +9,10 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
 
-from clusterboot.addresses import is_loopback
-from clusterboot.command_lines import REBALANCE, UP
+from clusterboot.base.addresses import is_loopback
+from clusterboot.base.command_lines import REBALANCE, UP
+from clusterboot.base.slots import Slots
+from clusterboot.base.wording import count, join_words, shortened
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.goal.primaries import one_more_primary, with_slots
 from clusterboot.goal.situation import Situation
@@ -19,9 +21,7 @@ from clusterboot.nodes.versions import Formats, failover_warnings, reads
 from clusterboot.plan.placement import Pins, Placement, called_primaries, place, spelled_role
 from clusterboot.plan.shares import Wanted, moves, shares
 from clusterboot.plan.steps import MoveSlots
-from clusterboot.slots import Slots
 from clusterboot.topology import Node, Topology
-from clusterboot.wording import count, join_words, shortened
 
 _failover = partial(warning, kind=Kind.FAILOVER)
 

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping
 from types import MappingProxyType
 from typing import NamedTuple
 
-from clusterboot.addresses import Endpoint
+from clusterboot.base.addresses import Endpoint
 from clusterboot.diagnosis.priority import in_order
 from clusterboot.diagnosis.verdict import Judge
 from clusterboot.errors import Exit, Problem, Remedy, Urgency, node_problem

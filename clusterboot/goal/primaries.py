@@ -12,9 +12,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
+from clusterboot.base.slots import ALL, COUNT, NONE, union
 from clusterboot.plan.placement import Pins, Spot, called_primaries, primary_count, spelled_role
 from clusterboot.plan.spread import pick
-from clusterboot.slots import ALL, COUNT, NONE, union
 from clusterboot.topology import Node, Topology
 
 

@@ -10,7 +10,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 
-from clusterboot.command_lines import REBALANCE, TAKEOVER, call
+from clusterboot.base.command_lines import REBALANCE, TAKEOVER, call
+from clusterboot.base.slots import NONE, union
+from clusterboot.base.wording import agree, count, join_words, shortened
 from clusterboot.errors import Problem, refusal
 from clusterboot.goal.primaries import one_more_primary, primaries_key
 from clusterboot.goal.situation import Situation
@@ -19,8 +21,6 @@ from clusterboot.plan.contents import load_not_counted, load_word
 from clusterboot.plan.placement import called_primaries
 from clusterboot.plan.steps import connected_groups
 from clusterboot.safety.separate_clusters import outranked_owners, split_refusals
-from clusterboot.slots import NONE, union
-from clusterboot.wording import agree, count, join_words, shortened
 
 
 def topology_refusals(situation: Situation) -> tuple[tuple[Problem, ...], frozenset[Problem]]:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from clusterboot.base.slots import union
 from clusterboot.goal.stages import by_contents, final_target, next_target, stages
 from clusterboot.nodes.lost_primaries import heir_of
 from clusterboot.nodes.versions import formats
@@ -16,7 +17,6 @@ from clusterboot.plan.placement import Pins, Placement, Spot, place
 from clusterboot.plan.steps import Step
 from clusterboot.safety.leaving import Leaver
 from clusterboot.safety.unlisted_nodes import backups
-from clusterboot.slots import union
 from clusterboot.topology import Topology
 
 

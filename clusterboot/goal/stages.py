@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from clusterboot.base.slots import ALL, COUNT, NONE, Slots, union
 from clusterboot.goal.primaries import additional_primaries, spare_replicas, surplus_primaries
 from clusterboot.nodes.versions import Formats, reads
 from clusterboot.nodes.views import Views
@@ -33,7 +34,6 @@ from clusterboot.plan.shares import Wanted, moves, wants_of
 from clusterboot.plan.spread import improved_pairs
 from clusterboot.plan.steps import Failover, Forget, MoveSlots, Replicate, Reset, Step, detaching
 from clusterboot.safety.leaving import Leaver
-from clusterboot.slots import ALL, COUNT, NONE, Slots, union
 from clusterboot.topology import Topology
 
 

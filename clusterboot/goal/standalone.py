@@ -10,17 +10,17 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from clusterboot.addresses import BUS_MODE, BUS_OFFSET
-from clusterboot.command_lines import REBALANCE
+from clusterboot.base.addresses import BUS_MODE, BUS_OFFSET
+from clusterboot.base.command_lines import REBALANCE
+from clusterboot.base.slots import NONE
+from clusterboot.base.wording import count, join_words, shortened
 from clusterboot.errors import Problem, node_problem, warning
 from clusterboot.nodes.memory import memory
 from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.views import View, number
 from clusterboot.plan.restart_order import needs_open_bus
 from clusterboot.results import NodeRow, StandaloneResult
-from clusterboot.slots import NONE
 from clusterboot.topology import Node, Topology
-from clusterboot.wording import count, join_words, shortened
 
 _CALLS = re.compile(r"^cmdstat_([^:\n]+):calls=(\d+)", re.MULTILINE)
 # A cluster node rejects the commands in _DATABASES. Those in _ONE_NODE cover only the node that runs them.

@@ -12,10 +12,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from clusterboot.disk.installation import install_command
+from clusterboot.base.passwords import masked
+from clusterboot.base.wording import system_reason
 from clusterboot.errors import Exit, Problem, UsageError
-from clusterboot.passwords import masked
-from clusterboot.wording import system_reason
+from clusterboot.local.installation import install_command
 
 # "Valkey server v=9.1.2 sha=…", "Redis server v=7.0.15 sha=…"
 _VERSION = re.compile(r"\b(Redis|Valkey) server v=(\d+(?:\.\d+)*)")

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from clusterboot.command_lines import DOWN
+from clusterboot.base.command_lines import DOWN
 from clusterboot.disk import records
 from clusterboot.disk.records import Record
 from clusterboot.disk.topology_file import STDIN

@@ -12,12 +12,12 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import IO, NamedTuple
 
-from clusterboot.addresses import BUS_MODE, Endpoint
+from clusterboot.base.addresses import BUS_MODE, Endpoint
+from clusterboot.base.wording import beginning, system_reason
 from clusterboot.errors import Exit, NodeFailed, OutOfTime, Problem
 from clusterboot.local import process
 from clusterboot.local.binary import Binary
 from clusterboot.local.server import CONFIG, LOG, Server, answers, check_able, check_ports, in_use, prepare
-from clusterboot.wording import beginning, system_reason
 
 _POLL = 0.01
 # Python warns about a running child process if nothing holds a reference to it.

@@ -14,11 +14,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from clusterboot.addresses import BUS_OFFSET, Endpoint
+from clusterboot.base.addresses import BUS_OFFSET, Endpoint
+from clusterboot.base.passwords import masked, may_be_secret
+from clusterboot.base.wording import system_reason
 from clusterboot.errors import Exit, Kind, NodeFailed, Problem, UsageError, node_problem
 from clusterboot.local.binary import Binary
-from clusterboot.passwords import masked, may_be_secret
-from clusterboot.wording import system_reason
 
 CONFIG = "server.conf"
 LOG = "log"

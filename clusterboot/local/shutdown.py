@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
-from clusterboot.command_lines import STATUS, UP
+from clusterboot.base.command_lines import STATUS, UP
 from clusterboot.errors import Exit, Problem, from_problems, node_problem
 from clusterboot.local.server import LOG, PIDFILE, is_of, read_reply, send, unsaved
 from clusterboot.local.spawned import SpawnedNode

@@ -9,14 +9,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
-from clusterboot.addresses import BUS_MODE, Endpoint
-from clusterboot.command_lines import DOWN, UP
+from clusterboot.base.addresses import BUS_MODE, Endpoint
+from clusterboot.base.command_lines import DOWN, UP
+from clusterboot.base.wording import agree, count, shortened
 from clusterboot.errors import Exit, NodeFailed, Problem, UsageError, warning
 from clusterboot.local.binary import Binary, locate
 from clusterboot.local.server import CONFIG, Server, folder_name, unsaved
 from clusterboot.local.spawned import SpawnedCluster, SpawnedNode
 from clusterboot.topology import Node, Topology
-from clusterboot.wording import agree, count, shortened
 
 # How to start a server that did not answer:
 #   running   do not start it, because another clusterboot process has just done so

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from clusterboot.addresses import Endpoint, is_loopback, is_loopback_address
+from clusterboot.base.addresses import Endpoint, is_loopback, is_loopback_address
 from clusterboot.disk import records
 from clusterboot.disk.topology_file import STDIN, read
 from clusterboot.errors import ClusterbootError, Problem, Refused, UsageError

@@ -13,13 +13,13 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from clusterboot.addresses import BUS_OFFSET, Endpoint, is_loopback_address, is_numeric
-from clusterboot.command_lines import call, configure
+from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_loopback_address, is_numeric
+from clusterboot.base.command_lines import call, configure
+from clusterboot.base.wording import agree, clause, join_words, shortened
 from clusterboot.errors import Problem, refusal
 from clusterboot.nodes.ports import port
 from clusterboot.nodes.views import View, Views, grouped, number
 from clusterboot.topology import Announce, Node, Topology
-from clusterboot.wording import agree, clause, join_words, shortened
 
 _CLIENT_IP, _HOSTNAME = "cluster-announce-client-ipv4", "cluster-announce-hostname"
 _ENDPOINT_TYPE = "cluster-preferred-endpoint-type"

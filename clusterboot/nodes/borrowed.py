@@ -10,9 +10,8 @@ primary's repl-diskless-sync-delay. On Valkey 9 it also waits for the replica's 
 replica loads from the socket (repl-diskless-load). Elections are off while timeouts are low, because a node
 that stalls briefly would count as failed.
 
-In a live cluster, only a new primary has low timers, and only while it joins (`loop/new_primaries`). But four
-other settings may be overridden for a while. The code calls this "holding" them, which is unrelated to
-putting full syncs on hold:
+In a live cluster, only a new primary has low timers, and only while it joins (`forming/new_primaries`).
+But four other settings may be pinned to another value for a while:
     elections off    on a replica that moves to another shard, until its sync is done, because until then it
                      has the old shard's data (cluster-replica-no-failover, since Redis 5.0)
     migration off    on a primary that loses its last slot, and on its replicas: otherwise each would start a
@@ -164,7 +163,7 @@ def lowered(count: int) -> dict[str, str]:
 
     A node pings every other node once per half timeout, so a low timeout spreads role changes faster. But the
     pings would overload a large cluster. It gets a high timeout instead (`timeouts`), which is lowered only
-    briefly to trigger a round of pings (`loop/nudges`).
+    briefly to trigger a round of pings (`forming/nudges`).
     """
     timeout = high_timeout(count) or (300 if count <= 16 else 900) + ENDING
     return {**_LOW, TIMEOUT: str(timeout)}

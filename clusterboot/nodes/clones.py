@@ -9,15 +9,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
-from clusterboot.addresses import Endpoint
-from clusterboot.command_lines import call
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.command_lines import call
+from clusterboot.base.wording import count, join_words
 from clusterboot.errors import Problem, Urgency, refusal
 from clusterboot.nodes.addressing import meeting_point
 from clusterboot.nodes.parsing import own_links
 from clusterboot.nodes.ports import port, redis_cli
 from clusterboot.nodes.views import View, number
 from clusterboot.topology import Auth, Node
-from clusterboot.wording import count, join_words
 
 # A link that is this many milliseconds old is stable, so no two servers share its ID.
 _LASTS = 500

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from clusterboot.base.slots import Slots
 from clusterboot.nodes.views import Views, grouped
-from clusterboot.slots import Slots
 
 _CORRECTED_SINCE = (7, 0, 13)
 

@@ -26,7 +26,7 @@ def was_promoted(view: View) -> bool:
 def took_over(view: View) -> bool:
     """Whether a primary got its slots in a failover, and has not restarted since.
 
-    `loop/survey` records "given_slots" if it has run DELSLOTS, as it must before it takes another node's
+    `observe/survey` records "given_slots" if it has run DELSLOTS, as it must before it takes another node's
     slots with ADDSLOTS. Such slots come without their keys.
     """
     return was_promoted(view) and "given_slots" not in view.info
@@ -42,7 +42,7 @@ def created_aof(view: View) -> bool:
 
     Since Redis 7.0, aof_base_size is 0 only for an AOF created at startup. A member that has neither sent nor
     received a MEET must know its peers from nodes.conf, so it has restarted. That reasoning fails if the MEET
-    counters were reset, which `loop/survey` records as "stats_reset".
+    counters were reset, which `observe/survey` records as "stats_reset".
 
     Without the RDB preamble, aof_base_size is also 0 for an AOF that was created or rewritten empty, however
     much has been added since. Then only an empty AOF is suspect, and only on a node that has save points.

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from clusterboot.command_lines import UP
+from clusterboot.base.command_lines import UP
+from clusterboot.base.wording import agree, clause, count, join_words, shortened
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.nodes.borrowed import (
     BARRIER,
@@ -18,7 +19,6 @@ from clusterboot.nodes.borrowed import (
     what_is_borrowed,
 )
 from clusterboot.nodes.views import Views, grouped
-from clusterboot.wording import agree, clause, count, join_words, shortened
 
 
 def lowered_by_other_runs(views: Views) -> Iterator[Problem]:

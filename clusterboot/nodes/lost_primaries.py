@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
+from clusterboot.base.slots import Slots, union
 from clusterboot.nodes.views import Peer, View, Views, number
-from clusterboot.slots import Slots, union
 
 # The default of repl-ping-replica-period. Servers add it to the maximum data age that still lets a replica be
 # elected.

@@ -6,12 +6,12 @@ from collections.abc import Iterable, Iterator, Mapping
 from shlex import quote
 from typing import Any
 
-from clusterboot.command_lines import call
+from clusterboot.base.command_lines import call
+from clusterboot.base.wording import agree, clause, shortened
 from clusterboot.errors import Kind, Problem, refusal, warning
 from clusterboot.nodes.ports import password_in_shell
 from clusterboot.nodes.views import Views, grouped
 from clusterboot.topology import Auth, Node
-from clusterboot.wording import agree, clause, shortened
 
 # Hints use this variable if the topology names no variable or file for the password. In that case the
 # password was typed, is in the topology itself, or belongs to another user. The name is not PASSWORD, because

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from math import inf
 
-from clusterboot.command_lines import REBALANCE
+from clusterboot.base.command_lines import REBALANCE
 from clusterboot.errors import Problem, warning
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.topology import Topology

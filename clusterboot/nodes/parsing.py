@@ -12,8 +12,8 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
+from clusterboot.base.slots import Slots, union
 from clusterboot.nodes.views import Peer, View, number
-from clusterboot.slots import Slots, union
 
 _ID = re.compile(r"[0-9a-f]{40}", re.ASCII)
 _TIMES = re.compile(r"^(\w+) \S+ \S+ \S+ (\d{1,15}) (\d{1,15}) ", re.ASCII | re.MULTILINE)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from shlex import quote
 from typing import Literal
 
-from clusterboot.addresses import BUS_OFFSET
+from clusterboot.base.addresses import BUS_OFFSET
 from clusterboot.nodes.views import Peer, View, number
 from clusterboot.topology import Auth
 

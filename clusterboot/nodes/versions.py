@@ -14,10 +14,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import permutations
 from typing import Literal
 
-from clusterboot.command_lines import DOWN
+from clusterboot.base.command_lines import DOWN
+from clusterboot.base.wording import clause, it_or_them, join_words, shortened
 from clusterboot.errors import Kind, Lasting, Problem, not_ready, refusal, warning
 from clusterboot.nodes.views import View, Views, grouped
-from clusterboot.wording import clause, it_or_them, join_words, shortened
 
 # The number of the format that a server writes; None if its version is unknown.
 Format = int | None

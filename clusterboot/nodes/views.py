@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Literal, NamedTuple, TypeVar
 
-from clusterboot.addresses import Endpoint
-from clusterboot.slots import Slots, union
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.slots import Slots, union
 
 # Flags that keep a peer from counting as seen.
 TROUBLE = frozenset({"handshake", "noaddr", "fail", "fail?"})

@@ -13,11 +13,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
+from clusterboot.base.slots import COUNT, Slots
 from clusterboot.errors import Problem, refusal
 from clusterboot.nodes.views import View, grouped
 from clusterboot.plan.shares import amounts, in_order
 from clusterboot.plan.steps import Failover, MoveSlots, Step
-from clusterboot.slots import COUNT, Slots
 from clusterboot.topology.model import Balance
 
 # How far a primary may deviate from its share before any slots move, in percent. Measurements vary by a

@@ -13,15 +13,15 @@ from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
-from clusterboot.command_lines import STATUS
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.slots import NONE, Slots, union
+from clusterboot.base.wording import agree, it_or_them, join_words
 from clusterboot.errors import Problem, refusal, steps
 from clusterboot.nodes.disputes import disputes
 from clusterboot.nodes.history import was_promoted
 from clusterboot.nodes.versions import cannot_move
 from clusterboot.nodes.views import Item, Views
 from clusterboot.plan.steps import AddSlots, MoveSlots
-from clusterboot.slots import NONE, Slots, union
-from clusterboot.wording import agree, it_or_them, join_words
 
 
 def _unowned(owner: str, others: Sequence[str], owner_id: str, slots: Slots) -> Problem:
@@ -305,7 +305,7 @@ class _Settling:
         # If the target in the mark is no longer known, assume that a node with keys is its promoted replica.
         lost = None if marked else target_id
         # Ignore an IMPORTING mark that does not name the owner. It remains from an interrupted deletion of
-        # leftovers (`rebalance.half_moved_slots`), not from a move.
+        # leftovers (`moves.half_moved_slots`), not from a move.
         taking = [name for name in importers if target_id or self._sender(name, slot) in (None, owner)]
         taking = [name for name in taking if name not in self._merged]
         targets = [name for name in holders if lost or name == marked or name in taking]

@@ -14,14 +14,14 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from clusterboot.addresses import is_loopback
-from clusterboot.command_lines import REBALANCE
+from clusterboot.base.addresses import is_loopback
+from clusterboot.base.command_lines import REBALANCE
+from clusterboot.base.slots import NONE, Slots, divide, split, union
+from clusterboot.base.wording import agree, count, join_words, shortened
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.nodes.versions import Formats, reads
 from clusterboot.plan.spread import Fit, closeness, format_shares, level, pair, pick
-from clusterboot.slots import NONE, Slots, divide, split, union
 from clusterboot.topology import Node, Role, Topology
-from clusterboot.wording import agree, count, join_words, shortened
 
 # With mixed versions, how many candidate sets of primaries are compared. Each set costs a full placement.
 _MAX_CHOICES = 3

@@ -13,15 +13,15 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from clusterboot.addresses import BUS_MODE
-from clusterboot.command_lines import UP
+from clusterboot.base.addresses import BUS_MODE
+from clusterboot.base.command_lines import UP
+from clusterboot.base.slots import NONE
+from clusterboot.base.wording import join_words, shortened
 from clusterboot.errors import Problem, refusal
 from clusterboot.nodes.masterauth import locked_out
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.steps import Failover
-from clusterboot.slots import NONE
 from clusterboot.topology import Node, Role, Topology
-from clusterboot.wording import join_words, shortened
 
 
 class Restart(NamedTuple):

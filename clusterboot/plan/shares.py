@@ -15,8 +15,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TypeVar
 
+from clusterboot.base.slots import ALL, COUNT, NONE, Slots, divide, union
 from clusterboot.plan.steps import MoveSlots
-from clusterboot.slots import ALL, COUNT, NONE, Slots, divide, union
 from clusterboot.topology import Node
 
 TOLERANCE = 2

@@ -4,8 +4,8 @@ An interrupted run is resumed by planning again (tests/plan/test_steps.py tries 
 step). Joining N groups of nodes takes N − 1 MEETs, because gossip spreads membership within a group and the
 receiver of a MEET accepts its sender.
 
-`loop/act` has the command for each kind of step except MoveSlots, which needs many commands. `render/words`
-has the display names. Type checks or a test fail if a kind is missing from either.
+`control/act` has the command for each kind of step except MoveSlots, which needs many commands.
+`render/words` has the display names. Type checks or a test fail if a kind is missing from either.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Literal, NamedTuple
 
+from clusterboot.base.slots import NONE, Slots
 from clusterboot.nodes.addressing import meeting_point
 from clusterboot.nodes.ports import dials_old_address
 from clusterboot.nodes.views import Views
 from clusterboot.plan.placement import Placement
-from clusterboot.slots import NONE, Slots
 from clusterboot.topology import Topology
 
 

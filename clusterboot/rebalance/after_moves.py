@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from clusterboot.control.write_disks import read_disk, write_disk
 from clusterboot.errors import Cause, NodeFailed
 from clusterboot.events import Note
+from clusterboot.forming.run import Run, next_goal
 from clusterboot.goal.examine import Goal
-from clusterboot.jobs.job import entries
-from clusterboot.jobs.valkey import JOBS
-from clusterboot.loop.run import Run, next_goal
-from clusterboot.loop.write_disks import read_disk, write_disk
+from clusterboot.moves.job import entries
+from clusterboot.moves.valkey_jobs import JOBS
 from clusterboot.nodes.disks import REWRITE, SAVE, Disk, logs_moves_wrongly
 from clusterboot.nodes.history import PREAMBLE
 from clusterboot.nodes.views import Views

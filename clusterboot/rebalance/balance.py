@@ -6,18 +6,18 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from itertools import chain
 
-from clusterboot.command_lines import configure
-from clusterboot.deadline import progress
+from clusterboot.base.command_lines import configure
+from clusterboot.base.deadline import progress
+from clusterboot.base.slots import Slots
+from clusterboot.base.wording import join_words
 from clusterboot.errors import Kind, NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.events import Note
+from clusterboot.forming.run import Run, next_goal
 from clusterboot.goal.examine import Goal
-from clusterboot.loop.run import Run, next_goal
 from clusterboot.nodes.borrowed import COUNTING, counts_load, with_load
 from clusterboot.nodes.views import View, grouped
 from clusterboot.plan.contents import Contents, load_word, oversized
 from clusterboot.rebalance.slot_survey import count_load, read_contents, telling_key
-from clusterboot.slots import Slots
-from clusterboot.wording import join_words
 
 # Seconds for which load is measured, and seconds between countdown messages.
 _LOAD_SECONDS, _TELL_SECONDS = 60, 5

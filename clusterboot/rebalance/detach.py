@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from clusterboot.command_lines import STATUS
+from clusterboot.base.command_lines import STATUS
+from clusterboot.control.act import Actor
+from clusterboot.control.write_disks import read_disk, until_saved, with_reset, write_disk
 from clusterboot.errors import NodeFailed, Problem
-from clusterboot.loop.act import Actor
-from clusterboot.loop.write_disks import read_disk, until_saved, with_reset, write_disk
+from clusterboot.moves.slot_owners import replication
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import Detach, Forget
 from clusterboot.rebalance.role_changes import send_or_fail
-from clusterboot.rebalance.slot_owners import replication
 from clusterboot.wire.ask import Asker, until
 
 # Max seconds for a replica that has just lost its link to reconnect.

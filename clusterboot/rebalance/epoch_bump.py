@@ -10,17 +10,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 
-from clusterboot.command_lines import STATUS
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.slots import Slots, union
+from clusterboot.control.act import Actor
 from clusterboot.errors import NodeFailed
-from clusterboot.loop.act import Actor
-from clusterboot.loop.look import look_at
-from clusterboot.loop.node_keys import count_keys
+from clusterboot.keys.node_keys import count_keys
 from clusterboot.nodes.disputes import disputes
 from clusterboot.nodes.views import View, Views, grouped
+from clusterboot.observe.look import look_at
 from clusterboot.plan.open_slots import move_state
 from clusterboot.plan.steps import BumpEpoch
 from clusterboot.rebalance.role_changes import send_or_fail
-from clusterboot.slots import Slots, union
 from clusterboot.wire.ask import Asker
 
 _BETWEEN_LOOKS = 0.3

@@ -10,15 +10,24 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
 
+from clusterboot.base.slots import union
+from clusterboot.base.wording import count, shortened
+from clusterboot.control.lock import find_other_run
 from clusterboot.errors import ClusterbootError, Kind, NodeFailed, Problem, Refused, from_problems
 from clusterboot.events import Done, Event, Note, Phase, Warned
+from clusterboot.forming.first_goal import first_goal
+from clusterboot.forming.run import NoRebalance, Run, Work, assess, examined, look_again, next_goal
 from clusterboot.goal.examine import Goal
 from clusterboot.goal.stages import by_contents
-from clusterboot.jobs.running import foreign_job_refusals, running_jobs
-from clusterboot.loop.first_goal import first_goal
-from clusterboot.loop.lock import find_other_run
-from clusterboot.loop.run import NoRebalance, Run, Work, assess, examined, look_again, next_goal
-from clusterboot.loop.unserved_keys import unserved
+from clusterboot.keys.functions import copy_functions
+from clusterboot.keys.unserved_keys import unserved
+from clusterboot.moves.atomic import slowed_by_job_logs
+from clusterboot.moves.half_moved_slots import settle
+from clusterboot.moves.measure import measure
+from clusterboot.moves.merge import planned_merges
+from clusterboot.moves.move import Mover
+from clusterboot.moves.running_jobs import foreign_job_refusals, running_jobs
+from clusterboot.moves.slot_owners import agreed
 from clusterboot.nodes.memory import without_keys
 from clusterboot.nodes.views import Views, grouped
 from clusterboot.plan.contents import Contents
@@ -36,25 +45,16 @@ from clusterboot.plan.steps import (
     connected_groups,
 )
 from clusterboot.rebalance.after_moves import DiskUpdate
-from clusterboot.rebalance.atomic import slowed_by_job_logs
 from clusterboot.rebalance.balance import read
 from clusterboot.rebalance.detach import detach, was_interrupted
 from clusterboot.rebalance.epoch_bump import end_disputes
-from clusterboot.rebalance.functions import copy_functions
-from clusterboot.rebalance.half_moved_slots import settle
-from clusterboot.rebalance.measure import measure
-from clusterboot.rebalance.merge import planned_merges
-from clusterboot.rebalance.move import Mover
 from clusterboot.rebalance.retire import retire
 from clusterboot.rebalance.rights import needed_rights
 from clusterboot.rebalance.role_changes import attach, fail_over, not_rebalanced
-from clusterboot.rebalance.slot_owners import agreed
 from clusterboot.rebalance.take_over import TakingOver
 from clusterboot.safety import preflight
 from clusterboot.safety.preflight import ids_of_away, know_only_members
-from clusterboot.slots import union
 from clusterboot.wire.replies import Command
-from clusterboot.wording import count, shortened
 
 # Seconds to let new nodes meet the existing ones before `_find_strays` starts counting keys. After the MEETs,
 # a new primary has to wait for its node timeout anyway.

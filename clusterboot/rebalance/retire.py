@@ -16,21 +16,21 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
+from clusterboot.base.wording import count, duration, shortened
+from clusterboot.control.act import Actor
+from clusterboot.control.write_disks import FLUSH_FUNCTIONS, read_disk, until_saved, with_reset, write_disk
 from clusterboot.errors import NodeFailed, Problem, Refused, refusal
-from clusterboot.loop.act import Actor
-from clusterboot.loop.key_copies import losing
-from clusterboot.loop.look import Look, look_at
-from clusterboot.loop.write_disks import FLUSH_FUNCTIONS, read_disk, until_saved, with_reset, write_disk
+from clusterboot.keys.key_copies import losing
 from clusterboot.nodes.disks import Disk
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.saves import is_saving
 from clusterboot.nodes.views import View, Views
+from clusterboot.observe.look import Look, look_at
 from clusterboot.plan.steps import Forget, Reset
 from clusterboot.safety.leaving import Leaver
 from clusterboot.safety.rescue import merged_clusters
 from clusterboot.wire.ask import PAUSE, Asker, now, text
 from clusterboot.wire.replies import Command, Filtered, Rejected, Reply
-from clusterboot.wording import count, duration, shortened
 
 # If the cluster has Valkey nodes, a removal is done only after no node has listed the removed nodes for this
 # many seconds, because they could rejoin (see above).

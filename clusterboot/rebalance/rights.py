@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
+from clusterboot.forming.run import Run
 from clusterboot.goal.examine import Goal
 from clusterboot.goal.stages import by_contents
-from clusterboot.loop.run import Run
 from clusterboot.nodes.borrowed import counts_load
 from clusterboot.nodes.versions import why_copied
 from clusterboot.plan.open_slots import needs_settling

@@ -13,18 +13,19 @@ import re
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
-from clusterboot.command_lines import STATUS
-from clusterboot.deadline import Deadline
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.deadline import Deadline
+from clusterboot.base.wording import duration
+from clusterboot.control.act import Actor
+from clusterboot.control.boost import Boost
 from clusterboot.errors import NodeFailed, Problem, not_ready
-from clusterboot.loop.act import Actor
-from clusterboot.loop.look import look_at
+from clusterboot.moves.slot_owners import replication
 from clusterboot.nodes.borrowed import DELAY
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.saves import save_progress
 from clusterboot.nodes.views import View, Views, grouped, number
+from clusterboot.observe.look import look_at
 from clusterboot.plan.steps import Failover, OneCommand, Replicate
-from clusterboot.rebalance.slot_owners import replication
-from clusterboot.settings.boost import Boost
 from clusterboot.wire.ask import (
     CLUSTER_INFO,
     CLUSTER_NODES,
@@ -37,7 +38,6 @@ from clusterboot.wire.ask import (
     until,
 )
 from clusterboot.wire.replies import Command
-from clusterboot.wording import duration
 
 # Max seconds that a sync may go without progress. A busy primary needs a long time for its snapshot.
 _SYNC_SECONDS = 60.0

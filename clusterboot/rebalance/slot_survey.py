@@ -14,15 +14,15 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
 
-from clusterboot.deadline import work_counter
+from clusterboot.base.deadline import work_counter
+from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import Refused
-from clusterboot.loop.node_keys import ask_each, ask_in, batches, by_database, listings
+from clusterboot.keys.big_keys import sizes_in
+from clusterboot.keys.node_keys import ask_each, ask_in, batches, by_database, listings
 from clusterboot.nodes.memory import data_size
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import View, grouped
 from clusterboot.plan.contents import Contents, load_not_counted
-from clusterboot.rebalance.big_keys import sizes_in
-from clusterboot.slots import Slots, slot_of
 from clusterboot.topology.model import Balance
 from clusterboot.wire.ask import Asker, text
 from clusterboot.wire.replies import Command, items, words

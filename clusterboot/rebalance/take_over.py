@@ -14,15 +14,17 @@ from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial
 
-from clusterboot.addresses import Endpoint
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.passwords import masked
+from clusterboot.base.slots import NONE
+from clusterboot.base.wording import agree, it_or_them, join_words, shortened
+from clusterboot.control.act import command
 from clusterboot.diagnosis.verdict import Judge, served_slots
 from clusterboot.errors import Cause, Exit, NodeFailed, Refused, refusal, usage_error, warning
 from clusterboot.events import Done, Note, Phase
+from clusterboot.forming.run import Run, outcome
 from clusterboot.goal.examine import Goal
-from clusterboot.loop.act import command
-from clusterboot.loop.look import Look, look_at
-from clusterboot.loop.members import Members
-from clusterboot.loop.run import Run, outcome
+from clusterboot.moves.claims import greet
 from clusterboot.nodes.addressing import listed_at
 from clusterboot.nodes.lost_primaries import (
     LostPrimary,
@@ -32,19 +34,17 @@ from clusterboot.nodes.lost_primaries import (
     takeovers,
 )
 from clusterboot.nodes.views import Views, number
-from clusterboot.passwords import masked
+from clusterboot.observe.look import Look, look_at
+from clusterboot.observe.members import Members
 from clusterboot.plan.placement import Placement, Spot
 from clusterboot.plan.steps import Plan, Replicate, TakeOver
-from clusterboot.rebalance.claims import greet
 from clusterboot.rebalance.role_changes import attach, not_rebalanced
 from clusterboot.safety.absent_nodes import with_way_out
 from clusterboot.safety.newer_replicas import replicas_in_danger
 from clusterboot.safety.preflight import ids_of_away
-from clusterboot.slots import NONE
 from clusterboot.topology import Node, Retire
 from clusterboot.wire.ask import now, until
 from clusterboot.wire.permissions import missing_permissions
-from clusterboot.wording import agree, it_or_them, join_words, shortened
 
 # Max seconds to wait for nodes that did not answer last time, and the pause between looks.
 _AGAIN_SECONDS, _PAUSE = 1.0, 0.1

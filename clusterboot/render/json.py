@@ -12,14 +12,14 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from clusterboot import results
+from clusterboot.base.slots import Slots
+from clusterboot.base.wording import defused
 from clusterboot.errors import Exit, Problem, worst
 from clusterboot.plan.restart_order import Restart
 from clusterboot.plan.steps import Step
 from clusterboot.render import words
 from clusterboot.render.troubleshooting import Entry
-from clusterboot.slots import Slots
 from clusterboot.topology import Topology
-from clusterboot.wording import defused
 
 SCHEMA = 1
 

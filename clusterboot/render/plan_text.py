@@ -8,8 +8,9 @@ from typing import Any
 
 from rich.cells import cell_len
 
-from clusterboot.addresses import Endpoint
-from clusterboot.command_lines import UP
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.command_lines import UP
+from clusterboot.base.wording import agree
 from clusterboot.nodes.views import grouped
 from clusterboot.plan import steps as kinds
 from clusterboot.plan.steps import Forget, Meet, MoveSlots, Plan, Step
@@ -17,7 +18,6 @@ from clusterboot.render import tables, words
 from clusterboot.render.page import DIM, HEAD, OPTIONAL, Column, Page, Part
 from clusterboot.render.words import clean
 from clusterboot.results import Transfer, Validated
-from clusterboot.wording import agree
 
 MAX_STEPS = 6  # steps shown per kind in a large cluster's plan
 _MAX_LEAVING = 10  # retiring nodes shown by name

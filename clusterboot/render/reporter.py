@@ -15,6 +15,7 @@ from rich.cells import cell_len, set_cell_size
 from rich.color import ColorSystem
 from rich.console import Console
 
+from clusterboot.base.wording import beginning
 from clusterboot.diagnosis.verdict import Verdict
 from clusterboot.errors import Problem
 from clusterboot.events import Copied, Done, Event, Looked, Moved, Note, Phase, PhaseName, Planned, Warned
@@ -22,7 +23,6 @@ from clusterboot.plan.placement import Placement
 from clusterboot.render import problems, words
 from clusterboot.render.page import DIM, WARN, Page
 from clusterboot.render.words import clean
-from clusterboot.wording import beginning
 
 if TYPE_CHECKING:
     from clusterboot.wire.traffic import Exchange

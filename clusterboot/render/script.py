@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from shlex import quote
 from textwrap import wrap
 
-from clusterboot.addresses import is_numeric
+from clusterboot.base.addresses import is_numeric
 from clusterboot.plan.steps import AddSlots, Meet, Plan, Replicate, SetEpoch, Step
 from clusterboot.render import words
 from clusterboot.render.words import clean

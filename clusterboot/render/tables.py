@@ -7,6 +7,7 @@ from collections.abc import Container, Iterator, Mapping, Sequence, Set
 from datetime import UTC, datetime
 from heapq import nlargest
 
+from clusterboot.base.wording import milliseconds
 from clusterboot.nodes.memory import NEARLY_FULL, percent
 from clusterboot.nodes.views import grouped
 from clusterboot.plan.contents import Balanced
@@ -18,7 +19,6 @@ from clusterboot.render.words import clean
 from clusterboot.results import NodeRow
 from clusterboot.topology import Topology
 from clusterboot.topology.model import Balance
-from clusterboot.wording import milliseconds
 
 MAX_NODES = 32  # the most nodes that get a row each; more would not fit on a screen
 _MAX_MISSED = 20

@@ -7,7 +7,8 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 
 from clusterboot import results
-from clusterboot.command_lines import DOWN, UP
+from clusterboot.base.command_lines import DOWN, UP
+from clusterboot.base.wording import agree
 from clusterboot.diagnosis.verdict import answers
 from clusterboot.errors import Kind
 from clusterboot.plan.restart_order import Restart, described
@@ -15,7 +16,6 @@ from clusterboot.plan.steps import MoveSlots
 from clusterboot.render import plan_text, problems, tables, words
 from clusterboot.render.page import BAD, DIM, GOOD, HEAD, WARN, Page, Part
 from clusterboot.render.words import MAX_MESSAGE, clean
-from clusterboot.wording import agree
 
 _MAX_NAMES = 10
 _ABOVE_TABLE = 8  # lines above the first node in `status --watch`, including one warning

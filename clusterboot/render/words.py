@@ -16,10 +16,10 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import TYPE_CHECKING, TextIO
 
-from clusterboot.slots import ALL
-from clusterboot.wording import count as count
-from clusterboot.wording import duration as duration
-from clusterboot.wording import join_words
+from clusterboot.base.slots import ALL
+from clusterboot.base.wording import count as count
+from clusterboot.base.wording import duration as duration
+from clusterboot.base.wording import join_words
 
 if TYPE_CHECKING:
     from clusterboot.diagnosis.verdict import NodeHealth

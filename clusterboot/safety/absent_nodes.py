@@ -13,7 +13,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
-from clusterboot.command_lines import LOOK_AGAIN, REBALANCE, STATUS
+from clusterboot.base.command_lines import LOOK_AGAIN, REBALANCE, STATUS
+from clusterboot.base.wording import agree, clause, duration, it_or_them, join_words
 from clusterboot.errors import Cause, Problem, Remedy, Urgency, steps
 from clusterboot.nodes.borrowed import DELAY
 from clusterboot.nodes.failovers import why_last_copy
@@ -34,7 +35,6 @@ from clusterboot.safety.held_copies import (
     start_held,
     stop_with_data,
 )
-from clusterboot.wording import agree, clause, duration, it_or_them, join_words
 
 # After a downgrade, Valkey's log also suggests --fix for the newer version's AOF. That would truncate it.
 READ_LOG = (

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
-from clusterboot.command_lines import LOOK_AGAIN, call, configure, send
+from clusterboot.base.command_lines import LOOK_AGAIN, call, configure, send
+from clusterboot.base.wording import agree, clause, it_or_them, join_words, shortened
 from clusterboot.errors import Exit, Kind, Problem, Remedy, Urgency, steps, warning
 from clusterboot.nodes.borrowed import DEFAULTS, DELAY
 from clusterboot.nodes.views import View, Views, number
@@ -22,7 +23,6 @@ from clusterboot.nodes.waiting_replicas import (
     superseded,
     waiting_replicas,
 )
-from clusterboot.wording import agree, clause, it_or_them, join_words, shortened
 
 # With all of these settings, a primary starts no full sync for an hour. Redis 6.2 has only the first two, and
 # needs one command for each. The order matters there: a sync that is requested between the two commands still

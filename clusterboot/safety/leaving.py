@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from clusterboot.command_lines import DOWN, REBALANCE
+from clusterboot.base.command_lines import DOWN, REBALANCE
+from clusterboot.base.slots import union
+from clusterboot.base.wording import agree, clause
 from clusterboot.errors import Cause, Exit, Kind, Problem, Remedy, refusal, warning
 from clusterboot.nodes.addressing import listed_at
 from clusterboot.nodes.history import was_promoted
@@ -18,9 +20,7 @@ from clusterboot.nodes.versions import can_replicate
 from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.safety.rescue import give_up
 from clusterboot.safety.unlisted_nodes import BACKUP, backups
-from clusterboot.slots import union
 from clusterboot.topology import Node, Retire, Topology
-from clusterboot.wording import agree, clause
 
 
 class Leaver(NamedTuple):

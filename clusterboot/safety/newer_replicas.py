@@ -12,7 +12,8 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from clusterboot.command_lines import LOOK_AGAIN, STATUS, TAKEOVER, call
+from clusterboot.base.command_lines import LOOK_AGAIN, STATUS, TAKEOVER, call
+from clusterboot.base.wording import agree, clause, count, duration, it_or_them, join_words, shortened
 from clusterboot.errors import Lasting, Problem, Remedy, Urgency, refusal
 from clusterboot.nodes.borrowed import DELAY
 from clusterboot.nodes.history import bytes_ahead, was_promoted
@@ -36,7 +37,6 @@ from clusterboot.safety.held_copies import (
     not_held,
     old_settings,
 )
-from clusterboot.wording import agree, clause, count, duration, it_or_them, join_words, shortened
 
 danger = partial(refusal, urgency=Urgency.KEYS_IN_DANGER, replaces=frozenset())
 # With these problems, keys are lost if the operator just waits.

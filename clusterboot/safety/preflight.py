@@ -11,8 +11,10 @@ from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from functools import partial
 
-from clusterboot.addresses import BUS_OFFSET, is_loopback_address
-from clusterboot.command_lines import REBALANCE
+from clusterboot.base.addresses import BUS_OFFSET, is_loopback_address
+from clusterboot.base.command_lines import REBALANCE
+from clusterboot.base.slots import Slots
+from clusterboot.base.wording import clause, join_words, shortened
 from clusterboot.errors import Exit, Kind, Problem, Urgency, refusal, warning
 from clusterboot.nodes.addressing import contradictions, listed_at, meeting_point, unusable_announcements
 from clusterboot.nodes.masterauth import locked_out, locked_out_after_failover
@@ -21,9 +23,7 @@ from clusterboot.nodes.views import Peer, View, Views, grouped, number
 from clusterboot.plan.steps import Meet
 from clusterboot.safety.held_copies import KEYS_COME_BACK, copies_held
 from clusterboot.safety.unlisted_nodes import Unlisted, start_empty, strangers
-from clusterboot.slots import Slots
 from clusterboot.topology import Node, Topology
-from clusterboot.wording import clause, join_words, shortened
 
 
 def node_refusals(topology: Topology, views: Views, away: Iterable[str] = ()) -> tuple[Problem, ...]:

@@ -10,8 +10,9 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from shlex import quote
 from types import MappingProxyType
 
-from clusterboot.addresses import Endpoint
-from clusterboot.command_lines import LOOK_AGAIN, REBALANCE, TAKEOVER, call, send
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.command_lines import LOOK_AGAIN, REBALANCE, TAKEOVER, call, send
+from clusterboot.base.wording import agree, clause, count, duration, it_or_them, join_words, shortened
 from clusterboot.errors import Cause, Problem, Remedy, steps
 from clusterboot.nodes.borrowed import BARRIER
 from clusterboot.nodes.history import created_aof
@@ -40,7 +41,6 @@ from clusterboot.safety.held_copies import (
 )
 from clusterboot.safety.newer_replicas import costs_keys, danger, replicas_in_danger
 from clusterboot.topology import Auth
-from clusterboot.wording import agree, clause, count, duration, it_or_them, join_words, shortened
 
 # The cluster-migration-barrier that keeps replicas in their shards: a replica migrates only if its primary
 # keeps this many other replicas. A run cannot save and restore a higher barrier (see `nodes/borrowed`).

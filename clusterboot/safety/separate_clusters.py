@@ -11,7 +11,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from clusterboot.command_lines import DOWN, REBALANCE, call, restore
+from clusterboot.base.command_lines import DOWN, REBALANCE, call, restore
+from clusterboot.base.slots import COUNT, NONE, Slots, union
+from clusterboot.base.wording import agree, clause, count, it_or_them, join_words, shortened
 from clusterboot.errors import Problem, Remedy, refusal
 from clusterboot.nodes.versions import format_of, reads
 from clusterboot.nodes.views import View, Views
@@ -19,9 +21,7 @@ from clusterboot.plan.placement import Placement
 from clusterboot.plan.steps import DropSlots, connected_groups
 from clusterboot.safety.held_copies import KEYS_COME_BACK
 from clusterboot.safety.unlisted_nodes import backups
-from clusterboot.slots import COUNT, NONE, Slots, union
 from clusterboot.topology import Topology
-from clusterboot.wording import agree, clause, count, it_or_them, join_words, shortened
 
 _ONE_EACH = "give each cluster its own topology"
 

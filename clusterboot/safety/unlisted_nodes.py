@@ -16,16 +16,16 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 from typing import NamedTuple
 
-from clusterboot.addresses import Endpoint, is_loopback_address
-from clusterboot.command_lines import STATUS
+from clusterboot.base.addresses import Endpoint, is_loopback_address
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.slots import Slots, union
+from clusterboot.base.wording import agree, clause, count, it_or_them, join_words, shortened
 from clusterboot.errors import Kind, Problem, Remedy, refusal
 from clusterboot.nodes.lost_primaries import all_lost
 from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.plan.steps import connected_groups
 from clusterboot.safety.absent_nodes import retire
 from clusterboot.safety.rescue import give_up
-from clusterboot.slots import Slots, union
-from clusterboot.wording import agree, clause, count, it_or_them, join_words, shortened
 
 BACKUP = "if you have a backup of its data, start a node from that backup without nodes.conf, and stop here"
 

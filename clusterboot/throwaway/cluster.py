@@ -23,15 +23,15 @@ from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from clusterboot.addresses import BUS_OFFSET
-from clusterboot.deadline import Deadline
+from clusterboot.base.addresses import BUS_OFFSET
+from clusterboot.base.deadline import Deadline
+from clusterboot.base.passwords import LOGIN_SETTINGS, masked
+from clusterboot.base.wording import count
 from clusterboot.errors import Kind, NodeFailed, OutOfTime, Problem, UsageError, usage_error
+from clusterboot.local.guardian_client import Keeper
 from clusterboot.local.launch import exited, not_answering, read_log, with_open_bus
 from clusterboot.local.server import LOG, Server, answers, bind_error, check_able, folder_name, prepare
-from clusterboot.passwords import LOGIN_SETTINGS, masked
-from clusterboot.throwaway.guardian_client import Keeper
 from clusterboot.topology import MAX_NODES, OWN_SETTINGS, Node, Topology
-from clusterboot.wording import count
 
 if TYPE_CHECKING:
     from clusterboot.local.binary import Binary
@@ -217,9 +217,9 @@ class Throwaway:
         """Form the cluster and return once it is Ready. Call `wait` first.
 
         `timeout` counts from when the servers started. `tap` is called for each command sent to a node.
-        Raises the same errors as `bootstrap.up`.
+        Raises the same errors as `operations/up`.
         """
-        from clusterboot.bootstrap import Request, up
+        from clusterboot.operations.up import Request, up
         from clusterboot.wire.client import Fleet
 
         topology = on_ports(self.topology, [server.port for server in self._servers])

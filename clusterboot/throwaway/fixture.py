@@ -18,7 +18,7 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from clusterboot.background import within
+from clusterboot.base.background import within
 from clusterboot.errors import from_problems, not_ready, usage_error
 
 if TYPE_CHECKING:
@@ -94,7 +94,7 @@ def _running(file: Path) -> tuple[tuple[str, ...], str, Mapping[str, Any], Turns
 async def _look(
     topology: Topology, credentials: Mapping[str, Credential]
 ) -> tuple[StatusResult, SSLContext | None]:
-    from clusterboot.loop.status import status
+    from clusterboot.operations.status import status
     from clusterboot.wire.client import Fleet
 
     fleet = Fleet(topology, lambda node: credentials[node.name])

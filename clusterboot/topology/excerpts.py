@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from clusterboot.passwords import AFTER_KEYWORD
+from clusterboot.base.passwords import AFTER_KEYWORD
 
 _MAX_QUOTED = 40
 

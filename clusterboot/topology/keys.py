@@ -13,8 +13,8 @@ from math import isfinite
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from clusterboot.addresses import Endpoint
-from clusterboot.slots import Slots
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.slots import Slots
 from clusterboot.topology.address import EXAMPLES, Pattern, check_host, parse
 from clusterboot.topology.excerpts import Span, may_hold_secret, quoted
 from clusterboot.topology.model import Announce, Auth, Role, Secret, Servers, Tls

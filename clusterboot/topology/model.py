@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from clusterboot.addresses import Endpoint
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.slots import Slots
 from clusterboot.errors import Problem
-from clusterboot.slots import Slots
 
 Role = Literal["primary", "replica"]
 Balance = Literal["slots", "keys", "memory", "load"]

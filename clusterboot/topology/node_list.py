@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from clusterboot.addresses import BUS_OFFSET, Endpoint
+from clusterboot.base.addresses import BUS_OFFSET, Endpoint
+from clusterboot.base.wording import join_words
 from clusterboot.topology.address import MAX_PORT, AddressError, Pattern, endpoint, endpoint_in
 from clusterboot.topology.excerpts import Span, quoted
 from clusterboot.topology.file_problems import Problems
 from clusterboot.topology.keys import Draft
 from clusterboot.topology.model import MAX_NODES, Topology
-from clusterboot.wording import join_words
 
 Entries = Sequence[Pattern | str | Draft]
 Index = dict[str | Endpoint, Draft]

@@ -9,15 +9,15 @@ import re
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from clusterboot.addresses import is_loopback
-from clusterboot.slots import COUNT, NONE, Slots, split, union
+from clusterboot.base.addresses import is_loopback
+from clusterboot.base.slots import COUNT, NONE, Slots, split, union
+from clusterboot.base.wording import agree, count, join_words, shortened
 from clusterboot.topology.excerpts import Span, but_not, may_hold_secret, quoted
 from clusterboot.topology.file_problems import Problems
 from clusterboot.topology.keys import Draft
 from clusterboot.topology.model import OWN_SETTINGS, Topology
 from clusterboot.topology.node_list import Index, by_name, check_unique, named
 from clusterboot.topology.typos import in_ascii, nearest
-from clusterboot.wording import agree, count, join_words, shortened
 
 Find = Callable[[str, Span, str | None], Draft | None]
 """`_find_node`, bound to the nodes of this file."""

@@ -9,8 +9,8 @@ import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
-from clusterboot.addresses import Endpoint
-from clusterboot.slots import NONE
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.slots import NONE
 from clusterboot.topology.document import BROKEN, EMPTY, plain_value
 from clusterboot.topology.model import Auth, Node, Tls, Topology
 

@@ -7,8 +7,9 @@ from collections.abc import Iterable
 from itertools import groupby, islice
 from typing import Any
 
-from clusterboot.passwords import may_be_secret
-from clusterboot.slots import COUNT
+from clusterboot.base.passwords import may_be_secret
+from clusterboot.base.slots import COUNT
+from clusterboot.base.wording import join_words
 from clusterboot.topology import keys
 from clusterboot.topology.document import EMPTY, plain_value
 from clusterboot.topology.excerpts import Span, but_not, cut, may_be_shown, may_hold_secret, quoted
@@ -19,7 +20,6 @@ from clusterboot.topology.reader import MISSING, UNKNOWN, Refusal, Steps
 from clusterboot.topology.rewrite import node_key, rewrite
 from clusterboot.topology.typos import in_ascii, nearest
 from clusterboot.topology.writer import scalar
-from clusterboot.wording import join_words
 
 _OLD_WORDS = {"master": "primary", "slave": "replica"}
 # Alternative names for keys: the section, a pattern for the name, and our key.

@@ -9,12 +9,12 @@ from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
 from itertools import compress
 from typing import NamedTuple, cast
 
+from clusterboot.base.slots import COUNT, Slots, slots_of
 from clusterboot.errors import NodeFailed, Problem, node_problem
-from clusterboot.loop.node_keys import used_databases
+from clusterboot.keys.node_keys import used_databases
 from clusterboot.nodes.memory import data_size, free_memory
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, Views
-from clusterboot.slots import COUNT, Slots, slots_of
 from clusterboot.transfer.router import Router
 from clusterboot.transfer.session import Session, run_all
 from clusterboot.wire.ask import Asker

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
-from clusterboot.command_lines import STATUS
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.slots import ALL, NONE, Slots, union
 from clusterboot.errors import Cause, NodeFailed, Problem, refusal
 from clusterboot.events import Note
-from clusterboot.loop.discovery import reach_members
-from clusterboot.loop.survey import with_peers
 from clusterboot.nodes.views import View, Views
-from clusterboot.slots import ALL, NONE, Slots, union
+from clusterboot.observe.discovery import reach_members
+from clusterboot.observe.survey import with_peers
 from clusterboot.topology import Node
 from clusterboot.transfer.batches import Origin, Work
 from clusterboot.transfer.live_session import LiveSession

@@ -6,13 +6,14 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from math import ceil
 
-from clusterboot.command_lines import call
+from clusterboot.base.command_lines import call
+from clusterboot.base.wording import beginning, megabytes
 from clusterboot.errors import NodeFailed, Problem, Refused, refusal, warning
+from clusterboot.keys.big_keys import MAX_SECONDS_PER_BYTE, measure_key
+from clusterboot.keys.functions import Library, libraries
+from clusterboot.keys.modules import first_of_module
 from clusterboot.nodes.memory import backlog_growth, data_size, free_memory, has_backlog, memory, percent
 from clusterboot.nodes.views import View, Views, number
-from clusterboot.rebalance.big_keys import MAX_SECONDS_PER_BYTE, measure_key
-from clusterboot.rebalance.functions import Library, libraries
-from clusterboot.rebalance.modules import first_of_module
 from clusterboot.results import Existing
 from clusterboot.transfer.batches import Batch, Origin, Values
 from clusterboot.transfer.libraries import obstacle
@@ -22,7 +23,6 @@ from clusterboot.transfer.source import FileSource, Source
 from clusterboot.transfer.target_checks import SIZE_LIMITS, lacking_modules, lacks_databases, module_missing
 from clusterboot.wire.raw import for_each_key
 from clusterboot.wire.replies import Rejected, no_permission, raise_errors
-from clusterboot.wording import beginning, megabytes
 
 # Extra bytes per key on a cluster node, for its slot index.
 _PER_KEY = 16

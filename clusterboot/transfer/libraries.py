@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from shlex import quote
 
-from clusterboot.command_lines import call
+from clusterboot.base.command_lines import call
 from clusterboot.errors import Problem, refusal, warning
+from clusterboot.keys.functions import Libraries, Library, libraries
 from clusterboot.nodes.views import Views
-from clusterboot.rebalance.functions import Libraries, Library, libraries
 from clusterboot.results import Existing
 from clusterboot.transfer.session import Session, refuse
 from clusterboot.wire.permissions import missing_permissions

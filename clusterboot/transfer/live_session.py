@@ -7,13 +7,13 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from clusterboot.command_lines import STATUS, UP
+from clusterboot.base.command_lines import STATUS, UP
+from clusterboot.base.slots import Slots
 from clusterboot.errors import Cause, ClusterbootError, Problem, from_problems, steps, warning
-from clusterboot.loop.node_keys import used_databases
+from clusterboot.keys.node_keys import used_databases
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.safety.absent_nodes import look_before_start
-from clusterboot.slots import Slots
 from clusterboot.topology import Topology
 from clusterboot.transfer.batches import Origin, Scan, Work, another_process
 from clusterboot.transfer.session import Session, refuse

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from clusterboot.base.slots import ALL
 from clusterboot.errors import Refused, refusal, warning
 from clusterboot.nodes.views import View, Views
-from clusterboot.slots import ALL
 from clusterboot.transfer.batches import Origin, Scan, Work
 from clusterboot.transfer.cluster_source import ClusterSource
 from clusterboot.transfer.live_session import LiveSession

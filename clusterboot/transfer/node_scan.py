@@ -10,9 +10,9 @@ from array import array
 from collections import defaultdict
 from itertools import accumulate
 
-from clusterboot.loop.survey import with_peers
+from clusterboot.base.slots import Slots
 from clusterboot.nodes.views import View
-from clusterboot.slots import Slots
+from clusterboot.observe.survey import with_peers
 from clusterboot.transfer.batches import Batch, Origin, Scan, Work, strings
 from clusterboot.transfer.session import Session
 from clusterboot.wire.raw import RawConnection, RawReply, for_each_key, packed

@@ -9,11 +9,11 @@ from contextlib import AsyncExitStack
 from functools import partial
 from itertools import compress, count
 
+from clusterboot.base.slots import COUNT, Slots
 from clusterboot.errors import NodeFailed
 from clusterboot.events import Note
-from clusterboot.loop.look import look_at
 from clusterboot.nodes.views import Views
-from clusterboot.slots import COUNT, Slots
+from clusterboot.observe.look import look_at
 from clusterboot.transfer.session import Session
 from clusterboot.wire.ask import PAUSE, ask_all
 from clusterboot.wire.raw import RawConnection, RawReply, any_rejected

@@ -8,16 +8,16 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from itertools import chain
 
-from clusterboot.deadline import Deadline
+from clusterboot.base.deadline import Deadline
+from clusterboot.base.wording import duration
 from clusterboot.errors import Exit, NodeFailed, OutOfTime, Problem, from_problems, not_ready
 from clusterboot.events import Phase, PhaseName, Reporter, Warned
-from clusterboot.loop.investigate import find_away
 from clusterboot.nodes.views import Views
+from clusterboot.observe.investigate import find_away
 from clusterboot.safety.absent_nodes import look_before_start
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.pauses import after_pauses
-from clusterboot.wording import duration
 
 # Extra seconds after the deadline to find out which nodes do not answer.
 _LATE_SECONDS = 0.5

@@ -7,16 +7,16 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
-from clusterboot.command_lines import REBALANCE, STATUS, UP
+from clusterboot.base.command_lines import REBALANCE, STATUS, UP
+from clusterboot.base.slots import ALL, union
 from clusterboot.errors import Cause, Exit, NodeFailed, Problem, node_problem, refusal
-from clusterboot.jobs.running import running_jobs
-from clusterboot.loop.look import look_at
-from clusterboot.loop.members import find_members
+from clusterboot.moves.running_jobs import running_jobs
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import View, Views, number
+from clusterboot.observe.look import look_at
+from clusterboot.observe.members import find_members
 from clusterboot.safety.preflight import ids_of_away
 from clusterboot.safety.rescue import urgent_problems
-from clusterboot.slots import ALL, union
 from clusterboot.transfer.session import Session, refuse
 from clusterboot.wire.ask import PAUSE, REPLICATION, Asker, text, until
 from clusterboot.wire.pauses import timeout_without_pauses

@@ -9,23 +9,23 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
 
-from clusterboot.command_lines import STATUS
-from clusterboot.disk.new_backup import PartialFile
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.manifest import Shard, rdb_format
+from clusterboot.base.wording import megabytes, shortened
 from clusterboot.errors import Cause, Exit, NodeFailed, Refused, warning
 from clusterboot.events import Copied, Note
-from clusterboot.manifest import Shard, rdb_format
 from clusterboot.nodes.memory import backlog_growth, has_backlog, memory
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.saves import is_saving, save_progress
 from clusterboot.nodes.versions import server_title
 from clusterboot.nodes.views import View, number
 from clusterboot.nodes.waiting_replicas import LONG_DELAY
+from clusterboot.transfer.new_backup import PartialFile
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.shards import caught_up
 from clusterboot.wire.ask import PERSISTENCE, now, text, until
 from clusterboot.wire.raw import RawConnection, packed
 from clusterboot.wire.replies import Rejected, no_permission
-from clusterboot.wording import megabytes, shortened
 
 # Max seconds for a replica to catch up. If it does not, its primary sends the file.
 _CATCH_UP_SECONDS = 2.0

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import NamedTuple, Protocol
 
-from clusterboot.disk.rdb_files import RdbFile
 from clusterboot.nodes.views import Views
-from clusterboot.throwaway.rdb_server import Loaded, RdbServer
 from clusterboot.transfer.batches import Origin, Scan, Work
+from clusterboot.transfer.rdb_files import RdbFile
+from clusterboot.transfer.rdb_server import Loaded, RdbServer
 from clusterboot.transfer.session import Session
 
 

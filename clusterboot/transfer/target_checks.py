@@ -5,20 +5,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from clusterboot.command_lines import STATUS
-from clusterboot.disk.rdb_files import RdbFile
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.wording import count, join_words
 from clusterboot.errors import Problem, UsageError, node_problem, refusal
 from clusterboot.local.binary import Binary
 from clusterboot.nodes.versions import format_of, missing_modules, reads, server_title
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.safety.preflight import databases_needed
 from clusterboot.transfer.batches import Origin
+from clusterboot.transfer.rdb_files import RdbFile
 from clusterboot.transfer.shards import owners, replicas_of
 from clusterboot.transfer.source import Source
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import Rejected, settings
-from clusterboot.wording import count, join_words
 
 # The settings that limit a command's size, with their defaults.
 SIZE_LIMITS = {"proto-max-bulk-len": 2**29, "client-query-buffer-limit": 2**30}

@@ -17,7 +17,7 @@ from typing import Any
 
 from redis.exceptions import RedisError, ResponseError
 
-from clusterboot.addresses import is_numeric, is_socket
+from clusterboot.base.addresses import is_numeric, is_socket
 from clusterboot.errors import Cause, NodeFailed, Problem
 from clusterboot.topology import Credential, Node, Topology
 from clusterboot.wire import failures

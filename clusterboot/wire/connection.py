@@ -19,7 +19,7 @@ from typing import Any
 from redis.asyncio.connection import AbstractConnection
 from redis.exceptions import ResponseError
 
-from clusterboot.addresses import is_socket
+from clusterboot.base.addresses import is_socket
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.wire.node_commands import name_of
 from clusterboot.wire.raw import write

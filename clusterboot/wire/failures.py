@@ -12,14 +12,14 @@ import ssl
 from collections.abc import Mapping
 from pathlib import Path
 
-from clusterboot.addresses import is_loopback
-from clusterboot.command_lines import UP
+from clusterboot.base.addresses import is_loopback
+from clusterboot.base.command_lines import UP
+from clusterboot.base.wording import join_words
 from clusterboot.errors import Cause, Problem, node_problem
 from clusterboot.topology import Auth, Node, Tls
 from clusterboot.wire.replies import CHECK_AUTH, CHECK_PROCESS, Rejected
 from clusterboot.wire.replies import explain as explain_reply
 from clusterboot.wire.tls import ssl_reason
-from clusterboot.wording import join_words
 
 # Timeouts below this many seconds may be too short for a healthy node that is far away or on a busy host.
 _SHORT_TIMEOUT = 1.0

@@ -13,11 +13,11 @@ from math import inf
 from operator import add
 from typing import TypeAlias
 
-from clusterboot.deadline import work_counter
+from clusterboot.base.deadline import work_counter
+from clusterboot.base.wording import count
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.wire.replies import Rejected, raise_errors
 from clusterboot.wire.traffic import Exchange, OnExchange
-from clusterboot.wording import count
 
 RawReply: TypeAlias = bytes | int | Rejected | None
 

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 from typing import Self, TypeAlias
 
-from clusterboot.command_lines import STATUS, call
+from clusterboot.base.command_lines import STATUS, call
+from clusterboot.base.wording import shortened
 from clusterboot.errors import Cause, Kind, NodeFailed, Problem, Remedy, node_problem
 from clusterboot.wire.node_commands import name_of, rules_of
-from clusterboot.wording import shortened
 
 Command = tuple[str, ...]
 Reply: TypeAlias = "str | int | list[Reply] | Rejected | None"

@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Literal
 
-from clusterboot.addresses import is_loopback_address, is_numeric
+from clusterboot.base.addresses import is_loopback_address, is_numeric
 from clusterboot.errors import NodeFailed, Problem, node_problem
 from clusterboot.topology import Announce, Node, Topology
 

@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import NamedTuple
 
+from clusterboot.base.wording import beginning
 from clusterboot.errors import ClusterbootError
 from clusterboot.wire.node_commands import may_be_shown, name_of
 from clusterboot.wire.replies import Command, Login, Rejected, Reply
-from clusterboot.wording import beginning
 
 _SETTINGS = re.compile(r"(cluster|repl-diskless)-[a-z-]+|tls-(cluster|replication)|(tls-)?port")
 _STATES = ("OK", "QUEUED", "NOKEY")

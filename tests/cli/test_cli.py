@@ -17,7 +17,6 @@ from typing import Any
 import pytest
 from typer.main import get_command
 
-from clusterboot import bootstrap
 from clusterboot.cli import flags
 from clusterboot.cli.main import _EQUIVALENTS
 from clusterboot.commands import run as run_command
@@ -28,6 +27,7 @@ from clusterboot.commands.process import interrupted
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import Exit, NodeFailed
 from clusterboot.local.clusters import Spawned
+from clusterboot.operations import up as bootstrap
 from clusterboot.render import troubleshooting
 from clusterboot.results import UpResult
 from clusterboot.topology import Node

@@ -13,7 +13,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from clusterboot.wording import agree, join_words, shortened
+from clusterboot.base.wording import agree, join_words, shortened
 
 ROOT = Path(__file__).resolve().parents[2] / "clusterboot"
 Function = ast.FunctionDef | ast.AsyncFunctionDef

@@ -11,7 +11,7 @@ from typing import Any, Literal
 
 import pytest
 
-from clusterboot.addresses import Endpoint
+from clusterboot.base.addresses import Endpoint
 from clusterboot.diagnosis.bus import BusView, Evidence
 from clusterboot.nodes.views import Peer, View, Views
 from tests.diagnosis.test_diagnose import NAMES, NO_LINK, A, B, C, D, compare, diagnosed, missing_all, views

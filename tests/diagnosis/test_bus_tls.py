@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from clusterboot.addresses import Endpoint
+from clusterboot.base.addresses import Endpoint
 from clusterboot.diagnosis.bus import BusView, Evidence
 from clusterboot.diagnosis.gaps import explain_gaps
 from clusterboot.errors import Lasting, Problem

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from clusterboot.addresses import Endpoint
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.slots import ALL, NONE, Slots
 from clusterboot.diagnosis.bus import BusView, Evidence
 from clusterboot.diagnosis.diagnose import diagnose
 from clusterboot.diagnosis.lasting import one_stays_after
@@ -20,7 +21,6 @@ from clusterboot.errors import Exit, Problem, Urgency, refusal
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.placement import Placement, Spot, place
-from clusterboot.slots import ALL, NONE, Slots
 from clusterboot.topology import Topology, load
 from tests.harness.problem_cases import codes_of, sections
 

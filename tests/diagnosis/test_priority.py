@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from clusterboot.command_lines import UP
+from clusterboot.base.command_lines import UP
 from clusterboot.diagnosis.priority import in_order
 from clusterboot.errors import Exit, Urgency, node_problem, not_ready, refusal, warning
 

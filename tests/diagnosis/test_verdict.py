@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from clusterboot.addresses import Endpoint
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.slots import NONE, Slots
 from clusterboot.diagnosis.reasons import Findings, symptoms
 from clusterboot.diagnosis.verdict import Judge, NodeHealth, answers, served_slots
 from clusterboot.errors import Exit, Problem
@@ -17,7 +18,6 @@ from clusterboot.nodes.clones import same_id
 from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.plan.placement import Spot, place
 from clusterboot.plan.steps import AddSlots, Meet, Replicate, plan
-from clusterboot.slots import NONE, Slots
 from tests.harness.problem_cases import codes_of, sections, shown
 from tests.harness.world import Server, World, fresh, judged, slots, stranger, topology
 

@@ -7,11 +7,11 @@ import os
 
 import pytest
 
-from clusterboot import manifest
-from clusterboot.disk.new_backup import NewBackup
-from clusterboot.disk.rdb_files import rdb_files, verify
+from clusterboot.base import manifest
+from clusterboot.base.slots import ALL, split
 from clusterboot.errors import ClusterbootError
-from clusterboot.slots import ALL, split
+from clusterboot.transfer.new_backup import NewBackup
+from clusterboot.transfer.rdb_files import rdb_files, verify
 from tests.harness.cli import run
 from tests.servers.backups import names_in
 

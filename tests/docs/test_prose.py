@@ -76,12 +76,12 @@ def _exists(reference: str) -> bool:
 
 
 def dead_references(text: str) -> list[str]:
-    """Return the names in backticks, such as `loop/look` or `views.Peer`, that the source does not have."""
+    """Return the names in backticks, such as `plan/steps` or `views.Peer`, that the source does not have."""
     return [reference for reference in _REFERENCE.findall(text) if not _exists(reference)]
 
 
 def test_a_dead_reference_is_found() -> None:
-    dead = ["observe.Asker", "core.groups", "views.parse_nodes", "loop/steps", "no_such_function"]
+    dead = ["observe.Asker", "core.groups", "views.parse_nodes", "forming/steps", "no_such_function"]
     text = " ".join(f"`{reference}`" for reference in (*dead, "ask.Asker", "plan/steps", "Problem.hint"))
     assert dead_references(text) == dead
 

@@ -9,14 +9,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from clusterboot.command_lines import REBALANCE
+from clusterboot.base.command_lines import REBALANCE
+from clusterboot.base.slots import ALL, NONE, split
 from clusterboot.diagnosis.verdict import lost_slots
 from clusterboot.goal.adopt import adopt
 from clusterboot.goal.differences import fewer_replicas, roles_differ
 from clusterboot.nodes.views import Views
 from clusterboot.plan.placement import Placement, Spot, place
 from clusterboot.plan.steps import AddSlots, Meet, MoveSlots, Replicate, SetEpoch, Step, plan
-from clusterboot.slots import ALL, NONE, split
 from clusterboot.topology import Topology
 from tests.harness.problem_cases import brief, codes_of, sections, shown
 from tests.harness.world import Server, World, build, examples, node, sketch, slots, stranger, topology

@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from clusterboot.addresses import Endpoint
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.slots import ALL, split
 from clusterboot.goal.adopt import adopt
 from clusterboot.goal.describe import Answers, describe
 from clusterboot.nodes.views import Views
-from clusterboot.slots import ALL, split
 from clusterboot.topology import Announce, Node, Topology, load
 from clusterboot.topology.writer import described
 from tests.harness.problem_cases import codes_of

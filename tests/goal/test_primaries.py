@@ -9,12 +9,12 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
+from clusterboot.base.slots import COUNT, NONE
 from clusterboot.goal.adopt import adopt
 from clusterboot.nodes.views import Views
 from clusterboot.plan.placement import place, spelled_role
 from clusterboot.plan.restart_order import with_emptied_primary
 from clusterboot.plan.steps import Detach, Failover, MoveSlots, detaching
-from clusterboot.slots import COUNT, NONE
 from tests.goal.test_stages import (
     REFUSALS,
     P,

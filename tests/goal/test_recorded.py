@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
+from clusterboot.control.act import command
 from clusterboot.diagnosis.verdict import Judge
 from clusterboot.goal.adopt import adopt
-from clusterboot.loop.act import command
 from clusterboot.nodes.parsing import parse_fields, parse_info, parse_nodes
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.steps import plan

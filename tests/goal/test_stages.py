@@ -9,6 +9,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
+from clusterboot.base.slots import ALL, COUNT, NONE, Slots, split
 from clusterboot.goal.adopt import Adopted, adopt
 from clusterboot.nodes.views import Views
 from clusterboot.plan.contents import Contents
@@ -16,7 +17,6 @@ from clusterboot.plan.placement import spelled_role
 from clusterboot.plan.shares import shares, wants_of
 from clusterboot.plan.steps import Failover, Forget, MoveSlots, Replicate, Reset, Step, plan
 from clusterboot.safety.leaving import Leaving, find_leaving, nodes_to_ask
-from clusterboot.slots import ALL, COUNT, NONE, Slots, split
 from clusterboot.topology import Node, Retire, Topology
 from tests.harness.problem_cases import brief, codes_of, sections, shown
 from tests.harness.world import Server, World, examples, stranger, topology

@@ -12,11 +12,11 @@ from typing import Any, TypeVar
 
 import pytest
 
-from clusterboot.bootstrap import Request, up
-from clusterboot.deadline import Deadline
+from clusterboot.base.deadline import Deadline
 from clusterboot.errors import ClusterbootError
-from clusterboot.loop.look import look_at
 from clusterboot.nodes.views import Views
+from clusterboot.observe.look import look_at
+from clusterboot.operations.up import Request, up
 from clusterboot.topology import load
 from clusterboot.wire.client import Fleet
 

@@ -6,14 +6,14 @@ from contextlib import nullcontext
 
 import pytest
 
+from clusterboot.base.slots import Slots
 from clusterboot.errors import Problem, refusal
-from clusterboot.jobs import running
-from clusterboot.jobs.job import JobPace
+from clusterboot.moves import running_jobs as running
+from clusterboot.moves.atomic import JobMover
+from clusterboot.moves.conflicting_values import ConflictingValues
+from clusterboot.moves.copying import WindowState
+from clusterboot.moves.job import JobPace
 from clusterboot.nodes.views import View
-from clusterboot.rebalance.atomic import JobMover
-from clusterboot.rebalance.conflicting_values import ConflictingValues
-from clusterboot.rebalance.copying import WindowState
-from clusterboot.slots import Slots
 from clusterboot.wire.ask import Asker
 
 
@@ -34,6 +34,6 @@ async def move(fleet: Asker, source: View, target: View, slots: Slots, pace: Job
         )
     )
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("clusterboot.rebalance.atomic.cannot_copy", cannot_copy)
+        patch.setattr("clusterboot.moves.atomic.cannot_copy", cannot_copy)
         await mover.move(source, target, slots, sent)
     return sent.keys

@@ -14,6 +14,7 @@ from typing import Any
 
 from hypothesis import settings
 
+from clusterboot.base.slots import ALL, NONE, Slots, union
 from clusterboot.diagnosis.reasons import with_reasons
 from clusterboot.diagnosis.verdict import Judge, Verdict
 from clusterboot.errors import Problem
@@ -32,7 +33,6 @@ from clusterboot.plan.steps import (
     Step,
     connected_groups,
 )
-from clusterboot.slots import ALL, NONE, Slots, union
 from clusterboot.topology import Node, Topology
 
 

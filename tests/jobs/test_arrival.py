@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from clusterboot.jobs.arrival import Arrival
+from clusterboot.base.slots import Slots
+from clusterboot.moves.arrival import Arrival
 from clusterboot.nodes.views import View
-from clusterboot.slots import Slots
 
 
 def arrival(*counts: str, evicted: int = 0) -> Arrival:

@@ -8,11 +8,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from clusterboot.jobs import redis, valkey
-from clusterboot.jobs.job import JobPace
+from clusterboot.base.slots import NONE, Slots
+from clusterboot.moves import redis_jobs as redis
+from clusterboot.moves import valkey_jobs as valkey
+from clusterboot.moves.job import JobPace
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View
-from clusterboot.slots import NONE, Slots
 from tests.harness.world import examples
 
 SOURCE = View("source", "127.0.0.1", ())

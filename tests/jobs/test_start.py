@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
+from clusterboot.base.slots import Slots
 from clusterboot.errors import Refused
-from clusterboot.jobs.job import Job
-from clusterboot.jobs.valkey import JobWindow
+from clusterboot.moves.job import Job
+from clusterboot.moves.valkey_jobs import JobWindow
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View
-from clusterboot.slots import Slots
 from clusterboot.wire.replies import Command, Rejected, Reply
 from tests.harness import virtual
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from clusterboot.addresses import Endpoint
+from clusterboot.base.addresses import Endpoint
 from clusterboot.commands import up
 from clusterboot.commands.connect import ConnectOptions
 from clusterboot.commands.process import interrupted

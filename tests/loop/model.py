@@ -7,11 +7,11 @@ from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, 
 from dataclasses import dataclass, field
 from typing import Any
 
-from clusterboot import bootstrap
-from clusterboot.deadline import Deadline
+from clusterboot.base.deadline import Deadline
 from clusterboot.errors import ClusterbootError, Problem
 from clusterboot.events import Event, Note, Warned
 from clusterboot.nodes.borrowed import to_lower
+from clusterboot.operations import up as bootstrap
 from clusterboot.results import UpResult
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.replies import Command, Rejected, Reply
@@ -172,7 +172,7 @@ def play(work: Callable[[Tell], Coroutine[Any, Any, Any]], cancelled: float | No
 def up(
     fleet: ScriptedFleet, topology: Topology = TOPOLOGY, *, cancelled: float | None = None, **options: Any
 ) -> Run:
-    """Run `up`. `options` are passed to `bootstrap.Request` and to its deadline."""
+    """Run `up`. `options` are passed to `Request` and to its deadline."""
     begin = bootstrap.dry_run if options.pop("dry_run", False) else bootstrap.up
     limit = {"seconds": options.pop("timeout", 12.0), "bounded": options.pop("bounded", True)}
 

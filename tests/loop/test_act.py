@@ -9,17 +9,17 @@ from dataclasses import replace
 
 import pytest
 
-from clusterboot.deadline import Deadline
+from clusterboot.base.deadline import Deadline
+from clusterboot.base.slots import Slots
+from clusterboot.control.act import Actor
 from clusterboot.diagnosis.verdict import Judge
 from clusterboot.events import Done, Event, Looked, Moved, Note, Phase
-from clusterboot.loop.act import Actor
-from clusterboot.loop.look import look_at
-from clusterboot.loop.request import Request
-from clusterboot.loop.run import Run
-from clusterboot.loop.unserved_keys import keys_elsewhere
+from clusterboot.forming.request import Request
+from clusterboot.forming.run import Run
+from clusterboot.keys.unserved_keys import keys_elsewhere
+from clusterboot.observe.look import look_at
 from clusterboot.plan.placement import place
 from clusterboot.plan.steps import AddSlots, Meet, Replicate
-from clusterboot.slots import Slots
 from clusterboot.wire.replies import Command, Reply
 from tests.harness.scripted import ScriptedFleet
 from tests.harness.servers import PROBES

@@ -8,8 +8,10 @@ from typing import Any
 
 import pytest
 
+from clusterboot.control.boost import Boost
+from clusterboot.control.grace import GRACE, restore_within_grace, to_raise
+from clusterboot.control.revert import Configurator
 from clusterboot.errors import Exit, Interrupted, Kind, NodeFailed, OutOfTime
-from clusterboot.loop.look import look_at
 from clusterboot.nodes.borrowed import (
     BARRIER,
     COUNTING,
@@ -25,10 +27,8 @@ from clusterboot.nodes.borrowed import (
     to_hold,
 )
 from clusterboot.nodes.views import Views
+from clusterboot.observe.look import look_at
 from clusterboot.results import BoostReport
-from clusterboot.settings.boost import Boost
-from clusterboot.settings.grace import GRACE, restore_within_grace, to_raise
-from clusterboot.settings.restore import Configurator
 from clusterboot.wire.ask import CLUSTER_INFO, finish, now
 from clusterboot.wire.replies import Command, Reply
 from tests.harness.scripted import DEFAULT_SETTINGS, Act

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from clusterboot.errors import Exit, NodeFailed, Problem
-from clusterboot.loop import closer_look
-from clusterboot.loop.clone_search import find_clones
-from clusterboot.loop.look import look_at
+from clusterboot.observe import closer_look
+from clusterboot.observe.clone_search import find_clones
+from clusterboot.observe.look import look_at
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.replies import Command, Rejected, Reply
 from tests.loop import model

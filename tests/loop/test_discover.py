@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
+from clusterboot.base.slots import ALL
 from clusterboot.errors import Exit, NodeFailed, Problem
-from clusterboot.loop import discovery as module
-from clusterboot.loop.look import Look
 from clusterboot.nodes.views import Views
-from clusterboot.slots import ALL
+from clusterboot.observe import discovery as module
+from clusterboot.observe.look import Look
 from clusterboot.topology import Node
 from tests.harness.world import Server, World
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from clusterboot.diagnosis.bus import BusView
 from clusterboot.diagnosis.verdict import Judge
-from clusterboot.loop import extra_meets
-from clusterboot.loop.extra_meets import MAX_MEETS_PER_ROUND
+from clusterboot.forming import extra_meets
+from clusterboot.forming.extra_meets import MAX_MEETS_PER_ROUND
 from clusterboot.plan.placement import Spot, place
 from clusterboot.plan.steps import Meet, plan
 from clusterboot.topology import Announce, Topology

@@ -10,8 +10,8 @@ import subprocess
 
 import pytest
 
-from clusterboot.settings import helper_client
-from clusterboot.settings.helper_client import HelperClient
+from clusterboot.control import helper_client
+from clusterboot.control.helper_client import HelperClient
 from clusterboot.topology import load
 
 TOPOLOGY = load("version: 1\nnodes: [127.0.0.1:1]\n", "t.yaml")

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from clusterboot.errors import NodeFailed
-from clusterboot.loop.key_copies import home_shards, losing, with_copies, with_shard_keys
+from clusterboot.keys.key_copies import home_shards, losing, with_copies, with_shard_keys
 from clusterboot.nodes.views import Views
 from clusterboot.safety.preflight import warnings
 from clusterboot.wire.replies import Command, Rejected, Reply

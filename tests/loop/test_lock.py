@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
+from clusterboot.control.lock import hold
 from clusterboot.errors import Refused
-from clusterboot.loop.lock import hold
 from tests.harness.asking import asking
 from tests.harness.fake import Fake, bulk
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from clusterboot.diagnosis.verdict import answers
-from clusterboot.loop.look import look_at
-from clusterboot.loop.status import status
+from clusterboot.observe.look import look_at
+from clusterboot.operations.status import status
 from clusterboot.wire.ask import now
 from clusterboot.wire.replies import Command, Rejected, Reply
 from tests.harness.scripted import Act

@@ -10,7 +10,7 @@ import pytest
 
 from clusterboot.diagnosis.verdict import NodeHealth
 from clusterboot.errors import NodeFailed
-from clusterboot.loop.nudges import Nudges
+from clusterboot.forming.nudges import Nudges
 from clusterboot.nodes.borrowed import TIMEOUT, decode_mark
 from clusterboot.nodes.timeouts import NUDGE_SECONDS
 from tests.harness.scripted import Act

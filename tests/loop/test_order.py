@@ -10,11 +10,11 @@ import asyncio
 
 import pytest
 
+from clusterboot.control.revert import Restoring
 from clusterboot.errors import Interrupted, NodeFailed, Problem, Refused
-from clusterboot.loop import form
-from clusterboot.loop.reset import reset
+from clusterboot.forming import form
 from clusterboot.nodes.borrowed import BARRIER, NO_FAILOVER
-from clusterboot.settings.restore import Restoring
+from clusterboot.operations.reset import reset
 from clusterboot.wire.replies import Command, Rejected, Reply
 from tests.harness.scripted import Act, FakeNode
 from tests.harness.servers import PROBES
@@ -224,7 +224,7 @@ def test_a_signal_while_a_failed_run_restores_keeps_what_was_done(monkeypatch: p
         raise NodeFailed.of("refused", "a refused a step.")
 
     monkeypatch.setattr(Restoring, "run", slowly)
-    monkeypatch.setattr("clusterboot.loop.form.follow", refused)
+    monkeypatch.setattr("clusterboot.forming.form.follow", refused)
     fleet = Fleet()
     ended = up(fleet, cancelled=0.9).ended
     assert isinstance(ended, Interrupted)

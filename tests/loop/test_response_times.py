@@ -11,9 +11,9 @@ import pytest
 
 from clusterboot.diagnosis.slow_nodes import Timing, slow_nodes
 from clusterboot.errors import NodeFailed
-from clusterboot.loop.look import Look
-from clusterboot.loop.response_times import time_nodes
 from clusterboot.nodes.views import View, Views
+from clusterboot.observe.look import Look
+from clusterboot.observe.response_times import time_nodes
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import now
 from clusterboot.wire.replies import Command, Rejected, Reply

@@ -11,6 +11,7 @@ from contextlib import suppress
 
 import pytest
 
+from clusterboot.control.revert import CALM_SECONDS, Configurator, Restoring
 from clusterboot.nodes.borrowed import (
     BARRIER,
     DELAY,
@@ -24,7 +25,6 @@ from clusterboot.nodes.borrowed import (
     to_hold,
     to_lower,
 )
-from clusterboot.settings.restore import CALM_SECONDS, Configurator, Restoring
 from clusterboot.wire.ask import now
 from clusterboot.wire.replies import Command, Rejected, Reply
 from tests.harness import virtual

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from clusterboot.deadline import Deadline
+from clusterboot.base.deadline import Deadline
 from clusterboot.errors import Refused
-from clusterboot.loop.request import Request
-from clusterboot.loop.run import Run, assess, examined
+from clusterboot.forming.request import Request
+from clusterboot.forming.run import Run, assess, examined
 from tests.harness.world import build, node, topology
 from tests.loop.model import Fleet
 

@@ -11,15 +11,15 @@ from types import ModuleType
 
 import pytest
 
-from clusterboot import bootstrap
+from clusterboot.base.deadline import Deadline
 from clusterboot.commands.connect import Access, ConnectOptions, connected
-from clusterboot.deadline import Deadline
 from clusterboot.errors import Exit, Lasting, NodeFailed, Problem, not_ready, refusal
 from clusterboot.events import Event, Note
-from clusterboot.loop.investigate import find_away
-from clusterboot.loop.look import look_at
-from clusterboot.loop.reset import reset
-from clusterboot.loop.status import status
+from clusterboot.observe.investigate import find_away
+from clusterboot.observe.look import look_at
+from clusterboot.operations import up as bootstrap
+from clusterboot.operations.reset import reset
+from clusterboot.operations.status import status
 from clusterboot.results import UpResult
 from clusterboot.safety import rescue
 from clusterboot.wire import client
@@ -247,7 +247,7 @@ def test_up_stops_some_seconds_after_the_last_change_if_the_reason_lasts(
         await asyncio.sleep(1)
         return [*map(not_in_sync, codes)]
 
-    monkeypatch.setattr("clusterboot.loop.standstill.why", why)
+    monkeypatch.setattr("clusterboot.forming.standstill.why", why)
     fleet = Fleet()
     # No replica is ever in sync.
     fleet.instead = lambda name, command: (
@@ -286,7 +286,7 @@ def test_a_run_continues_while_something_has_changed_a_moment_ago(
         return [not_in_sync(code)]
 
     for module in ("standstill", "status"):
-        monkeypatch.setattr(f"clusterboot.loop.{module}.why", why)
+        monkeypatch.setattr(f"clusterboot.forming.{module}.why", why)
     fleet = Late({})
     if command == "status":
         assert up(fleet).result

@@ -26,16 +26,16 @@ from tests.mutants.survivors import Survivor, accepted, explained, read
 RESTORING = (
     "nodes/borrowed",
     "nodes/leftover_settings",
-    "settings/restore",
-    "settings/boost",
-    "settings/grace",
+    "control/revert",
+    "control/boost",
+    "control/grace",
 )
 DECIDING = (
     *("safety/preflight", "goal/refusals", "goal/situation", "diagnosis/verdict"),
-    *("nodes/versions", "nodes/addressing", "loop/extra_meets", "wire/replies"),
+    *("nodes/versions", "nodes/addressing", "forming/extra_meets", "wire/replies"),
 )
 # Only on request, because the survivors in these modules have not been reviewed yet.
-PLACING = ("nodes/views", "plan/spread", "plan/placement", "plan/steps", "slots")
+PLACING = ("nodes/views", "plan/spread", "plan/placement", "plan/steps", "base/slots")
 _DECISIONS = (
     *("tests/nodes", "tests/plan", "tests/safety", "tests/goal", "tests/diagnosis"),
     *("tests/loop/test_extra_meets.py", "tests/wire/test_replies.py"),

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from clusterboot.base.slots import Slots
 from clusterboot.errors import Kind
 from clusterboot.nodes import borrowed, leftover_settings
 from clusterboot.nodes.borrowed import (
@@ -23,7 +24,6 @@ from clusterboot.nodes.borrowed import (
 )
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View, Views
-from clusterboot.slots import Slots
 from tests.harness.problem_cases import sections, shown
 from tests.harness.world import topology
 

@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+from clusterboot.base.slots import ALL, split
 from clusterboot.nodes.lost_primaries import electable, find_lost_primaries, heir_of, takeovers
 from clusterboot.nodes.views import Views
-from clusterboot.slots import ALL, split
 from tests.harness.world import Server, World
 
 LOST = frozenset({"fail?"})

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from clusterboot.deadline import Deadline
+from clusterboot.base.deadline import Deadline
 from clusterboot.nodes.saves import save_progress
 from tests.harness.world import fresh, topology
 

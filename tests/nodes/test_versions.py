@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from clusterboot.base.wording import join_words
 from clusterboot.errors import Exit, Kind, Lasting
 from clusterboot.nodes import versions
 from clusterboot.nodes.parsing import parse_nodes
@@ -18,7 +19,6 @@ from clusterboot.nodes.views import View, Views
 from clusterboot.plan.placement import Spot, place
 from clusterboot.safety.preflight import warnings
 from clusterboot.topology import Topology
-from clusterboot.wording import join_words
 from tests.harness.world import examples, node
 from tests.plan.test_placement import described, zoned
 

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from clusterboot.base.slots import ALL, COUNT, NONE, Slots, split
 from clusterboot.errors import Exit
 from clusterboot.nodes.views import View
 from clusterboot.plan.contents import (
@@ -21,7 +22,6 @@ from clusterboot.plan.contents import (
     oversized,
 )
 from clusterboot.plan.steps import Failover, MoveSlots, Replicate
-from clusterboot.slots import ALL, COUNT, NONE, Slots, split
 from clusterboot.topology.model import Balance
 from tests.harness.world import examples, slots
 from tests.plan.test_shares import after

@@ -12,9 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from clusterboot.base.slots import ALL, COUNT, union
 from clusterboot.plan.placement import Placement, Spot, place, primary_count
 from clusterboot.plan.spread import closeness, pair
-from clusterboot.slots import ALL, COUNT, union
 from clusterboot.topology import Topology
 from tests.harness.problem_cases import sections, shown
 from tests.harness.world import examples, node, sketch, slots

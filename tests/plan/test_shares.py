@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from clusterboot.base.slots import ALL, COUNT, NONE, Slots, split, union
 from clusterboot.goal.differences import slots_differ
 from clusterboot.plan.placement import place
 from clusterboot.plan.shares import TOLERANCE, Wanted, moves, shares, wants_of
 from clusterboot.plan.steps import MoveSlots
-from clusterboot.slots import ALL, COUNT, NONE, Slots, split, union
 from tests.harness.world import examples, node, slots, topology
 
 Owned = dict[str, Slots]

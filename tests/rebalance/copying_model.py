@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from clusterboot.base.slots import Slots
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View, Views
-from clusterboot.slots import Slots
 from clusterboot.wire.replies import Command, Rejected, Reply, with_command
 
 _OTHERS: Mapping[str, Reply] = {

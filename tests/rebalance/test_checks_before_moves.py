@@ -11,21 +11,21 @@ from typing import Any
 import pytest
 
 from clusterboot import topology
-from clusterboot.deadline import Deadline
+from clusterboot.base.deadline import Deadline
+from clusterboot.base.slots import ALL, NONE, Slots, split
 from clusterboot.errors import NodeFailed, Refused, UsageError
-from clusterboot.loop.look import Look
-from clusterboot.loop.node_keys import count_keys, restored
-from clusterboot.loop.unserved_keys import unserved
+from clusterboot.keys.node_keys import count_keys, restored
+from clusterboot.keys.unserved_keys import unserved
+from clusterboot.moves import half_moved_slots as module
+from clusterboot.moves.half_moved_slots import drop
+from clusterboot.moves.move import Mover
+from clusterboot.moves.slot_owners import caught_up
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View, Views
+from clusterboot.observe.look import Look
 from clusterboot.plan.open_slots import Leftover
-from clusterboot.rebalance import half_moved_slots as module
 from clusterboot.rebalance import retire
-from clusterboot.rebalance.half_moved_slots import drop
-from clusterboot.rebalance.move import Mover
-from clusterboot.rebalance.slot_owners import caught_up
 from clusterboot.safety.leaving import Leaver
-from clusterboot.slots import ALL, NONE, Slots, split
 from clusterboot.wire.replies import Command, Rejected, Reply
 from tests.harness import virtual
 from tests.harness.fake import Fake, bulk

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from clusterboot.loop.compare_values import same_value
+from clusterboot.keys.compare_values import same_value
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View
 from clusterboot.wire.replies import Command, Reply

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from clusterboot.control.act import Actor
 from clusterboot.errors import NodeFailed
-from clusterboot.loop.act import Actor
 from clusterboot.plan.steps import Detach
 from clusterboot.rebalance.detach import detach, was_interrupted
 from tests.goal.test_stages import running

@@ -9,8 +9,8 @@ from dataclasses import replace
 import pytest
 
 from clusterboot.errors import ClusterbootError
+from clusterboot.moves.measure import _why_copied, measure
 from clusterboot.plan.steps import MoveSlots
-from clusterboot.rebalance.measure import _why_copied, measure
 from clusterboot.wire.replies import Command, Rejected, Reply
 from tests.harness.world import Server, World, slots
 

@@ -15,21 +15,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from clusterboot.base.slots import NONE, Slots, slot_of, union
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.events import Event, Moved, Note, Warned
-from clusterboot.jobs import redis, valkey
-from clusterboot.jobs.job import Job, JobPace
+from clusterboot.keys.big_keys import Weight
+from clusterboot.moves import move as module
+from clusterboot.moves import redis_jobs as redis
+from clusterboot.moves import valkey_jobs as valkey
+from clusterboot.moves.atomic import JobMover
+from clusterboot.moves.conflicting_values import outdated_keys
+from clusterboot.moves.job import Job, JobPace
+from clusterboot.moves.move import Mover
+from clusterboot.moves.schedule import Schedule
+from clusterboot.moves.successors import Successors
 from clusterboot.nodes.views import View
 from clusterboot.plan.steps import MoveSlots
-from clusterboot.rebalance import move as module
-from clusterboot.rebalance.atomic import JobMover
-from clusterboot.rebalance.big_keys import Weight
-from clusterboot.rebalance.conflicting_values import outdated_keys
-from clusterboot.rebalance.move import Mover
-from clusterboot.rebalance.schedule import Schedule
-from clusterboot.rebalance.successors import Successors
 from clusterboot.results import Keep, Transfer
-from clusterboot.slots import NONE, Slots, slot_of, union
 from clusterboot.wire.replies import Rejected
 from tests.harness import by_jobs
 from tests.harness.load import tag
@@ -150,7 +151,7 @@ def test_of_two_values_the_served_one_stays_and_the_other_is_saved_in_a_file(ful
 
 
 def test_a_slot_stays_open_if_a_second_value_cannot_be_saved(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("clusterboot.rebalance.copying.slot_of", lambda key: int(key.partition(":")[0]))
+    monkeypatch.setattr("clusterboot.moves.copying.slot_of", lambda key: int(key.partition(":")[0]))
     model, _ = filled(range(10), ())
     source, target = model.nodes.values()
     target.keys[5]["5:0"] = "another one"
@@ -164,7 +165,7 @@ def test_earlier_values_of_the_target_are_saved_after_a_migrate_without_an_answe
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A killed run has moved the key, and a client has written to it; then a failover brought it back."""
-    monkeypatch.setattr("clusterboot.rebalance.copying.slot_of", lambda key: int(key.partition(":")[0]))
+    monkeypatch.setattr("clusterboot.moves.copying.slot_of", lambda key: int(key.partition(":")[0]))
     model, _ = filled(range(10), ())
     target = model.nodes["n1"]
     target.keys[5]["5:0"] = "newer"
@@ -179,7 +180,7 @@ def test_earlier_values_of_the_target_are_saved_after_a_migrate_without_an_answe
 def test_the_copy_of_a_key_that_is_too_big_is_deleted_only_if_the_source_has_the_key(
     monkeypatch: pytest.MonkeyPatch, replaced: bool
 ) -> None:
-    monkeypatch.setattr("clusterboot.rebalance.copying.slot_of", lambda key: int(key.partition(":")[0]))
+    monkeypatch.setattr("clusterboot.moves.copying.slot_of", lambda key: int(key.partition(":")[0]))
     model, _ = filled(range(10), ())
     source, target = model.nodes.values()
     model.silent = {"5:0"}
@@ -190,7 +191,7 @@ def test_the_copy_of_a_key_that_is_too_big_is_deleted_only_if_the_source_has_the
             target.keys[5][key] = "newer"
         return Weight(key, 10**12)
 
-    monkeypatch.setattr("clusterboot.rebalance.copying.measure_key", measure_key)
+    monkeypatch.setattr("clusterboot.moves.copying.measure_key", measure_key)
     run(model, ("n0", "n1", range(10)))
     assert target.slots == {*range(10)} - {5}
     assert target.keys[5].get("5:0") == ("newer" if replaced else None)
@@ -247,7 +248,7 @@ def test_no_key_is_lost_if_an_end_of_a_move_fails_over(
 
     Nor are slots taken from such a source. Clients now write to its replica, and those keys would be lost.
     """
-    monkeypatch.setattr("clusterboot.rebalance.slot_owners._AGAIN", 0.05)
+    monkeypatch.setattr("clusterboot.moves.slot_owners._AGAIN", 0.05)
     model, keys = filled(range(60), (), ())
     heir = model.nodes["n2"]
 
@@ -403,9 +404,9 @@ def test_no_job_continues_with_slots_that_a_copy_left_open(monkeypatch: pytest.M
 
     monkeypatch.setattr(redis.TaskWindow, "run", fail)
     for name in ("cannot_copy", "cannot_log_in", "libraries"):
-        monkeypatch.setattr(f"clusterboot.rebalance.atomic.{name}", nothing)
-    monkeypatch.setattr("clusterboot.rebalance.atomic.conflicts", lambda *libraries: [])
-    monkeypatch.setattr("clusterboot.rebalance.atomic._PAUSES", [0])
+        monkeypatch.setattr(f"clusterboot.moves.atomic.{name}", nothing)
+    monkeypatch.setattr("clusterboot.moves.atomic.conflicts", lambda *libraries: [])
+    monkeypatch.setattr("clusterboot.moves.atomic._PAUSES", [0])
     monkeypatch.setattr(Successors, "follow", follow)
     monkeypatch.setattr(model, "_answer", die)
     with pytest.raises(NodeFailed):

@@ -8,9 +8,9 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
+from clusterboot.control import lock as module
+from clusterboot.control.lock import Lock, hold
 from clusterboot.errors import Interrupted, NodeFailed, Problem, Refused
-from clusterboot.loop import lock as module
-from clusterboot.loop.lock import Lock, hold
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View, Views
 from clusterboot.wire.replies import Command, Rejected, Reply, with_command

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from clusterboot.deadline import Deadline
+from clusterboot.base.deadline import Deadline
 from clusterboot.errors import Problem, Refused
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from clusterboot.base.slots import ALL, Slots
+from clusterboot.moves.target_memory import too_little_memory
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import MoveSlots
-from clusterboot.rebalance.target_memory import too_little_memory
 from clusterboot.results import Transfer
-from clusterboot.slots import ALL, Slots
 from tests.harness.world import Server, World
 
 # 100 MB in total, of which 60 MB are keys with their tables, and 20 MB what the server calls the dataset.

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from clusterboot import events, results
+from clusterboot.base.slots import Slots
 from clusterboot.plan.contents import Balanced
 from clusterboot.plan.placement import Placement, Spot
 from clusterboot.plan.steps import Failover, Forget, Meet, MoveSlots, Plan, Replicate, Reset, Step
-from clusterboot.slots import Slots
 from clusterboot.topology import Node, Retire, Topology
 from tests.render.paper import formed, local, valid, verdict
 

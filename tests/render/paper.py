@@ -10,6 +10,7 @@ from pathlib import Path
 
 from rich.console import Console
 
+from clusterboot.base.slots import ALL, NONE
 from clusterboot.diagnosis.verdict import NodeHealth, Verdict
 from clusterboot.errors import Exit, Problem
 from clusterboot.events import Done
@@ -17,7 +18,6 @@ from clusterboot.plan.placement import place
 from clusterboot.plan.steps import plan
 from clusterboot.render.page import Page
 from clusterboot.results import BoostReport, NodeRow, StatusResult, UpResult, Validated
-from clusterboot.slots import ALL, NONE
 from clusterboot.topology import Announce, Node, Topology
 
 GOLDEN = Path(__file__).parent / "golden"

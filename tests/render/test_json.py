@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
+from clusterboot.base.manifest import Shard
+from clusterboot.base.slots import ALL
 from clusterboot.errors import SIGNALS, Exit, Problem
-from clusterboot.manifest import Shard
 from clusterboot.plan.restart_order import Restart
 from clusterboot.plan.steps import Failover, Plan
 from clusterboot.render import json
@@ -28,7 +29,6 @@ from clusterboot.results import (
     ServerRow,
     StatusResult,
 )
-from clusterboot.slots import ALL
 from tests.render import moving
 from tests.render.paper import NOT_SEEN, REASONS, broken, formed, local, node_rows, valid, verdict
 

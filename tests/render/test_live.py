@@ -12,12 +12,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from rich.console import Console
 
+from clusterboot.base.slots import ALL
 from clusterboot.diagnosis.verdict import NodeHealth, Verdict
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.events import Done, Event, Looked, Moved, Note, Phase, Planned, Warned
 from clusterboot.render import live
 from clusterboot.render.reporter import RunReporter
-from clusterboot.slots import ALL
 from clusterboot.topology import Topology
 from tests.render.moving import moving
 from tests.render.paper import (

@@ -13,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from rich.cells import cell_len
 
+from clusterboot.base.slots import Slots
 from clusterboot.diagnosis.verdict import NodeHealth
 from clusterboot.plan.steps import (
     AddSlots,
@@ -30,7 +31,6 @@ from clusterboot.plan.steps import (
 from clusterboot.render import json, plan_text, words
 from clusterboot.render.page import OPTIONAL, Column, Page
 from clusterboot.results import Transfer
-from clusterboot.slots import Slots
 from tests.render.moving import grown, steps
 from tests.render.paper import console, golden, written
 

@@ -11,12 +11,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from clusterboot import results
+from clusterboot.base.slots import ALL
 from clusterboot.diagnosis.verdict import Verdict
 from clusterboot.errors import Exit, Problem
 from clusterboot.render import json, plan_text, problems, script, text
 from clusterboot.render.page import Page
 from clusterboot.render.words import clean
-from clusterboot.slots import ALL
 from clusterboot.topology import Node, Topology
 from tests.render.paper import console, draw, formed, node_rows, valid, verdict, written
 

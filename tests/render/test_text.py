@@ -13,6 +13,7 @@ import pytest
 from rich.cells import cell_len
 from rich.console import Console
 
+from clusterboot.base.slots import Slots
 from clusterboot.diagnosis.slow_nodes import Timing, slow_nodes
 from clusterboot.errors import Exit, Kind, Problem
 from clusterboot.goal.standalone import Standalone, report
@@ -35,7 +36,6 @@ from clusterboot.results import (
     StatusResult,
     UpResult,
 )
-from clusterboot.slots import Slots
 from clusterboot.topology import Node, Topology, load
 from clusterboot.topology.model import Balance
 from tests.render import moving

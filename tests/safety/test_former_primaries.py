@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from clusterboot.command_lines import REBALANCE, STATUS
+from clusterboot.base.command_lines import REBALANCE, STATUS
+from clusterboot.base.slots import NONE
 from clusterboot.diagnosis.priority import in_order
 from clusterboot.errors import node_problem
 from clusterboot.nodes.failovers import was_elected
@@ -14,7 +15,6 @@ from clusterboot.nodes.views import Views
 from clusterboot.nodes.waiting_replicas import superseded
 from clusterboot.safety.absent_nodes import with_way_out
 from clusterboot.safety.held_copies import copies_held
-from clusterboot.slots import NONE
 from tests.safety.test_rescue import HOLD, held, ids, living, on, shards
 
 DOWN = node_problem("connection-refused", "a cannot be reached: nothing is listening at 10.0.0.1:7001.")

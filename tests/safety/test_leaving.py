@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from clusterboot.base.slots import ALL, NONE, Slots, split
 from clusterboot.errors import node_problem
 from clusterboot.nodes.views import Views
 from clusterboot.safety.leaving import Leaver, Leaving, find_leaving, nodes_to_ask
-from clusterboot.slots import ALL, NONE, Slots, split
 from clusterboot.topology import Retire, Topology
 from tests.harness.world import Server, World, node, topology
 

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from clusterboot.command_lines import STATUS
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.slots import NONE
 from clusterboot.errors import Problem
 from clusterboot.safety.absent_nodes import look_before_start, with_way_out
 from clusterboot.safety.preflight import ids_of_away, know_only_members
 from clusterboot.safety.unlisted_nodes import Unlisted
-from clusterboot.slots import NONE
 from clusterboot.topology import Announce
 from tests.harness.world import World, fresh, stranger, topology
 from tests.safety.test_rescue import HOLD, held, ids, living, on, shards

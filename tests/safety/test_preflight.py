@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from clusterboot.addresses import Endpoint
+from clusterboot.base.addresses import Endpoint
 from clusterboot.diagnosis.priority import in_order
 from clusterboot.errors import Exit, Kind, not_ready, refusal
 from clusterboot.goal.adopt import adopt

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from clusterboot.command_lines import REBALANCE
+from clusterboot.base.command_lines import REBALANCE
+from clusterboot.base.slots import ALL, split
 from clusterboot.errors import Problem
 from clusterboot.nodes.ports import redis_cli
 from clusterboot.nodes.views import Views
 from clusterboot.safety.rescue import merged_clusters, urgent_problems
-from clusterboot.slots import ALL, split
 from clusterboot.topology.model import Auth, Secret
 from tests.harness.world import Server, World
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from clusterboot.base.slots import ALL, NONE
 from clusterboot.errors import Problem
 from clusterboot.goal.adopt import adopt
 from clusterboot.nodes.views import Views
@@ -11,7 +12,6 @@ from clusterboot.plan.steps import DropSlots, Meet, plan
 from clusterboot.safety.absent_nodes import retire
 from clusterboot.safety.rescue import give_up
 from clusterboot.safety.separate_clusters import announcing_merge, without_copies
-from clusterboot.slots import ALL, NONE
 from clusterboot.topology import Tls, Topology
 from tests.harness.problem_cases import sections, shown
 from tests.harness.world import World, build, sketch, slots

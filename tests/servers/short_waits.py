@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from clusterboot.cli.main import main
-from clusterboot.rebalance import balance, half_moved_slots
+from clusterboot.moves import half_moved_slots
+from clusterboot.rebalance import balance
 from clusterboot.transfer import cluster_source
 
 if __name__ == "__main__":

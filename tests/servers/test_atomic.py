@@ -7,16 +7,18 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import NodeFailed, Refused
-from clusterboot.jobs import job, redis, valkey
-from clusterboot.jobs.job import Job, JobPace
+from clusterboot.moves import job
+from clusterboot.moves import redis_jobs as redis
+from clusterboot.moves import valkey_jobs as valkey
+from clusterboot.moves.half_moved_slots import settle_jobs
+from clusterboot.moves.job import Job, JobPace
+from clusterboot.moves.move import Mover
 from clusterboot.nodes.versions import Method
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import MoveSlots
-from clusterboot.rebalance.half_moved_slots import settle_jobs
-from clusterboot.rebalance.move import Mover
 from clusterboot.results import Transfer
-from clusterboot.slots import Slots, slot_of
 from clusterboot.wire.client import Fleet
 from tests.harness import by_jobs, shards
 from tests.harness.asking import with_views
@@ -75,7 +77,7 @@ class Cluster(Nodes):
 @pytest.fixture
 def cluster(trio: Nodes, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     monkeypatch.setattr(valkey, "_BACK_OFF", 0.01)
-    monkeypatch.setattr("clusterboot.rebalance.half_moved_slots.WATCH_SECONDS", 0.5)
+    monkeypatch.setattr("clusterboot.moves.half_moved_slots.WATCH_SECONDS", 0.5)
     monkeypatch.setattr(valkey, "MAX_WAITING_TO_PAUSE", 1.0)
     cluster = Cluster(trio.servers, 3, trio.folder)
     yield cluster

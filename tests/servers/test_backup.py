@@ -14,11 +14,11 @@ from dataclasses import replace
 
 import pytest
 
-from clusterboot.backup import backup
-from clusterboot.deadline import Deadline
-from clusterboot.disk.new_backup import NewBackup
+from clusterboot.base.deadline import Deadline
 from clusterboot.errors import NodeFailed, OutOfTime
+from clusterboot.operations.backup import backup
 from clusterboot.topology import Topology, load
+from clusterboot.transfer.new_backup import NewBackup
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.snapshot import Snapshot
 from tests.harness.asking import with_views

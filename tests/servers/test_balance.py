@@ -8,9 +8,9 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
+from clusterboot.base.slots import slot_of
 from clusterboot.nodes.borrowed import COUNTING
 from clusterboot.rebalance.slot_survey import read_contents
-from clusterboot.slots import slot_of
 from tests.harness.asking import with_views
 from tests.harness.load import Data, tag
 from tests.harness.resp import Connection, Error, packed

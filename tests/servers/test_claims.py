@@ -8,8 +8,8 @@ from itertools import count
 
 import pytest
 
+from clusterboot.moves.claims import hear_claims, may_lose_slots
 from clusterboot.nodes.views import Views
-from clusterboot.rebalance.claims import hear_claims, may_lose_slots
 from clusterboot.wire.client import Fleet
 from tests.harness import shards
 from tests.harness.asking import with_views

@@ -14,17 +14,17 @@ from typing import cast
 
 import pytest
 
+from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import Exit, Problem, Refused
-from clusterboot.loop.compare_values import same_value
+from clusterboot.keys.big_keys import measure_key
+from clusterboot.keys.compare_values import same_value
+from clusterboot.keys.functions import copy_functions
+from clusterboot.moves.copying import endpoint
+from clusterboot.moves.measure import _databases, measure
+from clusterboot.moves.move import Mover
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import MoveSlots
-from clusterboot.rebalance.big_keys import measure_key
-from clusterboot.rebalance.copying import endpoint
-from clusterboot.rebalance.functions import copy_functions
-from clusterboot.rebalance.measure import _databases, measure
-from clusterboot.rebalance.move import Mover
 from clusterboot.results import Transfer
-from clusterboot.slots import Slots, slot_of
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.replies import Command, Rejected, Reply
@@ -214,7 +214,7 @@ def test_a_key_that_would_block_its_node_too_long_is_refused(
     assert repr(big) in problem.message
     assert measured(trio, step(trio, 0, 2, f"{slot_of(small)}"))
     # A slot with a very large number of keys is scanned.
-    monkeypatch.setattr("clusterboot.loop.node_keys._MAX_LISTED", 3)
+    monkeypatch.setattr("clusterboot.keys.node_keys._MAX_LISTED", 3)
     for number in range(10):
         trio.ok(0, "SET", f"{big}{number}", "x")
     assert refused(trio, moving).code == "key-too-big"

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 
 import pytest
 
+from clusterboot.base.slots import Slots
 from clusterboot.nodes.borrowed import NO_FAILOVER
-from clusterboot.slots import Slots
 from tests.harness import shards
 from tests.harness.load import Data
 from tests.harness.ready import why_not_ready

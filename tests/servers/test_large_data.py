@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from clusterboot.loop.compare_values import alike, same_value
-from clusterboot.loop.key_copies import with_copies
+from clusterboot.base.slots import slot_of
+from clusterboot.keys.compare_values import alike, same_value
+from clusterboot.keys.key_copies import with_copies
 from clusterboot.nodes.views import Views
-from clusterboot.slots import slot_of
 from clusterboot.wire.client import Fleet
 from tests.harness.asking import with_views
 from tests.harness.cli import run

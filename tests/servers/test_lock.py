@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from clusterboot.loop.lock import hold
+from clusterboot.control.lock import hold
 from tests.harness.asking import asking
 from tests.servers.pool import Nodes, problems
 

@@ -9,10 +9,10 @@ from itertools import count
 import pytest
 
 from clusterboot.errors import Exit, Problem, Refused
+from clusterboot.moves import half_moved_slots as module
+from clusterboot.moves.move import Mover
 from clusterboot.nodes.views import Views
 from clusterboot.plan.open_slots import disputed_slots, open_slots
-from clusterboot.rebalance import half_moved_slots as module
-from clusterboot.rebalance.move import Mover
 from clusterboot.wire.client import Fleet
 from tests.harness.asking import views_of, with_views
 from tests.harness.cli import clusterboot

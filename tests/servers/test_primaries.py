@@ -8,8 +8,8 @@ from contextlib import closing
 
 import pytest
 
+from clusterboot.control.act import Actor
 from clusterboot.errors import NodeFailed
-from clusterboot.loop.act import Actor
 from clusterboot.plan.steps import detaching
 from clusterboot.rebalance import detach
 from clusterboot.rebalance.epoch_bump import end_disputes

@@ -7,8 +7,8 @@ import signal
 
 import pytest
 
+from clusterboot.base.slots import COUNT
 from clusterboot.nodes.parsing import parse_fields
-from clusterboot.slots import COUNT
 from tests.harness import shards
 from tests.harness.cli import launch
 from tests.harness.servers import NEW_REDIS

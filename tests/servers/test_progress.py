@@ -14,20 +14,21 @@ from typing import Any
 
 import pytest
 
-from clusterboot.bootstrap import Request, up
-from clusterboot.deadline import Deadline, progress
+from clusterboot.base.deadline import Deadline, progress
+from clusterboot.base.slots import Slots, slot_of
 from clusterboot.events import Event, Moved
-from clusterboot.loop.compare_values import same_value
-from clusterboot.loop.node_keys import count_keys
+from clusterboot.keys import modules
+from clusterboot.keys.big_keys import too_big
+from clusterboot.keys.compare_values import same_value
+from clusterboot.keys.node_keys import count_keys
+from clusterboot.moves import half_moved_slots, move
+from clusterboot.moves.slot_owners import set_slots
 from clusterboot.nodes.versions import Method
 from clusterboot.nodes.views import Views
+from clusterboot.operations.up import Request, up
 from clusterboot.plan.steps import MoveSlots
-from clusterboot.rebalance import half_moved_slots, modules, move
-from clusterboot.rebalance.big_keys import too_big
-from clusterboot.rebalance.slot_owners import set_slots
 from clusterboot.rebalance.slot_survey import read_contents
 from clusterboot.results import Transfer
-from clusterboot.slots import Slots, slot_of
 from clusterboot.topology import load
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.node_commands import name_of
@@ -202,7 +203,7 @@ def test_keys_that_clients_add_do_not_keep_a_stuck_job_alive(
     trio: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(move, "_TELL_SECONDS", 0.02)
-    monkeypatch.setattr("clusterboot.jobs.valkey.MAX_WAITING_TO_PAUSE", 60)
+    monkeypatch.setattr("clusterboot.moves.valkey_jobs.MAX_WAITING_TO_PAUSE", 60)
     cluster, numbers, reported = Cluster(trio.servers, 3, trio.folder), count(), []
     set_keys(trio, SOURCE, keys_in(range(1), 10))
 

@@ -17,8 +17,8 @@ from typing import cast
 
 import pytest
 
+from clusterboot.control.act import Actor
 from clusterboot.errors import NodeFailed
-from clusterboot.loop.act import Actor
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.steps import Failover, Replicate
 from clusterboot.rebalance import role_changes as module

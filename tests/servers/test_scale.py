@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from clusterboot.jobs import valkey
-from clusterboot.slots import Slots
+from clusterboot.base.slots import Slots
+from clusterboot.moves import valkey_jobs as valkey
 from tests.harness import shards
 from tests.harness.cli import launch
 from tests.harness.load import tag

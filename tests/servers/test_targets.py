@@ -9,14 +9,14 @@ from dataclasses import replace
 
 import pytest
 
+from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import ClusterbootError, NodeFailed, Problem, Refused
+from clusterboot.keys.modules import unreadable
+from clusterboot.moves.measure import measure
+from clusterboot.moves.target_memory import no_evictions
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import MoveSlots
-from clusterboot.rebalance.measure import measure
-from clusterboot.rebalance.modules import unreadable
-from clusterboot.rebalance.target_memory import no_evictions
 from clusterboot.results import Transfer
-from clusterboot.slots import Slots, slot_of
 from clusterboot.wire.client import Fleet
 from tests.conftest import need
 from tests.harness import by_jobs

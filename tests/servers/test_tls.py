@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
+from clusterboot.base.slots import slot_of
 from clusterboot.nodes.borrowed import NO_FAILOVER
-from clusterboot.slots import slot_of
 from tests.conftest import need
 from tests.harness.certs import Pki
 from tests.harness.cli import launch

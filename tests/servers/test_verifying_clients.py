@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from clusterboot.slots import slot_of
+from clusterboot.base.slots import slot_of
 from tests.harness import shards
 from tests.harness.load import Data
 from tests.harness.servers import NEW_REDIS

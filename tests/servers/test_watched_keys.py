@@ -8,12 +8,12 @@ from contextlib import nullcontext
 
 import pytest
 
+from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import NodeFailed, Refused, UsageError
+from clusterboot.moves.conflicting_values import ConflictingValues
+from clusterboot.moves.copying import Copy, WindowState
 from clusterboot.nodes.views import Views
 from clusterboot.plan.copy_pace import Pace
-from clusterboot.rebalance.conflicting_values import ConflictingValues
-from clusterboot.rebalance.copying import Copy, WindowState
-from clusterboot.slots import Slots, slot_of
 from clusterboot.wire.ask import PING, together
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.replies import Command, Reply

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from clusterboot.addresses import BUS_OFFSET
+from clusterboot.base.addresses import BUS_OFFSET
 from clusterboot.errors import NodeFailed, UsageError
 from clusterboot.local.binary import Binary, find_server
 from clusterboot.local.server import Server

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from clusterboot.errors import ClusterbootError
-from clusterboot.throwaway import guardian, remains
-from clusterboot.throwaway.guardian_client import Keeper
+from clusterboot.local import guardian, remains
+from clusterboot.local.guardian_client import Keeper
 from tests.harness.cli import runs
 from tests.harness.marked import wait_until
 from tests.throwaway.traced_run import parent_of
@@ -174,7 +174,7 @@ def test_where_orphans_go_to_init_the_group_of_the_command_is_ended(tmp_path: Pa
     """As on macOS, this covers a process that was known before and one that is found only by its group."""
     code = f"""
 import os, subprocess, time
-from clusterboot.throwaway.remains import Family
+from clusterboot.local.remains import Family
 script = "sleep 600 & echo $! >{tmp_path}/orphan; trap : TERM; sleep 0.2"
 shell = subprocess.Popen(["sh", "-c", script], process_group=0)
 family = Family(False, group=shell.pid)
@@ -190,7 +190,7 @@ def test_the_guardian_starts_without_site_packages_and_without_what_is_slow() ->
     """`run` starts the guardian first, and everything else waits for it."""
     root = Path(guardian.__file__).parents[2]
     code = f"import sys; sys.path.append({str(root)!r}); "
-    code += "import clusterboot.throwaway.guardian; print(*sys.modules)"
+    code += "import clusterboot.local.guardian; print(*sys.modules)"
     done = subprocess.run(
         [sys.executable, "-I", "-S", "-c", code], capture_output=True, text=True, cwd=Path("/"), check=True
     )
@@ -198,7 +198,7 @@ def test_the_guardian_starts_without_site_packages_and_without_what_is_slow() ->
     loaded = set(done.stdout.split())
     assert not slow & loaded
     own_modules = {name for name in loaded if name.startswith("clusterboot.")}
-    assert own_modules == {f"clusterboot.throwaway{name}" for name in ("", ".remains", ".guardian")}
+    assert own_modules == {f"clusterboot.local{name}" for name in ("", ".remains", ".guardian")}
 
 
 def test_a_child_that_ends_just_before_the_guardian_waits_is_noticed() -> None:

@@ -15,7 +15,7 @@ import pytest
 
 from clusterboot.commands import process
 from clusterboot.errors import Interrupted
-from clusterboot.throwaway.guardian_client import NotStarted, find
+from clusterboot.local.guardian_client import NotStarted, find
 from tests.harness.cli import clusterboot
 from tests.harness.marked import wait_until
 from tests.harness.servers import Missing, binary

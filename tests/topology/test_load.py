@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from clusterboot.slots import NONE, Slots
+from clusterboot.base.slots import NONE, Slots
 from clusterboot.topology import Announce, Auth, Node, Retire, Secret, Servers, Tls, Topology, load
 
 FULL = """

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from clusterboot.addresses import Endpoint
+from clusterboot.base.addresses import Endpoint
 from clusterboot.errors import TopologyError
 from clusterboot.topology import Auth, Tls, load
 from clusterboot.topology.document import decode

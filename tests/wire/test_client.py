@@ -15,7 +15,7 @@ import pytest
 import redis.exceptions
 from redis.exceptions import RedisError
 
-from clusterboot.addresses import BUS_OFFSET
+from clusterboot.base.addresses import BUS_OFFSET
 from clusterboot.errors import Exit, NodeFailed
 from clusterboot.topology import Announce, Auth, Credential, Node, Retire, Secret, Tls, Topology
 from clusterboot.wire import resolve

@@ -23,7 +23,7 @@ from clusterboot.commands import up as up_command
 from clusterboot.commands.connect import ConnectOptions
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import Exit
-from clusterboot.loop.status import status
+from clusterboot.operations.status import status
 from clusterboot.topology import load
 from tests.harness.fake import ID, Answer, Fake, array, bulk, info
 from tests.harness.world import examples

@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 import pytest
 
+from clusterboot.control.act import command
 from clusterboot.errors import Exit, Kind, NodeFailed, Problem
-from clusterboot.loop.act import command
 from clusterboot.plan.steps import AddSlots, Meet, Replicate, SetEpoch, Step
 from clusterboot.wire.node_commands import name_of, probe
 from clusterboot.wire.replies import (

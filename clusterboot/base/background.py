@@ -1,0 +1,67 @@
+"""Background work: processes that clean up after this one, and threads that may never finish.
+
+The cleanup processes must briefly outlive clusterboot. Their command line does not contain "clusterboot", so
+'pkill -f clusterboot' spares them. Their environment lacks the variables that CI runners use to find a job's
+processes, so they survive the end of the job. They start quickly, because `-I -S` keeps Python from importing
+anything from the user's environment or from site-packages.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from threading import TIMEOUT_MAX, Thread
+from typing import TypeVar
+
+T = TypeVar("T")
+
+_START = "import os; exec(os.environ.pop('START'))"
+# GitHub and Azure runners (JobExtension.cs) and Jenkins (ProcessTree.java) find the processes to kill by
+# these environment variables.
+_TRACKING = {
+    *("RUNNER_TRACKING_ID", "VSTS_PROCESS_LOOKUP_ID"),
+    *("JENKINS_NODE_COOKIE", "JENKINS_SERVER_COOKIE", "HUDSON_COOKIE"),
+}
+
+
+def python_command(function: str, *arguments: object) -> tuple[list[str], dict[str, str]]:
+    """Return the command and environment for a process that calls `function` ("package.module.name").
+
+    `arguments` must be literals. They are passed in the environment, so they must not contain secrets.
+    """
+    module, _, name = function.rpartition(".")
+    root = str(Path(__file__).parents[2].absolute())
+    literals = ", ".join(map(repr, arguments))
+    code = f"import sys; sys.path.append({root!r}); from {module} import {name}; {name}({literals})"
+    # Avoid the virtual environment's Python, because its path may contain "clusterboot".
+    executable = getattr(sys, "_base_executable", sys.executable)
+    env = {name: value for name, value in os.environ.items() if name not in _TRACKING}
+    return [executable, "-I", "-S", "-c", _START], {**env, "START": code}
+
+
+def within(seconds: float | None, work: Callable[[], T]) -> T:
+    """Return the result of `work`, or raise TimeoutError after `seconds` (None means no limit).
+
+    `work` runs in a thread that is abandoned on timeout, because no signal interrupts a read from a pipe with
+    no writer or from a hung file system. It is a daemon thread, so it does not keep the process from exiting.
+    """
+    if seconds is None:
+        return work()
+    # Imported late: it imports logging, which commands that open no connections do not otherwise need.
+    from concurrent.futures import Future
+
+    done: Future[T] = Future()
+
+    def deliver() -> None:
+        try:
+            done.set_result(work())
+        except BaseException as failed:
+            done.set_exception(failed)
+
+    try:
+        Thread(target=deliver, daemon=True).start()
+    except RuntimeError:  # the process limit is reached
+        return work()
+    return done.result(min(seconds, TIMEOUT_MAX))

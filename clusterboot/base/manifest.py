@@ -1,0 +1,76 @@
+"""A backup's manifest, which lists its RDB files and their slots. Pure. docs/backup.md has the format."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from clusterboot.base.slots import Slots
+
+NAME, TOPOLOGY = "manifest.json", "topology.yaml"
+VERSION = 1
+# The first bytes of an RDB file contain its format version.
+HEADER_BYTES = 9
+_HEADER = re.compile(rb"(?:REDIS|VALKEY)(\d{3,4})")
+_FILE_NAME = re.compile(r"\w[\w.-]*")
+
+
+class Shard(NamedTuple):
+    """A shard's entry in the manifest. `node` sent the RDB `file`, and the `keys` count is approximate."""
+
+    file: str
+    slots: Slots
+    node: str
+    server: str
+    rdb: int
+    bytes: int
+    sha256: str
+    keys: int = 0
+
+    @property
+    def fields(self) -> dict[str, Any]:
+        """The shard's JSON fields."""
+        return {**self._asdict(), "slots": str(self.slots)}
+
+
+class NewerVersion(ValueError):
+    """The manifest's format needs a newer version of clusterboot."""
+
+
+def rdb_format(header: bytes) -> int | None:
+    """Return the format version of the RDB file that begins with `header`, or None if it is not RDB."""
+    match = _HEADER.fullmatch(header[:HEADER_BYTES])
+    return int(match[1]) if match else None
+
+
+def dumps(created: str, shards: Sequence[Shard]) -> str:
+    """Return the text of a manifest."""
+    document = {"version": VERSION, "created": created, "shards": [shard.fields for shard in shards]}
+    return json.dumps(document, indent=2) + "\n"
+
+
+def loads(text: bytes) -> list[Shard]:
+    """Return the shards in a manifest, or raise a ValueError that says what is wrong."""
+    try:
+        document = json.loads(text)
+    except (ValueError, RecursionError):
+        raise ValueError("it is not valid JSON") from None
+    if _field(document, "version", int) != VERSION:
+        raise NewerVersion
+    return [_shard(entry) for entry in _field(document, "shards", list)]
+
+
+def _shard(entry: Any) -> Shard:
+    file, slots, node, server = (_field(entry, name, str) for name in ("file", "slots", "node", "server"))
+    if not _FILE_NAME.fullmatch(file):
+        raise ValueError("'file' does not name a file in the same directory")
+    rdb, size = (_field(entry, name, int) for name in ("rdb", "bytes"))
+    return Shard(file, Slots.parse(slots), node, server, rdb, size, _field(entry, "sha256", str))
+
+
+def _field(mapping: Any, name: str, kind: type) -> Any:
+    if not isinstance(mapping, dict) or type(mapping.get(name)) is not kind:
+        raise ValueError(f"'{name}' is missing or has the wrong type")
+    return mapping[name]

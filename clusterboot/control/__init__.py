@@ -1,0 +1,1 @@
+"""How are steps sent, the cluster locked, and settings borrowed and reverted?"""

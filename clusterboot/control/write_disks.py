@@ -1,0 +1,88 @@
+"""Makes nodes write their memory to disk, so that a restart changes nothing. `nodes/disks` decides when."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from clusterboot.base.deadline import Deadline, progress
+from clusterboot.base.wording import duration
+from clusterboot.errors import Exit, NodeFailed, Problem
+from clusterboot.nodes.disks import REWRITE, SAVE, Disk, not_written
+from clusterboot.nodes.history import PREAMBLE
+from clusterboot.nodes.parsing import parse_fields, parse_info
+from clusterboot.nodes.saves import is_saving, save_progress
+from clusterboot.nodes.views import View
+from clusterboot.wire.ask import COMMAND_STATS, PAUSE, PERSISTENCE, Asker, text, until
+from clusterboot.wire.replies import Command, Rejected, settings
+
+# FLUSHALL does not delete function libraries. Only a primary accepts this command, and logs it in its AOF.
+FLUSH_FUNCTIONS: Command = ("FUNCTION", "FLUSH")
+# Max seconds that a save may go without progress. The run's own limit is longer, but names no node.
+_STUCK_SECONDS = 45.0
+
+
+async def read_disk(fleet: Asker, view: View) -> Disk:
+    """Return what a node reports about its files. Raises NodeFailed if it does not answer."""
+    reads = (("CONFIG", "GET", setting) for setting in (PREAMBLE, "save"))
+    info, stats, *config = await fleet.ask(view.name, ("INFO",), COMMAND_STATS, *reads)
+    if not isinstance(info, Rejected):
+        view = replace(view, databases=parse_info(text(info))[1])
+    return Disk(view, parse_fields(f"{text(info)}\n{text(stats)}"), settings(*config))
+
+
+def with_reset(disk: Disk) -> list[Command]:
+    """Return the commands to send in one packet with a node's reset, so that a kill cannot separate them.
+
+    They are rejected while the node is saving, so call `until_saved` beforehand and `write_disk` afterward.
+    """
+    # With keys, the node may be a promoted replica that needs its functions. The rewrite drops them instead.
+    functions = [FLUSH_FUNCTIONS] if disk.has_functions and not disk.node.keys else []
+    return [*functions, *((command,) for command in disk.after_reset)]
+
+
+async def until_saved(fleet: Asker, view: View) -> dict[str, str]:
+    """Wait until a node has no save or AOF rewrite running or scheduled, and return its INFO persistence.
+
+    Raises NodeFailed if the node does not answer, or if its save is stuck.
+    """
+    deadline = Deadline(_STUCK_SECONDS, bounded=False)
+    while True:
+        fields = parse_fields(text((await fleet.ask(view.name, PERSISTENCE))[0]))
+        if not is_saving(fields) and fields.get("aof_rewrite_scheduled") != "1":
+            return fields
+        if deadline.progress(*save_progress(view, fields)):
+            progress()
+        if deadline.over:
+            message = (
+                f"a save or AOF rewrite on {view.name} has made no progress for {duration(_STUCK_SECONDS)}."
+            )
+            hint = "check that node's log and disk, then rerun the same command"
+            raise NodeFailed.of("save-stuck", message, node=view.name, hint=hint)
+        await asyncio.sleep(PAUSE)
+
+
+async def write_disk(fleet: Asker, disk: Disk, commands: Sequence[str]) -> Iterable[Problem]:
+    """Run SAVE, BGREWRITEAOF or both on a node, and wait for the files. Returns a warning if it refuses.
+
+    SAVE blocks, so it is only for empty nodes. Raises NodeFailed if the node does not answer, or if it cannot
+    write its AOF.
+    """
+    view, rejected = disk.node, dict[str, Rejected]()
+
+    async def busy() -> bool:
+        await until_saved(fleet, view)
+        replies = zip(commands, await fleet.ask(view.name, *((name,) for name in commands)), strict=True)
+        rejected.clear()
+        rejected.update({name: reply for name, reply in replies if isinstance(reply, Rejected)})
+        return any("already in progress" in reply for reply in rejected.values())
+
+    if commands:
+        await until(busy)
+    if (loaded := REWRITE if disk.aof else SAVE) in rejected:
+        return [not_written(disk, f"it rejected {loaded}")]
+    if REWRITE in commands and (await until_saved(fleet, view)).get("aof_last_bgrewrite_status") == "err":
+        failed = not_written(disk, "the rewrite of its AOF failed")
+        raise NodeFailed(failed._replace(exit=Exit.NODE, unless=f"check the log and disk of {view.name}"))
+    return ()

@@ -1,0 +1,48 @@
+"""The last checks before the first change: refusals that depend on the plan or need extra queries."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from clusterboot.control.act import command
+from clusterboot.errors import Exit, NodeFailed, Problem, from_problems
+from clusterboot.forming.run import Run
+from clusterboot.goal.examine import Goal
+from clusterboot.keys.unserved_keys import (
+    keys_elsewhere,
+    unchecked_warnings,
+    unserved_warnings,
+)
+from clusterboot.plan.steps import MoveSlots
+from clusterboot.wire.permissions import missing_permissions
+
+
+async def refuse(run: Run, goal: Goal) -> None:
+    """Raise all problems that block the plan and can be found only by querying nodes. Changes nothing."""
+    views, steps = goal.views, goal.everything.steps
+    lost: Mapping[str, int] = {}
+    unknown: Iterable[Problem] = ()
+    try:
+        lost = await run.rebalance.unserved(goal)
+    except NodeFailed as failed:
+        unknown = unchecked_warnings(failed)
+    holders = [view for view in views.primaries if view.keys]
+    if run.request.rebalance:  # it first gives unassigned slots to the nodes known to have their keys
+        holders = [view for view in holders if view.name not in lost and not view.me.importing]
+    problems = await keys_elsewhere(run.fleet, steps, [view.name for view in holders], lost)
+    problems += await run.rebalance.others_at_work(goal)
+    single = [(step.node, command(step, views)) for step in steps if not isinstance(step, MoveSlots)]
+    lacking = await missing_permissions(run.fleet, single, run.rebalance.rights(goal))
+    if run.dry_run and len(single) == len(steps):
+        # In a dry run, missing permissions are only warnings, so that a read-only user still gets the plan.
+        # Plans with moves are the exception, because moves have to be measured. One warning per user is
+        # enough, because its hint covers all nodes.
+        by_advice = {problem.advice: problem._replace(exit=Exit.DONE) for problem in reversed(lacking)}
+        run.warn(reversed(by_advice.values()))
+    else:
+        problems += lacking
+    if problems:
+        raise from_problems(problems)
+    run.warn(unknown)
+    if run.dry_run or not run.request.rebalance:
+        run.warn(unserved_warnings(views, lost))

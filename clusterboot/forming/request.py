@@ -1,0 +1,51 @@
+"""The parameters of an `up` run. Has no heavy imports, because commands build a Request before connecting."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from clusterboot.results import Keep, ListAdded
+
+if TYPE_CHECKING:
+    from clusterboot.base.deadline import Deadline
+    from clusterboot.control.boost import Helper
+    from clusterboot.control.lock import Lock
+    from clusterboot.errors import Problem
+    from clusterboot.events import Reporter
+    from clusterboot.nodes.borrowed import Settings
+    from clusterboot.topology import Topology
+    from clusterboot.wire.ask import Asker
+
+
+@dataclass(frozen=True)
+class Request:
+    """The parameters of an `up` run.
+
+    `wait`: max seconds to wait for nodes that are not usable yet. The wait never extends past `deadline`.
+    `helper`: the process that restores settings if this run is killed. Without it, the next run does.
+    `take_over`: the nodes that the user declared permanently lost.
+    `warnings`: warnings to report before anything else.
+    `keep`: saves a key's conflicting value to a file before the value is deleted.
+    `list_added`: lists keys in a file before a merge adds them to the cluster.
+    `recorded`: the original settings of nodes that an earlier version of clusterboot left lowered
+        (`borrowed.with_marks`). A dry run warns about these nodes.
+    `lock`: the cluster's lock, if the caller already holds it.
+    """
+
+    topology: Topology
+    fleet: Asker
+    report: Reporter
+    deadline: Deadline
+    helper: Helper | None = None
+    wait: float = 0.0
+    mesh_only: bool = False
+    boost: bool = True
+    rebalance: bool = False
+    take_over: tuple[str, ...] = ()
+    warnings: tuple[Problem, ...] = ()
+    keep: Keep | None = None
+    list_added: ListAdded | None = None
+    recorded: Mapping[str, Settings] = field(default_factory=dict)
+    lock: Lock | None = None

@@ -1,0 +1,307 @@
+"""One run of `up`: its request, its progress, and how a look at all nodes becomes the next goal."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from contextlib import AsyncExitStack, suppress
+
+from clusterboot import events
+from clusterboot.base.addresses import Endpoint
+from clusterboot.control.act import Actor
+from clusterboot.control.boost import Boost
+from clusterboot.control.lock import find_other_run, hold
+from clusterboot.diagnosis.verdict import Verdict
+from clusterboot.errors import Kind, NodeFailed, Problem, from_problems
+from clusterboot.events import Event
+from clusterboot.forming.extra_meets import one_sided_meets
+from clusterboot.forming.meets import SentMeets
+from clusterboot.forming.request import Request
+from clusterboot.goal.examine import Goal, during_run, examine
+from clusterboot.keys.unserved_keys import unserved
+from clusterboot.nodes.borrowed import lowered_nodes
+from clusterboot.nodes.leftover_settings import changed_by_users
+from clusterboot.nodes.memory import uneven_memory
+from clusterboot.nodes.views import Views, number
+from clusterboot.observe.look import look_at
+from clusterboot.observe.members import Members, find_members
+from clusterboot.plan.contents import Contents
+from clusterboot.plan.steps import Plan
+from clusterboot.results import MoveReport, Transfer, UpResult, rows
+from clusterboot.safety import preflight
+from clusterboot.topology import Topology
+from clusterboot.wire.ask import Asker
+from clusterboot.wire.replies import Command
+
+# Seconds before retrying a node that is away.
+RETRY_SECONDS = 0.2
+# Max seconds to check for other runs when this run stops early. This must fit within `control.grace.GRACE`.
+_OTHERS_SECONDS = 0.25
+
+
+Work = Callable[[Goal], Awaitable[Goal]]
+"""A piece of work that brings the cluster closer to the topology, and returns the goal from a new look."""
+
+
+class NoRebalance:
+    """The rebalancing hooks of a run without --rebalance. Most do nothing, and `Rebalance` overrides them.
+
+    `gone`: the IDs of the nodes that the user declared permanently lost.
+    `taken_over`: the state of the cluster after replicas have replaced those nodes.
+    `contents`: what each slot contains, once that is known.
+    `transfers`: the most recently measured moves.
+    `unfinished`: during a stage, the problem that describes the remaining work.
+    `all_moved`: all slots have moved, and the members only have to agree on the new owners.
+    `new_ids`: the nodes that get a new ID because this run resets them and joins them again.
+    """
+
+    def __init__(self, run: Run) -> None:
+        """Start with nothing done."""
+        self._run = run
+        self.gone: frozenset[str] = frozenset()
+        self.taken_over: UpResult | None = None
+        self.contents: Contents | None = None
+        self.transfers: tuple[Transfer, ...] = ()
+        self.moved = MoveReport()
+        self.repaired = False
+        self.retired: tuple[str, ...] = ()
+        self.unfinished: Problem | None = None
+        self.all_moved = False
+        self.new_ids: set[str] = set()
+
+    async def take_over_goal(self) -> Goal | None:
+        """Return the goal of replacing lost nodes with their replicas, if that is needed."""
+        return None
+
+    async def finish_half_moved(self) -> None:
+        """Finish interrupted moves even though some members are away."""
+
+    async def unserved(self, goal: Goal) -> Mapping[str, int]:
+        """Return the number of keys that clients cannot reach, for each primary that may delete such keys."""
+        deleting = (view for view in goal.views.primaries if view.deletes_keys and not view.copy_of)
+        return await unserved(self._run.fleet, deleting)
+
+    async def others_at_work(self, goal: Goal) -> list[Problem]:
+        """Return refusals for other runs or jobs that are moving slots right now."""
+        return []
+
+    def rights(self, goal: Goal) -> Iterable[tuple[str, Command]]:
+        """Return harmless commands that test the ACL permissions needed on each member."""
+        return ()
+
+    def has_work(self, goal: Goal) -> bool:
+        """Return whether there is any work besides joining nodes."""
+        return False
+
+    async def measure(self, goal: Goal) -> Goal:
+        """Measure the planned work, and return the updated goal."""
+        return goal
+
+    def before_forming(self, goal: Goal) -> Work | None:
+        """Return the work to do before the cluster is formed."""
+        return None
+
+    def next_stage(self, goal: Goal) -> Work | None:
+        """Return the next piece of work once the cluster is formed."""
+        return None
+
+
+class Run:
+    """The state of a run. `views`, `away` and `verdict` come from the last look, `goal` from the last plan.
+
+    `members` holds the topology, including retiring members.
+    """
+
+    def __init__(self, request: Request, *, dry_run: bool = False) -> None:
+        """Start a run for `request`; a `dry_run` changes nothing."""
+        self.request = request
+        self.dry_run = dry_run
+        self.members = Members(request.topology, request.topology)
+        self.deadline = request.deadline
+        self.boost = Boost(request.fleet, self.names, request.helper)
+        self.actor = Actor(request.fleet, self.report)
+        self.meets = SentMeets()
+        self.handshakes: defaultdict[str, set[Endpoint]] = defaultdict(set)  # client addresses, by node
+        self.views = Views()
+        self.away: Mapping[str, Problem] = {}
+        self.verdict: Verdict | None = None
+        self.goal: Goal | None = None
+        self.missing = Plan((), 1)  # the steps that were missing at the start
+        self.rebalance = NoRebalance(self)
+        self.lock = request.lock  # set once this run or its caller has locked the cluster
+        self.at_end = AsyncExitStack()  # resources to release after the settings are restored
+        self.last: Event | None = None  # the last event that shows what the run is doing
+        self.warned: dict[Problem, None] = {}
+        self.warn(request.warnings)
+
+    @property
+    def fleet(self) -> Asker:
+        """The connections to all nodes."""
+        return self.request.fleet
+
+    @property
+    def topology(self) -> Topology:
+        """The nodes in the topology file, plus retiring members until they are removed."""
+        return self.members.topology
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of all nodes in the topology."""
+        return tuple(node.name for node in self.topology.nodes)
+
+    @property
+    def mesh_only(self) -> bool:
+        """Whether the run only joins the nodes."""
+        return self.request.mesh_only or self.request.topology.slots == "none"
+
+    def report(self, event: Event) -> None:
+        """Report an event to the user. Some events also count as progress for the deadline."""
+        if not isinstance(event, events.Done | events.Warned):
+            self.last = event
+        match event:
+            case events.Done(again=False, extra=False):
+                self.deadline.progress(1, of=event.step)
+            case events.Moved():
+                self.deadline.progress(event.slots, event.keys, of="moves")
+            case events.Looked():
+                for view in self.views.values():
+                    if synced := number(view.info.get("master_sync_read_bytes", "")):
+                        self.deadline.progress(synced, of=(view.id, view.me.primary))
+        self.request.report(event)
+
+    def warn(self, problems: Iterable[Problem]) -> None:
+        """Report each warning once, however often it is found."""
+        for problem in problems:
+            if problem not in self.warned:
+                self.warned[problem] = None
+                self.report(events.Warned(problem))
+
+    async def hold(self, views: Views) -> bool:
+        """Lock the cluster, unless it is already locked; return whether this had to wait for another run."""
+        if self.lock is not None:
+            return False
+        leaving = views.keys() - {node.name for node in self.members.own.nodes}
+        self.lock = await self.at_end.enter_async_context(hold(self.fleet, views, self.warn, leaving))
+        return self.lock.waited
+
+    def looked(self, views: Views, away: Mapping[str, Problem], verdict: Verdict | None = None) -> None:
+        """Store the results of the last look."""
+        self.views, self.away, self.verdict = views, away, verdict
+
+    def follow(self, goal: Goal | None) -> None:
+        """Make `goal` the current goal."""
+        if self.goal is None and goal is not None:
+            self.missing = goal.everything
+        self.goal = goal
+
+
+async def look_again(run: Run) -> Views:
+    """Poll until all nodes answer in the same look, which waits out restarts. The caller limits the time."""
+    assert run.goal is not None, "there was a first look"
+    while True:
+        own = run.members.own
+        look = await look_at(run.fleet, [node.name for node in own.nodes])
+        if not look.away:
+            away = run.members.away
+            members, views = await find_members(
+                run.fleet, own, look.views, away=away, gone=run.rebalance.gone
+            )
+            # Wait for a retiring member that has just stopped answering, as for any other node.
+            if not members.away - away:
+                run.members = members
+                return views
+        # Keep the last views of nodes that are away. Without them, the other nodes would seem to lack peers.
+        verdict = run.goal.judge.verdict(look.views, look.away)
+        run.looked(run.views.updated(look.views), look.away, verdict)
+        run.report(events.Looked(verdict, tuple(look.away)))
+        await asyncio.sleep(RETRY_SECONDS)
+
+
+async def next_goal(run: Run, *, stuck: bool = False) -> Goal:
+    """Return the goal from a new look. Raises all problems that prevent the run from continuing."""
+    return assess(run, examined(run, await look_again(run)), stuck=stuck)
+
+
+def examined(run: Run, views: Views, before: Collection[Problem] = ()) -> Goal:
+    """Return this run's goal for `views`. `before` has the previous look's unconfirmed refusals."""
+    rebalance, mesh_only = run.request.rebalance, run.mesh_only
+    topology, leaving = run.topology, run.members.leaving
+    known = run.rebalance.contents
+    return examine(topology, views, leaving, known, rebalance=rebalance, mesh_only=mesh_only, before=before)
+
+
+def assess(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
+    """Adopt the result of a full look as the next goal, and return it.
+
+    `stuck` means that nothing has changed for so long that gossip alone will not help. Raises all problems
+    that prevent the run from continuing.
+    """
+    views, leaving, first = goal.views, run.members.leaving, run.goal is None
+    if first:
+        run.warn((*changed_by_users(views), *leaving.warnings))
+        # Warn only once, because memory use fluctuates. Skip it if --rebalance is about to change memory use.
+        run.warn(() if run.request.rebalance else uneven_memory(run.topology, views))
+    ids = run.goal.judge.ids if run.goal is not None else {}
+    ids = {name: node_id for name, node_id in ids.items() if name not in run.rebalance.new_ids}
+    if problems := during_run(ids, views, goal.refusals, acted=bool(run.actor.done)):
+        raise from_problems(problems)
+    does_all = run.request.rebalance and not run.dry_run
+    run.warn(warning for warning in goal.warnings if not (does_all and warning.kind is Kind.FOR_REBALANCE))
+    if leaving.leavers and not run.request.rebalance:
+        run.warn(leaving.pending())
+    if stuck and goal.plan.groups == 1:
+        # All nodes are already connected, directly or indirectly, so the minimal plan has no MEETs. Add MEETs
+        # for the pairs in which only one node knows the other.
+        from clusterboot.diagnosis.bus import BusView
+
+        unlisted = BusView(run.topology, views).unlisted()
+        more = one_sided_meets(run.topology, views, unlisted)
+        if unmeetable := preflight.met_at_loopback(run.topology, more, views):
+            raise from_problems(unmeetable)
+        goal = goal._replace(plan=Plan((*goal.plan.steps, *more), 1))
+    if first or goal.plan.steps:
+        run.report(events.Planned(goal.target, goal.everything if first else goal.plan))
+    run.looked(views, {}, goal.judge.verdict(views))
+    run.follow(goal)
+    return goal
+
+
+async def find_lowered(run: Run, seconds: float | None = _OTHERS_SECONDS) -> None:
+    """Record the nodes that a killed run left lowered, so that this run restores them.
+
+    If another run is active, the lowered settings are in use and must not be restored. If the check for
+    active runs takes longer than `seconds`, restoring is left to the next run.
+    """
+    if lowered_nodes(run.views) and not run.dry_run:
+        with suppress(NodeFailed, TimeoutError):
+            async with asyncio.timeout(seconds):
+                if await find_other_run(run.fleet, run.views, run.lock) is None:
+                    run.boost.find_lowered(run.views)
+
+
+def outcome(run: Run, plan: Plan | None = None) -> UpResult:
+    """Return what the run did and the state of the cluster, whether or not the goal was reached.
+
+    `plan` has the steps that were missing at the start. Call this only after `assess` has set a goal.
+    """
+    goal, boost, rebalance = run.goal, run.boost.report(), run.rebalance
+    assert goal is not None, "there is no outcome before the first look"
+    assert run.verdict is not None, "the first look ends with a verdict"
+    return UpResult(
+        topology=run.topology,
+        target=goal.target,
+        plan=plan or goal.plan,
+        verdict=run.verdict,
+        nodes=rows(run.topology, goal.views, run.verdict, goal.judge.ids),
+        steps=tuple(run.actor.done),
+        boost=boost if boost.used or boost.reason else None,
+        seconds=run.deadline.spent,
+        dry_run=run.dry_run,
+        mesh_only=run.mesh_only,
+        warnings=tuple(run.warned),
+        moved=rebalance.moved,
+        retired=rebalance.retired,
+        repaired=rebalance.repaired or bool(boost.restored),
+        transfers=rebalance.transfers if run.dry_run else (),
+    )

@@ -1,0 +1,39 @@
+"""Counts the slow parts of a full sync as a run's progress: the primary's save, and the replica's loading."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from clusterboot.errors import NodeFailed
+from clusterboot.forming.run import Run
+from clusterboot.nodes.parsing import parse_fields
+from clusterboot.nodes.saves import save_progress
+from clusterboot.nodes.views import number
+from clusterboot.nodes.waiting_replicas import waiting_replicas
+from clusterboot.observe.watch import Watch
+from clusterboot.wire.ask import PERSISTENCE, text
+
+# The nodes are asked only once the run has used up this share of its time without any other progress.
+_IDLE_SHARE = 0.25
+
+
+class SlowSyncs:
+    """A `follow.Helper` that reads INFO persistence, which the ordinary polls leave out."""
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+
+    async def after_look(self, watch: Watch) -> bool:
+        """Report how far the syncs of waiting replicas have got. Returns False: nothing is changed."""
+        run, deadline = self._run, self._run.deadline
+        if deadline.bounded or deadline.idle < _IDLE_SHARE * deadline.seconds:
+            return False
+        for primary, replicas in waiting_replicas(watch.views).items():
+            # A sync may first wait for another save, and then counts from zero again.
+            started = any(replica.info.get("master_sync_in_progress") == "1" for replica in replicas)
+            for view in (watch.views[primary], *replicas):
+                with suppress(NodeFailed):  # the next look reports it
+                    fields = parse_fields(text((await run.fleet.ask(view.name, PERSISTENCE))[0]))
+                    loaded = number(fields.get("loading_loaded_bytes", ""))
+                    deadline.progress(*save_progress(view, fields), loaded, of=("sync", view.id, started))
+        return False

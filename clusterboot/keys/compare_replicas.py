@@ -1,0 +1,116 @@
+"""Compares the keys of out-of-sync replicas with those of the servers that they are about to sync from.
+
+Key counts alone do not show which side is newer: new keys can make up for lost ones, and a changed value does
+not change the count.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+
+from clusterboot.base.slots import Slots
+from clusterboot.errors import Cause, NodeFailed
+from clusterboot.keys.compare_values import alike, same_value
+from clusterboot.keys.key_copies import key_counts
+from clusterboot.keys.node_keys import ask_each, by_database, keys_in
+from clusterboot.nodes.history import bytes_ahead_of_replica
+from clusterboot.nodes.views import Difference, View, Views
+from clusterboot.nodes.waiting_replicas import is_held, may_be_newer, newest, waiting_replicas
+from clusterboot.wire.ask import Asker, ask_or_raise, now
+
+# Max seconds for a comparison if the full sync could start at any moment.
+_HURRIED_SECONDS = 1.0
+# The fraction of the time limit that a comparison may use.
+_SHARE = 0.6
+
+
+async def with_differences(fleet: Asker, views: Views, until: float) -> Views:
+    """Return the views with `difference` set for each replica that may have newer data than its source.
+
+    If the full sync is on hold, the comparison may use most of the time that is left before `until`.
+    """
+
+    async def compare_shard(source: View, replicas: list[View]) -> list[View]:
+        left = _SHARE * (until - now())
+        end = now() + (left if is_held(source) else min(_HURRIED_SECONDS, left))
+        best = newest(replicas)
+
+        async def compare(replica: View) -> View:
+            difference = await _compare(fleet, replica, source, end)
+            covered = replica is best or bytes_ahead_of_replica(replica, best) <= 0
+            covered = covered or (await _compare(fleet, replica, best, end)).harmless
+            return replace(replica, difference=difference._replace(in_newest=covered))
+
+        # Compare one replica at a time, because all comparisons query the same source and newest replica.
+        return [await compare(replica) for replica in replicas]
+
+    shards = [
+        compare_shard(views[name], doubtful)
+        for name, replicas in waiting_replicas(views).items()
+        if (doubtful := [replica for replica in replicas if may_be_newer(replica, views[name])])
+    ]
+    if not shards:
+        return views
+    return views.updated({view.name: view for shard in await asyncio.gather(*shards) for view in shard})
+
+
+async def _compare(fleet: Asker, replica: View, other: View, end: float) -> Difference:
+    """Return the keys that `replica` has in its shard's slots and `other` lacks or has with another value.
+
+    If the comparison is not done by `end` (loop time), the result is partial.
+    """
+    comparison = _Comparison(fleet, replica, other)
+    try:
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(end):
+                await comparison.run()
+    except NodeFailed as failed:
+        [why, *_] = failed.problems
+        return comparison.result._replace(refused=why.message, down=why.cause is Cause.CLUSTER_DOWN)
+    return comparison.result
+
+
+class _Comparison:
+    """One comparison. `result` is always up to date, because time may run out at any moment."""
+
+    def __init__(self, fleet: Asker, replica: View, other: View) -> None:
+        self._fleet, self._replica, self._other = fleet, replica, other
+        self.result = Difference()
+
+    async def run(self) -> None:
+        fleet, replica, other = self._fleet, self._replica, self._other
+        primary = replica.knows(replica.me.primary or "")
+        # Keys in other slots do not count, because the replica may have just come from another shard.
+        slots = primary.slots if primary else Slots()
+        counts = await by_database(fleet, replace(replica, peers=(replica.me._replace(slots=slots),)), slots)
+        if any(counts.values()):
+            # Without READONLY, a replica redirects every read to its primary.
+            await asyncio.gather(
+                *(ask_or_raise(fleet, view.name, ("READONLY",)) for view in (replica, other))
+            )
+        for database, sizes in counts.items():
+            occupied = Slots.from_numbers(sizes)
+            async for keys in keys_in(fleet, replica.name, database, occupied, sizes):
+                await self._add(database, keys)
+        shared = self.result.compared - self.result.missing
+        others = sum(await key_counts(fleet, other, slots)) - shared
+        self.result = self.result._replace(others=max(0, others), complete=True)
+
+    async def _add(self, database: int, keys: list[str]) -> None:
+        fleet, replica, other = self._fleet, self._replica, self._other
+        # A replica keeps expired keys until its primary deletes them, but reports that they do not exist.
+        here, there = [
+            await ask_each(fleet, view.name, database, "EXISTS", keys) for view in (replica, other)
+        ]
+        alive = {key: reply == 1 for key, exists, reply in zip(keys, here, there, strict=True) if exists == 1}
+        shared = [key for key, exists in alive.items() if exists]
+        same = await alike(fleet, replica, other, database, shared)
+        unlike = [key for key in shared if key not in same]
+        changed = [key for key in unlike if not await same_value(fleet, replica, other, database, key)]
+        self.result = self.result._replace(
+            compared=self.result.compared + len(alive),
+            missing=self.result.missing + len(alive) - len(shared),
+            changed=self.result.changed + len(changed),
+        )

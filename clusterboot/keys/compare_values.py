@@ -1,0 +1,115 @@
+"""Compares a key's value on the source and the target of a move."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from clusterboot.base.deadline import work_counter
+from clusterboot.keys.node_keys import ask_each, ask_in, scan
+from clusterboot.nodes.views import View
+from clusterboot.wire.ask import Asker, text
+from clusterboot.wire.replies import Command, Reply
+
+# Max bytes and elements compared per request. This limits reply size and how long other clients wait.
+_BYTES, _ELEMENTS = 2**20, 5000
+# Max size in bytes, as estimated by MEMORY USAGE, of a value that is compared through DUMP.
+_MAX_DUMPED = 4 * 2**20
+# Max size in bytes of a value that is compared in a batch with other values.
+_SMALL = 4096
+_LENGTHS = {"string": "STRLEN", "list": "LLEN", "zset": "ZCARD", "hash": "HLEN", "set": "SCARD"}
+# The command that reads a range of a value, and its options.
+_IN_ORDER: Mapping[str, tuple[str, tuple[str, ...]]] = {
+    "string": ("GETRANGE", ()),
+    "list": ("LRANGE", ()),
+    "zset": ("ZRANGE", ("WITHSCORES",)),
+}
+
+
+async def alike(
+    fleet: Asker, source: View, target: View, database: int, keys: Sequence[str]
+) -> frozenset[str]:
+    """Return the `keys` whose values are small and identical on both nodes, compared in one batch.
+
+    Other keys may also be identical; use `same_value` to find out.
+    """
+
+    async def ask_both(command: str, keys: Sequence[str]) -> dict[str, tuple[Reply, ...]]:
+        ends = (ask_each(fleet, view.name, database, command, keys) for view in (source, target))
+        return dict(zip(keys, zip(*await asyncio.gather(*ends), strict=True), strict=True))
+
+    sizes = await ask_both("MEMORY USAGE", keys)
+    small = [key for key in keys if all(isinstance(size, int) and size <= _SMALL for size in sizes[key])]
+    dumps = await ask_both("DUMP", small)
+    return frozenset(key for key in small if dumps[key][0] is not None and _equal(dumps[key]))
+
+
+async def same_value(fleet: Asker, source: View, target: View, database: int, key: str) -> bool:
+    """Return whether `key` has the same value on both nodes, or is now missing on either. TTLs may differ.
+
+    Values that cannot be compared count as different: streams, arrays and module values above 4 MB. Each
+    piece that is compared counts as progress. Raises NodeFailed if a node rejects a command.
+    """
+    return await _Comparison(fleet, source.name, target.name, database, key).same()
+
+
+@dataclass(frozen=True, slots=True)
+class _Comparison:
+    """Compares one key's value on two nodes."""
+
+    fleet: Asker
+    source: str
+    target: str
+    database: int
+    key: str
+
+    async def same(self) -> bool:
+        compared = work_counter("compare", self.source, self.target, self.database, self.key)
+        kind, other_kind = (text(reply) or "none" for reply in await self._ask_both("TYPE"))
+        compared()
+        if "none" in (kind, other_kind):
+            return True
+        if kind != other_kind:
+            return False
+        sizes = [size for size in await self._ask_both("MEMORY USAGE") if isinstance(size, int)]
+        if kind not in _LENGTHS:
+            return len(sizes) == 2 and max(sizes) <= _MAX_DUMPED and _equal(await self._ask_both("DUMP"))
+        lengths = await self._ask_both(_LENGTHS[kind])
+        if not (_equal(lengths) and isinstance(lengths[0], int)):
+            return False
+        size = max(sizes, default=1)  # the key may expire between two queries
+        step = _BYTES if kind == "string" else max(1, min(_ELEMENTS, lengths[0] * _BYTES // size))
+        compare = self._same_pieces if kind in _IN_ORDER else self._same_members
+        async for same in compare(kind, lengths[0], step):
+            if not same:
+                return False
+            compared()
+        return True
+
+    async def _same_pieces(self, kind: str, length: int, step: int) -> AsyncIterator[bool]:
+        read, options = _IN_ORDER[kind]
+        for start in range(0, length, step):
+            yield _equal(await self._ask_both(read, str(start), str(start + step - 1), *options))
+
+    async def _same_members(self, kind: str, length: int, step: int) -> AsyncIterator[bool]:
+        """Look up the source's members on the target, because each server orders them differently."""
+        scanning, lookup = ("HSCAN", "HGET") if kind == "hash" else ("SSCAN", "SISMEMBER")
+        async for batch in scan(self.fleet, self.source, self.database, scanning, self.key, count=step):
+            members = batch[::2] if kind == "hash" else batch
+            expected: list[Reply] = [*batch[1::2]] if kind == "hash" else [1] * len(batch)
+            length -= len(members)
+            # SMISMEMBER checks many members in one command, but it requires Redis 6.2.
+            asked: list[Command] = [(lookup, self.key, member) for member in members]
+            yield await ask_in(self.fleet, self.target, self.database, *asked, asking=True) == expected
+        yield length <= 0
+
+    async def _ask_both(self, name: str, *options: str) -> list[Reply]:
+        command = (*name.split(), self.key, *options)
+        ends = self.source, self.target
+        asked = (ask_in(self.fleet, end, self.database, command, asking=True) for end in ends)
+        return [reply for [reply] in await asyncio.gather(*asked)]
+
+
+def _equal(replies: Sequence[Reply]) -> bool:
+    return replies[0] == replies[1]

@@ -1,0 +1,119 @@
+"""Copies function libraries to a target before its keys arrive, so that FCALL keeps working for those keys.
+
+Functions exist in Redis 7.0 and later, and in Valkey. Only atomic slot migration in Redis copies them on its
+own. A library is just a name and code, so FUNCTION LIST WITHCODE and FUNCTION LOAD copy it without loss.
+Replicas get the library from their primary.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from clusterboot.base.wording import it_or_them, join_words
+from clusterboot.errors import Cause, NodeFailed, Problem, refusal
+from clusterboot.nodes.views import View
+from clusterboot.wire.ask import Asker, text
+from clusterboot.wire.permissions import missing_permissions
+from clusterboot.wire.replies import Command, Rejected, Reply, explain, items, words
+
+_LIST: Command = ("FUNCTION", "LIST", "WITHCODE")
+
+
+class Library(NamedTuple):
+    """A library's source code and the names of its functions."""
+
+    script: str
+    functions: frozenset[str]
+
+
+Libraries = Mapping[str, Library]
+"""A node's libraries, by name."""
+
+
+async def libraries(fleet: Asker, view: View) -> Libraries:
+    """Return a node's libraries, or none if FUNCTION is unknown or disabled. Raises NodeFailed."""
+    if view.kind == "redis" and view.version.major < 7:
+        return {}
+    [reply] = await fleet.ask(view.name, _LIST)
+    if isinstance(reply, Rejected):
+        problem = explain(reply, view.name)
+        if problem.cause is Cause.NO_COMMAND:
+            return {}
+        raise NodeFailed(problem)
+    return dict(map(_library, items(reply)))
+
+
+def _library(entry: Reply) -> tuple[str, Library]:
+    fields = _fields(entry)
+    names = [_fields(function).get("name") for function in items(fields.get("functions"))]
+    script = text(fields.get("library_code"))
+    return text(fields.get("library_name")), Library(script, frozenset(map(text, names)))
+
+
+def _fields(reply: Reply) -> dict[str, Reply]:
+    """Return the fields of a reply in which names and values alternate."""
+    return dict(zip(words(reply)[::2], items(reply)[1::2], strict=False))
+
+
+def conflicts(source: View, incoming: Libraries, target: View, present: Libraries) -> Iterable[Problem]:
+    """Yield a refusal for each library that differs on `target`, or whose function names are taken there."""
+    libraries_by_function = {function: name for name, has in present.items() for function in has.functions}
+    for name, library in sorted(incoming.items()):
+        what, hint = "", f"load the same code on both, with 'FUNCTION LOAD REPLACE' on {target.name}"
+        if name in present:
+            if present[name].script != library.script:
+                what = f"a version of the library {name} that differs from the one on {target.name}"
+        elif both := sorted(library.functions & libraries_by_function.keys()):
+            other = libraries_by_function[both[0]]
+            what = f"{join_words(both)} in the library {name}, but {target.name} has {it_or_them(both)} in "
+            what += f"the library {other}"
+            hint = f"if the code is the same, run 'FUNCTION DELETE {other}' on {target.name}, which "
+            hint += f"will get {name} instead"
+        if what:
+            message = f"{source.name} has {what}, so functions would behave differently after the move."
+            yield refusal("functions-differ", message, source.name, target.name, hint)
+
+
+async def copy_functions(fleet: Asker, source: View, target: View) -> int:
+    """Load the libraries that `target` lacks, and return how many there were.
+
+    Raises NodeFailed if `target` does not list them afterward. A library that differs is left unchanged (see
+    `conflicts`).
+    """
+    incoming = await libraries(fleet, source)
+    missing = sorted(incoming.keys() - (await libraries(fleet, target)).keys()) if incoming else []
+    if not missing:
+        return 0
+    load: list[Command] = [("FUNCTION", "LOAD", incoming[name].script) for name in missing]
+    for reply in await fleet.ask(target.name, *load):
+        # Another client may have loaded the library at the same moment. The check below compares the code.
+        if isinstance(reply, Rejected) and "already exists" not in reply:
+            raise NodeFailed(explain(reply, target.name))
+    present = await libraries(fleet, target)
+    for name in missing:
+        if name not in present or present[name].script != incoming[name].script:
+            message = f"the function library {name} was loaded on {target.name}, but is missing there or "
+            message += f"differs from the one on {source.name}."
+            hint = f"load it manually with 'FUNCTION LOAD' on {target.name}"
+            raise NodeFailed.of("functions-differ", message, node=target.name, hint=hint)
+    return len(missing)
+
+
+async def cannot_copy_functions(fleet: Asker, pairs: Sequence[tuple[View, View]]) -> list[Problem]:
+    """Return the problems that prevent targets from getting their sources' functions."""
+    members = {view.name: view for pair in pairs for view in pair}
+    lists = await asyncio.gather(*(libraries(fleet, view) for view in members.values()))
+    has = dict(zip(members, lists, strict=True))
+    problems: list[Problem] = []
+    load: list[tuple[str, Command]] = []
+    for name in sorted({target.name for _, target in pairs}):
+        # The sources must also agree with each other, because their libraries all go to the same target.
+        holders = [members[name], *(source for source, target in pairs if target.name == name)]
+        for place, view in enumerate(holders):
+            for other in holders[:place]:
+                problems += conflicts(view, has[view.name], other, has[other.name])
+            if has[view.name].keys() - has[name].keys():
+                load.append((name, ("FUNCTION", "LOAD")))
+    return [*problems, *await missing_permissions(fleet, load)]

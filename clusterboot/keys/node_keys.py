@@ -1,0 +1,225 @@
+"""Queries, counts and lists a node's keys in each of its databases.
+
+Valkey 9 supports several databases in a cluster, and every command sees only the selected one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from typing import TypeVar
+
+from clusterboot.base.deadline import work_counter
+from clusterboot.base.slots import NONE, Slots, slot_of
+from clusterboot.errors import NodeFailed
+from clusterboot.keys.key_copies import in_database
+from clusterboot.nodes.parsing import parse_info
+from clusterboot.nodes.views import View
+from clusterboot.plan.copy_pace import first_with
+from clusterboot.wire.ask import Asker, text, together
+from clusterboot.wire.replies import Command, Rejected, Reply, explain, words
+
+ASKING: Command = ("ASKING",)
+_KEYSPACE: Command = ("INFO", "keyspace")
+_SECONDS = 5.0
+# This is short, so that a silent node does not hold up a run that is stopping.
+_UNWATCH_SECONDS = 1.0
+_Item = TypeVar("_Item")
+
+
+async def databases(fleet: Asker, view: View) -> dict[int, int]:
+    """Return a node's current key count by database, or the counts in `view` if the node rejects INFO."""
+    [reply] = await fleet.ask(view.name, _KEYSPACE)
+    return dict(view.databases) if isinstance(reply, Rejected) else parse_info(text(reply))[1]
+
+
+async def ask_in(
+    fleet: Asker,
+    name: str,
+    database: int,
+    *commands: Command,
+    asking: bool = False,
+    timeout: float = _SECONDS,
+    at_once: int | None = None,
+) -> list[Reply]:
+    """Run commands in one of a node's databases, then select 0 again. For `at_once`, see `Asker.ask`.
+
+    With `asking`, the node also answers for keys in slots that it is importing. Raises NodeFailed if it
+    rejects any command but MIGRATE or RESTORE-ASKING. If a key has just moved away during a slot move, the
+    reply for that key is None.
+    """
+    asked = [word for command in commands for word in (ASKING, command)] if asking else commands
+    # Database 0 is used without SELECT, which needs an extra permission.
+    replies = await fleet.ask(name, *in_database(database, *asked), timeout=timeout, at_once=at_once)
+    for place, reply in enumerate(replies):
+        if isinstance(reply, Rejected) and reply.command not in ("MIGRATE", "RESTORE-ASKING"):
+            # A source answers ASK for keys that it does not have (getNodeByQuery in cluster.c).
+            if not reply.startswith("ASK "):
+                raise NodeFailed(explain(reply, name))
+            replies[place] = None
+    answers = replies[1:-1] if database else replies
+    return answers[1::2] if asking else answers
+
+
+async def ask_each(
+    fleet: Asker, name: str, database: int, command: str, keys: Iterable[str], *, asking: bool = True
+) -> list[Reply]:
+    """Like `ask_in`, but run a command such as "MEMORY USAGE" for each of `keys`."""
+    return await ask_in(fleet, name, database, *((*command.split(), key) for key in keys), asking=asking)
+
+
+@asynccontextmanager
+async def unwatched_afterward(fleet: Asker, name: str) -> AsyncIterator[None]:
+    """Cancel the block's WATCH on a node, however the block exits.
+
+    The connection is shared, so a key that stayed watched would abort a later transaction. An empty
+    transaction has the same effect as UNWATCH, which the documented ACL rules do not allow.
+    """
+    try:
+        yield
+    finally:
+        with suppress(NodeFailed):  # a failure closes the connection, which also cancels WATCH
+            await fleet.ask(name, ("MULTI",), ("EXEC",), timeout=_UNWATCH_SECONDS)
+
+
+# Keys per pipeline. This limits the size of replies and how long other clients wait.
+_BATCH = 500
+# Max keys to list with GETKEYSINSLOT, which has no cursor. A slot with more keys is listed with SCAN.
+_MAX_LISTED = 20_000
+# Slots are listed together up to this many keys, because a round trip for each slot would take minutes.
+_LISTED_TOGETHER = 2000
+# Max slots per pipeline.
+_MAX_COUNTED = 500
+
+
+async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
+    """Return the number of keys in each non-empty slot of `slots`, in the databases where `view` has keys.
+
+    Some servers hide the keys in slots that they do not own. To count those keys, this briefly sets the slots
+    to importing, so only a run that is allowed to make changes may ask about such slots. Raises NodeFailed if
+    the node does not answer or rejects a command.
+    """
+    totals: Counter[int] = Counter()
+    counted = work_counter("count", view.name, *view.databases)
+
+    def add(slots: Iterable[int], replies: Iterable[Reply]) -> None:
+        counts = zip(slots, replies, strict=True)
+        totals.update({slot: keys for slot, keys in counts if isinstance(keys, int) and keys})
+        counted()
+
+    hidden = slots - view.accessible if view.hides_keys else NONE
+    for database in used_databases(view):
+        for batch in batches([*(slots - hidden)], _MAX_COUNTED):
+            add(batch, await ask_in(fleet, view.name, database, *counts(batch)))
+    # A node that knows no other primary has nothing to import from, and no other node owns these slots.
+    others = [peer.id for peer in view.peers if not (peer.myself or peer.replica)]
+    if view.keys and others:
+        for batch in batches([*hidden], _MAX_COUNTED):
+            add(batch, await _count_hidden(fleet, view.name, batch, others[0]))
+    return totals
+
+
+async def by_database(fleet: Asker, view: View, slots: Slots) -> dict[int, dict[int, int]]:
+    """Return the number of keys in each non-empty slot of `slots`, by database."""
+    return {
+        database: await count_keys(fleet, replace(view, databases={database: number}), slots)
+        for database, number in view.databases.items()
+    }
+
+
+def used_databases(view: View) -> list[int]:
+    """Return the databases in which a node has keys."""
+    return sorted(database for database, keys in view.databases.items() if keys)
+
+
+def batches(items: Sequence[_Item], size: int) -> Iterator[Sequence[_Item]]:
+    """Yield `items` in order, at most `size` at a time."""
+    return (items[start : start + size] for start in range(0, len(items), size))
+
+
+def counts(slots: Iterable[int]) -> list[Command]:
+    """Return the commands that count the keys in each of `slots`."""
+    return [("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot in slots]
+
+
+def listings(slots: Iterable[int], most: int) -> list[Command]:
+    """Return the commands that list at most `most` keys of each of `slots`."""
+    return [("CLUSTER", "GETKEYSINSLOT", str(slot), str(most)) for slot in slots]
+
+
+def setslot(slots: Iterable[int], *how: str) -> list[Command]:
+    """Return a `CLUSTER SETSLOT` command for each of `slots`, with `how` as the remaining arguments."""
+    return [("CLUSTER", "SETSLOT", str(slot), *how) for slot in slots]
+
+
+async def _count_hidden(fleet: Asker, name: str, slots: Iterable[int], other: str) -> list[Reply]:
+    """Count the keys in slots that a node hides, by setting the slots to importing and back to stable.
+
+    This is one transaction, so that a crash cannot leave a slot in importing state. A node with such a slot
+    would reject all its clients as soon as the slot's owner failed over.
+    """
+    marks, clears = setslot(slots, "IMPORTING", other), setslot(slots, "STABLE")
+    replies = await together(fleet, name, *marks, *counts(slots), *clears)
+    for reply in replies:
+        # Keys that an atomic move has delivered so far do not count, because they are deleted if it fails.
+        if isinstance(reply, Rejected) and "atomic slot migration" not in reply:
+            raise NodeFailed(explain(reply, name))
+    return replies[len(marks) : -len(clears)]
+
+
+async def scan(
+    fleet: Asker, name: str, database: int, *command: str, count: int, asking: bool = True
+) -> AsyncIterator[list[str]]:
+    """Yield the results of SCAN, HSCAN or SSCAN, about `count` at a time."""
+    cursor = ""
+    while cursor != "0":
+        asked = (*command, cursor or "0", "COUNT", str(count))
+        [reply] = await ask_in(fleet, name, database, asked, asking=asking)
+        next_cursor, results = reply if isinstance(reply, list) and len(reply) == 2 else ("0", [])
+        yield words(results)
+        cursor = text(next_cursor) or "0"
+
+
+async def keys_in(
+    fleet: Asker, name: str, database: int, slots: Slots, keys: Mapping[int, int]
+) -> AsyncIterator[list[str]]:
+    """Yield the keys in `slots` of one database, in batches; `keys` is the key count per slot.
+
+    Each batch counts as progress.
+    """
+    listed = work_counter("list", name, database, slots)
+    crowded = {slot for slot in slots if keys.get(slot, 0) > _MAX_LISTED}
+    remaining = [slot for slot in slots if keys.get(slot) and slot not in crowded]
+    while group := first_with(remaining[:_MAX_COUNTED], keys, _LISTED_TOGETHER):
+        del remaining[: len(group)]
+        replies = await ask_in(fleet, name, database, *listings(group, _MAX_LISTED))
+        listed()
+        for part in batches([key for reply in replies for key in words(reply)], _BATCH):
+            yield [*part]
+            listed()
+    if crowded:
+        async for batch in scan(fleet, name, database, "SCAN", count=_BATCH, asking=False):
+            listed()
+            yield [key for key in batch if slot_of(key) in crowded]
+
+
+async def restored(
+    fleet: Asker, name: str, database: int, keys: Sequence[str], values: Sequence[Reply]
+) -> frozenset[str]:
+    """Restore `keys` on a node without overwriting existing keys, and return those that it accepted.
+
+    `values` alternates between the PTTL and DUMP replies for each key. Raises NodeFailed if the node rejects
+    a key for any reason other than that it already exists.
+    """
+    restoring = [
+        ("RESTORE-ASKING", key, str(max(0, ttl) if isinstance(ttl, int) else 0), text(dump))
+        for key, ttl, dump in zip(keys, values[::2], values[1::2], strict=True)
+        if dump is not None  # otherwise the key has expired
+    ]
+    replies = await ask_in(fleet, name, database, *restoring)
+    for reply in replies:
+        if isinstance(reply, Rejected) and not reply.startswith("BUSYKEY"):
+            raise NodeFailed(explain(reply, name))
+    return frozenset(sent[1] for sent, reply in zip(restoring, replies, strict=True) if reply == "OK")

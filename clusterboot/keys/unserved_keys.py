@@ -1,0 +1,144 @@
+"""Finds keys that clients cannot reach, because they are in slots that their node neither owns nor imports.
+
+A failover in the middle of a move leaves such keys, and so does DELSLOTS. Newer servers delete them
+(`View.deletes_keys`). Redis 8.4 and later also hide them from COUNTKEYSINSLOT, GETKEYSINSLOT and SCAN. INFO
+keyspace still counts them, so this module takes that total and subtracts the keys in the accessible slots.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+from clusterboot.base.command_lines import REBALANCE
+from clusterboot.base.slots import ALL
+from clusterboot.base.wording import count
+from clusterboot.errors import NodeFailed, Problem, refusal, warning
+from clusterboot.keys.key_copies import in_database, key_counts
+from clusterboot.nodes.memory import memory
+from clusterboot.nodes.parsing import parse_fields, parse_info
+from clusterboot.nodes.views import View, Views, number
+from clusterboot.plan.steps import AddSlots, Step
+from clusterboot.safety.held_copies import KEYS_COME_BACK
+from clusterboot.wire.ask import CLUSTER_INFO, DBSIZE, Asker, text, together
+from clusterboot.wire.replies import Command, Rejected, explain, raise_errors
+
+KEYSPACE: Command = ("INFO", "keyspace")
+# Count twice and use the lower number. A single count can be too high, because slots may move and replies may
+# be delayed.
+_LOOKS = 2
+# How many bytes of server memory the queued commands may use in a transaction that counts all slots' keys.
+_TRANSACTION = 5_000_000
+
+
+async def unserved(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
+    """Return the number of unreachable keys on each primary that has any.
+
+    A primary is skipped while an atomic move is adding or deleting its keys. Changes nothing. Raises
+    NodeFailed if a node does not answer or rejects a command.
+    """
+    primaries = [view for view in views if view.keys and not view.me.replica]
+    numbers = await asyncio.gather(*(_unserved(fleet, view) for view in primaries))
+    return {view.name: keys for view, keys in zip(primaries, numbers, strict=True) if keys}
+
+
+async def _unserved(fleet: Asker, view: View) -> int:
+    least, (used, limit) = view.keys, memory(view)
+    if used and limit and used + _TRANSACTION > limit and not view.hides_keys:
+        # The node is nearly full, so the transaction in `_count` would make it evict keys. First count
+        # without a transaction, which is slower, and run `_count` only if that finds any keys.
+        least = sum(await key_counts(fleet, view, ALL - view.accessible))
+    for _ in range(_LOOKS):
+        if least:
+            least = min(least, await _count(fleet, view))
+    return least
+
+
+async def _count(fleet: Asker, view: View) -> int:
+    counts: list[Command] = [("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot in view.accessible]
+    hidden = 0
+    for database in (database for database, keys in view.databases.items() if keys):
+        # Only Valkey has several databases in a cluster.
+        counting = in_database(database, DBSIZE if view.hides_info else KEYSPACE, *counts)
+        state, *replies = await together(fleet, view.name, CLUSTER_INFO, *counting)
+        raise_errors(view.name, state, *replies)
+        if _moves(parse_fields(text(state))):
+            return 0
+        size, *counted = replies[1:] if database else replies
+        keys = size if isinstance(size, int) else parse_info(text(size))[1].get(database, 0)
+        hidden += max(0, keys - sum(reply for reply in counted if isinstance(reply, int)))
+    return hidden
+
+
+def _moves(state: Mapping[str, str]) -> bool:
+    """Whether an atomic move on Redis is importing keys for slots not yet owned, or deleting moved keys."""
+    fields = ("active_tasks", "active_trim_running")
+    return any(number(state.get(f"cluster_slot_migration_{field}", "")) for field in fields)
+
+
+def unserved_warnings(views: Views, unserved_keys: Mapping[str, int]) -> Iterator[Problem]:
+    """Yield a warning for each node that has unreachable keys."""
+    hint = f"run '{REBALANCE}' with this topology to recover or save these keys"
+    for name, total in unserved_keys.items():
+        keys = f"{count(total, 'key')} that clients cannot reach, in slots that it does not own"
+        lost = ". It may delete such keys the next time it starts" if views[name].deletes_keys else ""
+        merged = "" if views[name].me.slots else f". {KEYS_COME_BACK}"
+        yield warning("keys-unserved", f"{name} has {keys}{lost}.", name, hint=f"{hint}{merged}")
+
+
+def unchecked_warnings(failed: NodeFailed) -> Iterator[Problem]:
+    """Yield a warning for each node that could not be checked for unreachable keys."""
+    for problem in failed.problems:
+        message = f"{problem.node} may have keys in slots that it does not own: {problem.message}"
+        yield warning("keys-unchecked", message, problem.node, **problem.remedy)
+
+
+# Max slots per pipeline when keys are counted.
+_MAX_COUNTED = 1000
+
+
+async def keys_elsewhere(
+    fleet: Asker, steps: Iterable[Step], holders: Collection[str], lost: Mapping[str, int]
+) -> list[Problem]:
+    """Return a problem for each of `holders` that has keys in a slot that another node would get.
+
+    This happens after DELSLOTS on a node with keys. Clients would no longer find those keys. `lost` has each
+    node's number of keys in slots that it does not own (`unserved`). It is needed because some servers hide
+    those keys from COUNTKEYSINSLOT.
+    """
+    additions = [step for step in steps if isinstance(step, AddSlots)]
+
+    async def ask(node: str) -> list[Problem]:
+        foreign_slots = [(slot, step.node) for step in additions if step.node != node for slot in step.slots]
+        for start in range(0, len(foreign_slots), _MAX_COUNTED):
+            batch = foreign_slots[start : start + _MAX_COUNTED]
+            counts = [("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot, _ in batch]
+            replies = await fleet.ask(node, *counts)
+            for (slot, new_owner), reply in zip(batch, replies, strict=True):
+                if isinstance(reply, Rejected):
+                    return [explain(reply, node)]
+                if reply:
+                    keys = f"keys in slot {slot}, which is unassigned and would go to {new_owner}"
+                    remedy = "assign the slot to the node that has its keys"
+                    return [_stranded(node, new_owner, keys, "would no longer find them", remedy)]
+        if not (foreign_slots and lost.get(node)):
+            return []
+        new_owner = foreign_slots[0][1]
+        keys = f"{count(lost[node], 'key')} in slots that it does not own, and unassigned slots would go "
+        keys += f"to {new_owner}"
+        remedy = "find the keys' slots and preserve the keys"
+        return [_stranded(node, new_owner, keys, "might no longer find these keys", remedy)]
+
+    return [problem for problems in await asyncio.gather(*map(ask, holders)) for problem in problems]
+
+
+def _stranded(node: str, new_owner: str, keys: str, consequence: str, remedy: str) -> Problem:
+    hint = f"run '{REBALANCE}' with this topology to {remedy}"
+    return refusal(
+        "keys-elsewhere",
+        f"{node} holds {keys}. Clients {consequence}.",
+        node,
+        new_owner,
+        hint,
+        commands=(REBALANCE,),
+    )

@@ -1,0 +1,1 @@
+"""How do slots move with their keys? By the servers' atomic migration jobs, or by copying."""

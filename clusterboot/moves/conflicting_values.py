@@ -1,0 +1,161 @@
+"""Resolves keys that have two values because the source or target of a move died.
+
+Normally, the value on the slot's owner is kept, because clients see that value. The other value is saved to a
+file. The exception is an owner that took over from a dead primary without learning that the key had moved.
+Its value is outdated, so the other node's value is kept.
+"""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections import defaultdict
+from collections.abc import Callable, Container
+from shlex import quote
+
+from clusterboot.base.deadline import progress
+from clusterboot.base.slots import Slots, slot_of
+from clusterboot.errors import Cause, ClusterbootError, Kind, NodeFailed, Problem, Refused, refusal, warning
+from clusterboot.keys.big_keys import max_dumped
+from clusterboot.keys.compare_values import same_value
+from clusterboot.keys.node_keys import (
+    ASKING,
+    ask_each,
+    ask_in,
+    counts,
+    keys_in,
+    unwatched_afterward,
+)
+from clusterboot.moves.slot_owners import replication
+from clusterboot.nodes.ports import port
+from clusterboot.nodes.views import View, number
+from clusterboot.results import Keep
+from clusterboot.wire.ask import Asker, text
+
+# A primary's replication offset also grows by 14 with each PING to its replicas. These are the totals for
+# zero to three PINGs. Even a single write adds more, because a SELECT is sent before it.
+_PINGS = (0, 14, 28, 42)
+# Max characters of a key name to show.
+_MAX_SHOWN = 60
+_WRITABLE = "set CLUSTERBOOT_STATE to a writable directory; or, "
+
+
+async def outdated_keys(
+    fleet: Asker, source: str, target: str, slots: Slots, copies: Container[tuple[int, str]] = ()
+) -> dict[int, list[str]]:
+    """Return, by slot, the keys in the open `slots` that `source` still has even though they have moved.
+
+    `source` is a promoted replica whose primary died before it replicated the move. As long as `source` has
+    had no write, the values on `target` are newer. Keys in `copies` are left out: their MIGRATE got no reply,
+    so the target may have received them late, while the source still served them.
+    """
+    outdated: defaultdict[int, list[str]] = defaultdict(list)
+    if await _unwritten(fleet, source):
+        counted = zip(slots, await ask_in(fleet, source, 0, *counts(slots)), strict=True)
+        sizes = {slot: keys for slot, keys in counted if isinstance(keys, int)}
+        async for keys in keys_in(fleet, source, 0, slots, sizes):
+            at_target = await ask_each(fleet, target, 0, "EXISTS", keys)
+            for key, moved in zip(keys, at_target, strict=True):
+                if moved == 1 and (0, key) not in copies:
+                    outdated[slot_of(key)].append(key)
+    return outdated
+
+
+async def _unwritten(fleet: Asker, name: str) -> bool:
+    fields = await replication(fleet, name)
+    promoted_at = number(fields.get("second_repl_offset", ""))
+    written = number(fields.get("master_repl_offset", "")) + 1 - promoted_at
+    return promoted_at > 0 and written in _PINGS
+
+
+class ConflictingValues:
+    """Removes one of a key's two values, saves it to a file, and calls `warn` with the file's name."""
+
+    def __init__(
+        self, fleet: Asker, keep: Keep | None, warn: Callable[[Problem], None] = lambda problem: None
+    ) -> None:
+        self._fleet = fleet
+        self._keep = keep
+        self._warn = warn
+        self._warned = False
+
+    async def prefer_target(self, source: View, target: View, slots: Slots) -> None:
+        """Remove the values that `outdated_keys` finds on `source`, because `target` has newer ones."""
+        for keys in (await outdated_keys(self._fleet, source.name, target.name, slots)).values():
+            for key in keys:
+                if not await same_value(self._fleet, source, target, 0, key):
+                    await self.give_way(source, target, 0, key)
+
+    async def give_way(self, view: View, owner: View, database: int, key: str) -> None:
+        """Save `view`'s value of `key` to the file, and delete the key from that node.
+
+        `owner` is the slot's current or future owner. If the value cannot be saved, the key is kept and
+        Refused is raised.
+        """
+        [size] = await ask_in(self._fleet, view.name, database, ("MEMORY", "USAGE", key), asking=True)
+        if isinstance(size, int) and size > max_dumped(owner):
+            raise Refused(_not_kept(view, owner, database, key, "it is too large"))
+        async with unwatched_afterward(self._fleet, view.name):
+            await self._save_and_delete(view, owner, database, key)
+
+    async def _save_and_delete(self, view: View, owner: View, database: int, key: str) -> None:
+        where = (self._fleet, view.name, database)
+        done = None
+        while done is None:  # retry if a client changed the key after WATCH
+            _, dump, ttl = await ask_in(*where, ("WATCH", key), ("DUMP", key), ("PTTL", key), asking=True)
+            if dump is None:
+                return  # it has expired
+            value = {
+                "dump": b64encode(text(dump).encode(errors="surrogateescape")).decode(),
+                "database": database,
+                "key": key,
+                "slot": slot_of(key),
+                "ttl": ttl if isinstance(ttl, int) and ttl > 0 else 0,
+                "node": view.name,
+            }
+            try:
+                if self._keep is None:
+                    raise Refused
+                file = self._keep(value)
+            except ClusterbootError as failed:
+                raise Refused(_not_kept(view, owner, database, key, str(failed), _WRITABLE)) from failed
+            if not self._warned:
+                self._warned = True
+                self._warn(_value_kept(view, file))
+            try:
+                *_, done = await ask_in(*where, ASKING, ("MULTI",), ("DEL", key), ("EXEC",))
+            except NodeFailed as failed:
+                if failed.problems[0].cause is not Cause.OUT_OF_MEMORY:
+                    raise
+                # A node that is out of memory rejects commands after MULTI. But it also rejects clients'
+                # writes, so a plain DEL cannot lose one.
+                [done] = await ask_in(*where, ("DEL", key), asking=True)
+        progress()
+
+
+def _value_kept(view: View, file: str) -> Problem:
+    message = "some keys had two values, or were on a node that does not own their slot. The values that "
+    message += f"clients could not see were saved to {file}, one per line."
+    restore = f"{view.kind}-cli -c -h {view.ip} -p {port(view, tls=False)} -x RESTORE NEW-KEY 0"
+    line = f"sed -n 1p {quote(file)} | cut -d'\"' -f4 | base64 -d | {restore}"
+    hint = f"to restore the value on line 1 as NEW-KEY, run: {line}"
+    return warning("values-kept", message, hint=hint, kind=Kind.KEYS_AT_RISK)
+
+
+def _not_kept(view: View, owner: View, database: int, key: str, why: str, first: str = "") -> Problem:
+    slot = slot_of(key)
+    shown = key if len(key) <= _MAX_SHOWN else key[:_MAX_SHOWN] + "…"
+    where = f" in database {database}" if database else ""
+    select = f"'SELECT {database}', " if database else ""
+    message = f'{view.name} has a value for the key "{shown}"{where} that clients cannot see and that cannot '
+    message += f"be saved to a file: {why.removesuffix('.')}. Slot {slot} was left as it is."
+    hint = f"{first}if you do not need this value, open one {view.kind}-cli session to {view.name} and run "
+    hint += f"{select}'CLUSTER SETSLOT {slot} IMPORTING {owner.id}', 'ASKING' and 'DEL {_quoted(key)}'; "
+    hint += "then rerun the same command"
+    return refusal("key-differs", message, view.name, owner.name, hint)
+
+
+def _quoted(key: str) -> str:
+    """Return a key quoted for redis-cli."""
+    raw = key.encode(errors="surrogateescape")
+    plain = (chr(byte) if 32 <= byte < 127 and byte not in b'"\\' else f"\\x{byte:02x}" for byte in raw)
+    return f'"{"".join(plain)}"'

@@ -1,0 +1,223 @@
+"""A migration job (a task, in Redis terms) and its window, the batch of slots that it moves atomically."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from math import inf
+from typing import ClassVar, NamedTuple
+
+from clusterboot.base.slots import NONE, Slots
+from clusterboot.errors import Cause, Kind, NodeFailed, Problem, node_problem, refusal
+from clusterboot.nodes.parsing import parse_nodes
+from clusterboot.nodes.views import View, number
+from clusterboot.plan.copy_pace import first_with
+from clusterboot.wire.ask import CLUSTER_NODES, Asker, now, text, until
+from clusterboot.wire.replies import Command, Reply, items, raise_errors
+
+# A job is abandoned once a node has not answered for SILENT seconds. Retries are _BACK_OFF seconds apart.
+SILENT, _BACK_OFF = 10.0, 0.1
+# After Ctrl-C, a job gets _GRACE seconds to finish. It is then canceled, and gets _CANCELLED_GRACE to stop.
+_GRACE, _CANCELLED_GRACE = 2.0, 3.0
+
+
+class Job(NamedTuple):
+    """A running or finished job, as listed by `node`, which is either its source or its target.
+
+    `source` and `target` are node IDs. `stuck` means that the job may wait forever. `paused` is how many
+    seconds the source blocked writes, as far as is known. `retries` is how often a server restarted the job.
+    """
+
+    id: str
+    node: str
+    exports: bool
+    slots: str
+    source: str
+    target: str
+    state: str
+    message: str = ""
+    ended: bool = False
+    moved: bool = False
+    stuck: bool = False
+    paused: float = 0.0
+    retries: int = 0
+
+
+def entries(reply: Reply) -> Iterator[Mapping[str, str]]:
+    """Yield the fields of each job in a reply; a missing field is empty."""
+    for entry in items(reply):
+        fields = [str(word).strip() for word in items(entry)]
+        yield defaultdict(str, zip(fields[::2], fields[1::2], strict=False))
+
+
+def shown(ranges: str) -> str:
+    """Format a job's slots for a message; the server lists them as "0-5 7-7"."""
+    try:
+        return Slots.parse(ranges.replace(" ", ",")).short
+    except ValueError:
+        return ranges
+
+
+def unanswered(failed: NodeFailed) -> NodeFailed:
+    """Return the error if the node may still answer; raise it if the node's process has exited.
+
+    Jobs exist only in memory, so they do not survive the process.
+    """
+    if any(problem.cause in Cause.NOT_LISTENING for problem in failed.problems):
+        raise failed
+    return failed
+
+
+def slots_moving(node: str, what: str, hint: str = "wait for that move to finish") -> Problem:
+    """Return the refusal for slots that are already moving. `what` describes the move or quotes the node."""
+    message = f"{node} is already part of a slot move: {what}"
+    return refusal("slots-moving", message, node, hint=f"{hint}, then rerun the same command")
+
+
+def key_bytes(source: View) -> int:
+    """Return the average size of a key on `source` in bytes, at least 100."""
+    return max(100, number(source.info.get("used_memory_dataset", "")) // max(source.keys, 1))
+
+
+def job_seconds(blocked: float) -> float:
+    """Return how long a job should take if even the smallest job blocks its source for `blocked` seconds.
+
+    Normally this is _GRACE, so that a job can still finish after Ctrl-C. A source with a lot of data takes
+    long to fork, so its jobs run longer, up to 10 s, to keep forks within 5% of the total time.
+    """
+    return min(10.0, max(_GRACE, 20 * blocked))
+
+
+class JobPace(ABC):
+    """Limits how many `slots` and `keys` one job may move.
+
+    `alone` means that a target imports from only one source at a time. `rest` is the pause before the next
+    job, in seconds.
+    """
+
+    slots: int
+    keys: int
+    alone: ClassVar[bool]
+    rest = 0.0
+
+    def cut(self, left: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
+        """Return as many slots from the start of `left` as one job may move, at least one.
+
+        `served` is the number of slots that the target owns so far. Only key-by-key moves use it.
+        """
+        return first_with(left[: self.slots], keys, self.keys)
+
+    @abstractmethod
+    def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
+        """Adjust the pace after a job that took `seconds` and paused its source for `paused` seconds."""
+
+    def tried_first(self, target: str, slots: Slots, keys: Mapping[int, int]) -> Slots:
+        """Return the `slots` that must move to `target` first, in a separate trial job. By default, none.
+
+        `keys` is the number of keys in each non-empty slot.
+        """
+        return NONE
+
+    def starved(self, slots: int) -> None:  # noqa: B027  # only Valkey waits for a gap in the writes
+        """Adjust the pace after a job with this many `slots` starved (see `Window`)."""
+
+
+class Window(ABC):
+    """A batch of slots to move from their owner, `source`, to `target`, and the job that moves them.
+
+    `starved` means that the job could not finish, because it needs a gap in the writes to its slots and
+    clients never left one.
+    """
+
+    def __init__(self, fleet: Asker, source: View, target: View, slots: Slots) -> None:
+        """Set up the window; nothing else may be moving its slots."""
+        self.fleet = fleet
+        self.source = source
+        self.target = target
+        self.slots = slots
+        self.starved = False
+
+    async def run(self) -> Job:
+        """Run one job to completion. On cancellation or failure, cancel the job unless it finishes soon.
+
+        Raises Refused if slots are open (a manual move is in progress) or belong to another job. Raises
+        NodeFailed if a node rejects the job or does not answer.
+        """
+        self.starved = False
+        try:
+            await self.start()
+            return await self.follow()
+        except NodeFailed:
+            with suppress(NodeFailed):  # the next run finds the job
+                await self.cancel()
+            raise
+        except asyncio.CancelledError:
+            with suppress(NodeFailed):
+                if not (await self.follow(now() + _GRACE)).ended:
+                    await self.cancel()
+                    await self.follow(now() + _CANCELLED_GRACE)
+            raise
+
+    @abstractmethod
+    async def start(self) -> None:
+        """Start the job, unless it is already running because a reply was lost or a run was killed."""
+
+    @abstractmethod
+    async def follow(self, end: float = inf) -> Job:
+        """Wait until the job has finished on both nodes, or until `end` (loop time)."""
+
+    @abstractmethod
+    async def cancel(self) -> None:
+        """Cancel this job if it is still running, without affecting other jobs."""
+
+    async def ask(self, node: View, command: Command) -> Reply:
+        """Query a node, retrying for a few seconds. Raises NodeFailed on an error reply or no reply."""
+        [reply] = await self.ask_all(node, command)
+        return reply
+
+    async def ask_all(self, node: View, *commands: Command) -> list[Reply]:
+        """Like `ask`, but send several commands in one request."""
+        replies: list[Reply] = []
+
+        async def silent() -> NodeFailed | None:
+            nonlocal replies
+            try:
+                replies = await self.fleet.ask(node.name, *commands)
+            except NodeFailed as failed:
+                return unanswered(failed)
+            return None
+
+        if failed := await until(silent, SILENT, _BACK_OFF):
+            raise failed
+        raise_errors(node.name, *replies)
+        return replies
+
+    async def by_owner(self) -> Job:
+        """Infer the outcome of a job that is no longer listed, by checking which node owns its slots now."""
+        peers = parse_nodes(text(await self.ask(self.target, CLUSTER_NODES)))
+        moved = any(peer.id == self.target.id and not self.slots - peer.slots for peer in peers)
+        ends = self.source.id, self.target.id
+        return Job("", "", True, "", *ends, "", "the job is no longer listed", ended=True, moved=moved)
+
+    def why_failed(self, job: Job) -> Problem:
+        """Return the problem for a job that moved nothing."""
+        source, target, reason = self.source.name, self.target.name, (job.message or job.state).rstrip(".")
+        hint = f"check the logs of {source} and {target}, then rerun the same command"
+        if self.starved:
+            reason = "clients never stop writing to the keys being moved"
+            hint = f"run 'CONFIG SET slot-migration-max-failover-repl-bytes 16mb' on {source}, "
+            hint += "then rerun the same command"
+        message = f"{source} could not move {self.slots.named} to {target}: {reason}."
+        return node_problem("move-failed", message, source, target, hint)
+
+    def lost_writes(self, job: Job) -> Problem:
+        """Return the problem for a job that failed on the source after the target took over the slots."""
+        source, target = self.source.name, self.target.name
+        message = f"{target} took over {self.slots.named} so late that {source} may still have accepted "
+        message += f"writes to the moved keys. Any such writes are lost: {job.message}."
+        hint = "check the load on both nodes and what clients wrote during those seconds, "
+        hint += "then rerun the same command"
+        return node_problem("writes-may-be-lost", message, source, target, hint, kind=Kind.KEYS_AT_RISK)

@@ -1,0 +1,77 @@
+"""Warns about keys that reached a target late, and so may have reappeared after a client deleted them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from clusterboot.base.wording import count, shortened
+from clusterboot.errors import Kind, NodeFailed, Problem, warning
+from clusterboot.keys.node_keys import ask_each, batches
+from clusterboot.moves.copying import WindowState
+from clusterboot.moves.slot_owners import times_run
+from clusterboot.nodes.views import View, grouped
+from clusterboot.wire.ask import Asker, until
+
+# The target has finished restoring keys once _SAME_LOOKS polls in a row show the same count. Polls are
+# _LOOK_SECONDS apart, and stop after _SECONDS.
+_SAME_LOOKS, _LOOK_SECONDS, _SECONDS = 3, 0.02, 5.0
+# Max keys in one pipeline.
+_MAX_ASKED = 1000
+_MAX_KEY_SHOWN = 60
+
+
+async def warn_of_resurrected(
+    fleet: Asker, source: View, target: View, sent: WindowState, warn: Callable[[Problem], None]
+) -> None:
+    """Warn about keys whose MIGRATE got no reply (`sent.unanswered`) and that exist only on the target.
+
+    A target that answers too late still restores the keys that it was sent, while the source keeps them as
+    well. If a client then deletes such a key on the source, the target's copy survives.
+
+    But a key that is only on the target may also be valid. It may have arrived in time (a multi-key MIGRATE
+    deletes the keys that were acknowledged), or a client may have recreated it. There is no way to tell, so
+    the keys are named in a warning rather than deleted. If a node does not answer, all unanswered keys are
+    named. `target` must still be importing their slots.
+    """
+    keys = tuple(sent.unanswered)
+    if not keys:
+        return
+    looks: list[str] = []
+
+    async def restoring() -> bool:
+        """Return whether the target is still restoring keys. It does a few per event loop iteration."""
+        looks.append(await times_run(fleet, target.name, "restore-asking"))
+        return len(looks) < _SAME_LOOKS or len({*looks[-_SAME_LOOKS:]}) > 1
+
+    try:
+        await until(restoring, _SECONDS, _LOOK_SECONDS)
+        keys = await _moved(fleet, source, target, keys)
+    except NodeFailed:
+        pass
+    if not keys:
+        return
+    names = [
+        f'"{key[:_MAX_KEY_SHOWN]}"' + (f" in database {database}" if database else "")
+        for database, key in keys
+    ]
+    message = (
+        f"{target.name} answered too late while receiving {count(len(keys), 'key')} from {source.name}. If "
+        f"clients deleted any of these keys at that time, they may have come back: {shortened(names)}."
+    )
+    hint = "if your application deletes keys, check which of these should not exist, and delete them again"
+    warn(warning("keys-may-be-back", message, source.name, target.name, hint, kind=Kind.KEYS_AT_RISK))
+
+
+async def _moved(
+    fleet: Asker, source: View, target: View, keys: Sequence[tuple[int, str]]
+) -> tuple[tuple[int, str], ...]:
+    """Return the `keys` that are on the target but not on the source."""
+    moved: list[tuple[int, str]] = []
+    for database, in_database in grouped(keys).items():
+        for batch in batches(in_database, _MAX_ASKED):
+            at_source = await ask_each(fleet, source.name, database, "EXISTS", batch, asking=False)
+            at_target = await ask_each(fleet, target.name, database, "EXISTS", batch)
+            answers = zip(batch, at_source, at_target, strict=True)
+            # Only a reply of 0 proves that the target lacks a key, so any other reply counts as present.
+            moved += [(database, key) for key, stays, arrived in answers if stays != 1 and arrived != 0]
+    return tuple(moved)

@@ -1,0 +1,286 @@
+"""Sets slots' owners and their marks (importing or migrating) on nodes, and waits until all nodes agree.
+
+An OK reply does not mean that the keys are safe. MIGRATE deletes a key on the source as soon as the target
+has it, before any of the target's replicas do.
+
+A target must also never claim slots that the source no longer owns. The source's replica may have been
+promoted, and losing the slots would make it delete the keys that clients have written since.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from math import inf
+
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.deadline import Deadline, progress, work_counter
+from clusterboot.base.slots import Slots
+from clusterboot.base.wording import duration
+from clusterboot.errors import Cause, Kind, NodeFailed, Problem, node_problem
+from clusterboot.keys.node_keys import setslot
+from clusterboot.nodes.parsing import parse_fields, parse_nodes
+from clusterboot.nodes.views import TROUBLE, Peer, View, Views, number
+from clusterboot.wire.ask import (
+    CLUSTER_INFO,
+    CLUSTER_NODES,
+    REPLICATION,
+    SHORT_PAUSE,
+    Asker,
+    ask_or_raise,
+    now,
+    text,
+    until,
+)
+from clusterboot.wire.replies import Command, Rejected
+
+# Members that do not list the new owner are told again every _AGAIN seconds, and the move fails after _AGREE
+# seconds. The new owner must list itself within _AGAIN seconds.
+_AGAIN, _AGREE = 1.0, 30.0
+# The move fails if a replica makes no progress for this many seconds.
+_STALLED = 10.0
+# HEARS: max seconds for a node to hear from another node.
+# _TRIMS: max seconds for Redis to delete the keys of slots that it has migrated atomically.
+HEARS, _TRIMS = 10.0, 10.0
+_BUMP_EPOCH: Command = ("CLUSTER", "BUMPEPOCH")  # a no-op if the node already has the highest epoch
+# Max SETSLOTs per request (the node serves no clients during one), and that request's timeout in seconds.
+_MAX_SETS, _SETSLOT_SECONDS = 64, 30.0
+# On servers where each SETSLOT waits for the replicas (see `waits`), use several connections if there are at
+# least this many commands.
+_SPREAD = 12
+# `until_ok` waits for twice the node timeout, plus this many seconds.
+_OK_SECONDS = 5.0
+_GO_ON = "rerun the same command to resume"
+
+Tell = Callable[[str], Awaitable[None]]
+"""Tells a member about the new owner again."""
+
+
+async def agreed(
+    fleet: Asker, names: Iterable[str], target: View, slots: Slots, tell: Tell | None = None
+) -> None:
+    """Wait until every member in `names` reports that `target` owns all of `slots`.
+
+    `tell` is called for each member that disagrees: immediately (on servers where that is faster than
+    gossip), and then every second. It is called only while `target` itself claims the slots. Otherwise
+    `target` may have lost the slots and their keys to its replica, and must not be announced as their owner.
+
+    Raises NodeFailed if `target` disagrees for a second, if a member does not answer, or if a member still
+    disagrees after half a minute.
+    """
+    disagreeing, start = list(names), now()
+    last_told = start if waits(target) else -inf
+
+    async def agrees(name: str) -> bool:
+        [reply] = await ask_or_raise(fleet, name, CLUSTER_NODES)
+        # Parse only the target's line and the node's own line.
+        lines = [line for line in text(reply).splitlines() if line.startswith(target.id) or "myself" in line]
+        try:
+            peers = parse_nodes("\n".join(lines), fleet.lines)
+        except ValueError:
+            return False
+        return any(peer.id == target.id and not slots - peer.slots for peer in peers)
+
+    async def ask_again() -> list[str]:
+        nonlocal disagreeing, last_told
+        answers = await asyncio.gather(*map(agrees, disagreeing))
+        disagreeing = [name for name, agreed in zip(disagreeing, answers, strict=True) if not agreed]
+        if target.name in disagreeing:
+            if now() - start > _AGAIN:
+                message = f"{target.name} received {slots.named} but is no longer the owner: another node "
+                message += "has taken over."
+                raise NodeFailed.of("slots-disagree", message, node=target.name, hint=_GO_ON)
+        elif disagreeing and tell is not None and now() - last_told > _AGAIN:
+            last_told = now()
+            # Gossip would tell them anyway, since the target has a new epoch, but that takes longer.
+            await asyncio.gather(*map(tell, disagreeing))
+            return await ask_again()
+        return disagreeing
+
+    if await until(ask_again, _AGREE, SHORT_PAUSE):
+        raise NodeFailed(_no_agreement(disagreeing[0], target, slots))
+
+
+def _no_agreement(name: str, target: View, slots: Slots) -> Problem:
+    message = f"{name} still does not list {target.name} as the owner of {slots.named}, {duration(_AGREE)} "
+    message += "after the move."
+    hint = f"check the bus links of {name} with '{STATUS}', then rerun the same command"
+    return node_problem("slots-disagree", message, name, target.name, hint)
+
+
+async def replication(fleet: Asker, name: str) -> dict[str, str]:
+    """Return a node's INFO replication fields, or none if it rejects the command."""
+    [reply] = await fleet.ask(name, REPLICATION)
+    return parse_fields(text(reply))
+
+
+async def times_run(fleet: Asker, name: str, command: str) -> str:
+    """Return how often a node has run a command, in INFO's format ("calls=7"), or "" if not reported."""
+    [reply] = await fleet.ask(name, ("INFO", "commandstats"))
+    return parse_fields(text(reply)).get(f"cmdstat_{command}", "").partition(",")[0]
+
+
+async def caught_up(fleet: Asker, target: View, views: Views) -> float:
+    """Wait until `target`'s replicas have all its writes so far, and return how many seconds that took.
+
+    Only replicas that are in sync according to `views` count. They are queried directly, because a primary
+    learns their offsets only once a second. Raises NodeFailed if a replica does not answer, is no longer a
+    replica, or makes no progress for ten seconds.
+    """
+    replicas = [
+        view.name
+        for view in views.values()
+        if view.me.replica and view.me.primary == target.id and view.in_sync
+    ]
+    if not replicas:
+        return 0.0
+    start = now()
+    fields = await replication(fleet, target.name)
+    if fields.get("role") != "master":
+        raise _other_role(target.name, "a primary")
+    written = number(fields.get("master_repl_offset", ""))
+
+    async def follow(name: str) -> None:
+        deadline = Deadline(_STALLED, bounded=False)
+        while (offset := await _offset(fleet, name)) < written:
+            deadline.progress(offset)
+            progress(offset, of=("replicate", name))
+            if deadline.over:
+                raise NodeFailed(_lagging(name, target.name))
+            await asyncio.sleep(SHORT_PAUSE)
+
+    await asyncio.gather(*map(follow, replicas))
+    return now() - start
+
+
+async def _offset(fleet: Asker, name: str) -> int:
+    """Return a replica's offset, or -1 if it is disconnected, as the offset may be from another primary."""
+    fields = await replication(fleet, name)
+    if fields.get("role") != "slave":
+        raise _other_role(name, "a replica")
+    return number(fields.get("slave_repl_offset", "")) if fields.get("master_link_status") == "up" else -1
+
+
+def _other_role(name: str, role: str) -> NodeFailed:
+    message = f"{name} is no longer {role}: its role changed while slots were moving."
+    return NodeFailed.of("role-changed", message, node=name, hint=_GO_ON)
+
+
+def _lagging(name: str, primary: str) -> Problem:
+    what = f"the moved keys from its primary {primary}"
+    message = f"{name} has made no progress replicating {what} for {duration(_STALLED)}."
+    hint = f"check the replication link and load of {name}, then rerun the same command"
+    return node_problem("replica-lags", message, name, primary, hint)
+
+
+def waits(node: View) -> bool:
+    """Return whether a node delays its reply to SETSLOT until its replicas have received the command."""
+    return node.kind == "valkey" and node.version.major >= 8
+
+
+async def set_slots(fleet: Asker, node: View, slots: Iterable[int], *how: str, insist: bool = False) -> None:
+    """Send `CLUSTER SETSLOT n how…` to a node for each of `slots`. Raises NodeFailed if one is rejected.
+
+    Retries for a few seconds while Redis is still deleting the keys of atomically moved slots, or while the
+    node does not yet know that another node is a primary. With `insist`, retries after any rejection.
+    """
+    commands = setslot(slots, *how)
+    spread = waits(node) and len(commands) >= _SPREAD
+    accepted = work_counter("setslot", node.name, *how)
+
+    async def refused() -> NodeFailed | None:
+        try:
+            while batch := commands[:_MAX_SETS]:
+                await ask_or_raise(fleet, node.name, *batch, timeout=_SETSLOT_SECONDS, spread=spread)
+                del commands[:_MAX_SETS]
+                accepted()
+        except NodeFailed as failed:
+            refusals = (problem for problem in failed.problems if problem.cause is Cause.REFUSED)
+            if not any(insist or problem.passes for problem in refusals):
+                raise
+            return failed
+        return None
+
+    if failed := await until(refused, _TRIMS, SHORT_PAUSE):
+        raise failed
+
+
+async def until_ok(fleet: Asker, view: View) -> bool:
+    """Wait a few seconds for a node to serve clients, and return whether it does."""
+
+    async def down() -> bool:
+        [reply] = await fleet.ask(view.name, CLUSTER_INFO)
+        return parse_fields(text(reply)).get("cluster_state") != "ok"
+
+    # A node may report the cluster as down for up to twice its node timeout after a slot's owner is back.
+    return not await until(down, 2 * view.node_timeout + _OK_SECONDS)
+
+
+async def take(fleet: Asker, source: View, target: View, slots: Slots) -> None:
+    """Make `target`, which has all the keys, the owner of `slots`, and then tell `source`.
+
+    Raises NodeFailed, without changing anything, if `source` is no longer migrating these slots.
+    """
+    marks = {(slot, target.id) for slot in slots}
+
+    async def unheard() -> bool:
+        """Return whether the target has yet to learn the source's epoch."""
+        [sender] = await listed(fleet, source, source)
+        if sender.replica or not marks <= set(sender.migrating):
+            raise changed(source, "it is no longer migrating these slots")
+        seen = {peer.id: peer for peer in await listed(fleet, target, target, source)}
+        source_line = seen.get(source.id)
+        if source_line is None or source_line.replica or source_line.flags & TROUBLE:
+            return True
+        # If two nodes claim a slot, the higher epoch wins. The target's new epoch is based on the highest one
+        # that it knows of, so it must know the source's. If the two have the same epoch, wait as well,
+        # because one of them gets a new epoch within moments.
+        return source_line.epoch < sender.epoch or sender.epoch == seen[target.id].epoch
+
+    if await until(unheard, HEARS):
+        raise changed(source, f"{target.name} disagrees about its role, state or epoch")
+    # If the user may not run BUMPEPOCH, the epoch still rises with each importing slot that the target
+    # claims.
+    [bumped] = await fleet.ask(target.name, _BUMP_EPOCH)
+    if target.kind == "redis" and not isinstance(bumped, Rejected):
+        await ask_or_raise(fleet, target.name, *_taking(target, slots), timeout=_SETSLOT_SECONDS)
+    else:
+        await set_slots(fleet, target, slots, "NODE", target.id)
+    try:
+        await set_slots(fleet, source, slots, "NODE", target.id)
+    except NodeFailed as failed:
+        # A source with no slots left may already have become the target's replica, which is fine. It then
+        # rejects SETSLOT, or in the case of Valkey 8, disconnects.
+        if failed.problems[0].kind is not Kind.SETSLOT_AT_REPLICA:
+            [sender] = await listed(fleet, source, source)
+            if sender.primary != target.id:
+                raise
+
+
+def _taking(target: View, slots: Slots) -> list[Command]:
+    """Return the cheapest commands that assign `slots` to the target, which already has the highest epoch.
+
+    Whenever Redis 7.0 or later claims an importing slot, it broadcasts this to all members, and each of them
+    saves its configuration. So all slots but the last are set to STABLE before they are claimed, and only the
+    last causes a broadcast. All commands go in one packet, so that the target does nothing else in between.
+    """
+    *others, last = slots
+    own = ("NODE", target.id)
+    taking = [command for slot in others for command in setslot([slot], "STABLE") + setslot([slot], *own)]
+    return [*taking, *setslot([last], *own)]
+
+
+async def listed(fleet: Asker, asked: View, *nodes: View) -> list[Peer]:
+    """Run CLUSTER NODES on `asked`, and return the lines for `nodes`, which must include `asked`."""
+    [reply] = await ask_or_raise(fleet, asked.name, CLUSTER_NODES)
+    ids = tuple(node.id for node in nodes)
+    try:
+        return list(parse_nodes("\n".join(line for line in text(reply).splitlines() if line.startswith(ids))))
+    except ValueError as error:
+        raise changed(asked, str(error)) from error
+
+
+def changed(node: View, why: str) -> NodeFailed:
+    """Return the error for a node whose state has changed since the move began."""
+    message = f"{node.name} changed while slots were moving: {why}."
+    return NodeFailed.of("role-changed", message, node=node.name, hint=_GO_ON)

@@ -1,0 +1,1 @@
+"""What state is the cluster in? Polls the nodes, and changes nothing."""

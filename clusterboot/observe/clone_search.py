@@ -1,0 +1,180 @@
+"""Finds clones: servers outside the cluster that have the same ID as one of its nodes. Changes nothing.
+
+The search asks a few nodes, the observers, at which address they list each ID. In a healthy cluster, it asks
+only once. If a link to a node is new, or a node is listed at an unexpected address, it polls for up to a
+second. A restart or a MEET causes the same symptoms as a clone, but they clear within that second.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import suppress
+
+from clusterboot.base.addresses import Endpoint
+from clusterboot.errors import Cause, NodeFailed, Problem
+from clusterboot.nodes.clones import lasting_links, listed_addresses, same_id
+from clusterboot.nodes.parsing import parse_fields, parse_nodes
+from clusterboot.nodes.views import Peer, View, Views
+from clusterboot.observe.look import look_at
+from clusterboot.topology import Node, Topology
+from clusterboot.wire.ask import CLUSTER_LINKS, CLUSTER_NODES, Asker, now, text, until
+from clusterboot.wire.replies import Command
+
+# How many observers to query. _MORE_OBSERVERS applies if any node lists a peer at an unexpected address.
+# Two are not enough: if both have clones, each observer may stay connected to just one of the two servers
+# that have the other's ID. Only a third observer then reveals the clones.
+_OBSERVERS, _MORE_OBSERVERS = 3, 8
+_LINKS: tuple[Command, ...] = (CLUSTER_LINKS, ("INFO", "server"))
+_SECONDS = 1.0
+# Seconds between looks. A node and its clone each connect to their peers every 100 ms. If one always connects
+# right after the other, one address is listed for only a few ms. Polling more slowly, or in step with those
+# connections, might never show that address.
+_PAUSE = 0.007
+# Max addresses to query. After a restart of the whole cluster, every node may have an old address.
+_MAX_ASKED = 32
+# Causes that prove that no cluster node answers at an address.
+_NOBODY = Cause.NOT_LISTENING | Cause.NO_CLUSTER_NODE | Cause.NO_SERVER
+
+
+async def find_clones(fleet: Asker, topology: Topology, views: Views) -> tuple[Problem, ...]:
+    """Return a problem for each node in `views` whose ID is also used by a server outside the cluster.
+
+    A server at a second address is a clone if it answers with the node's ID but a different run_id. If that
+    server is unreachable, it counts as a clone if the cluster keeps switching between the two addresses.
+    Takes up to a second if there is any doubt.
+    """
+    listed = (node.name for node in topology.nodes if node.name in views)
+    members = Views({name: views[name] for name in listed if len(views[name].peers) > 1})
+    if not members:
+        return ()
+    search = _Search(fleet, topology, members)
+    try:
+        await until(search.doubts, _SECONDS, _PAUSE)
+        return await search.problems()
+    finally:
+        search.stop()
+
+
+class _Search:
+    """Collects the addresses that a few nodes list for each ID, and the servers that answer at them."""
+
+    def __init__(self, fleet: Asker, topology: Topology, views: Views) -> None:
+        self._fleet = fleet
+        self._views = views
+        self._by_id = {view.id: view for view in views.values()}
+        nodes = {node.name: node for node in topology.nodes}
+        self._logins = {name: node.auth for name, node in nodes.items()}
+        self._own = {view.id: {*listed_addresses(nodes[name], view)} for name, view in views.items()}
+        # The cluster node at each queried address, or None if there is none.
+        self._answers: dict[Endpoint, View | None] = {
+            Endpoint(view.ip, nodes[name].port): view for name, view in views.items()
+        }
+        self._asked: dict[Endpoint, asyncio.Task[None]] = {}
+        # The sequence of addresses that each observer has listed for each ID.
+        self._listed: defaultdict[tuple[str, str], list[Endpoint]] = defaultdict(list)
+        strange = {id(peer) for peer in views.lines if self._elsewhere(peer)}
+        witnesses = [name for name, view in views.items() if strange and strange & {*map(id, view.peers)}]
+        observers = [*dict.fromkeys((*witnesses, *views))]
+        self._observers = observers[: _MORE_OBSERVERS if strange else _OBSERVERS]
+        self._read = {name: views[name].peers for name in self._observers}  # recent enough for the first look
+
+    def _elsewhere(self, line: Peer) -> bool:
+        """Whether a CLUSTER NODES line lists a node at an address that is not known to be the node's own."""
+        return line.id in self._own and bool(line.ip) and _address(line) not in self._own[line.id]
+
+    def _note(self, observer: str, lines: Iterable[Peer]) -> None:
+        for line in lines:
+            listed = self._listed[observer, line.id]
+            if line.id in self._own and line.ip and not line.myself and listed[-1:] != [_address(line)]:
+                listed.append(_address(line))
+
+    async def doubts(self) -> bool:
+        """Look once more; return whether any node may still have a clone."""
+        return any(await asyncio.gather(*map(self._doubts_of, self._observers)))
+
+    async def _doubts_of(self, observer: str) -> bool:
+        lines = self._read.pop(observer, ())
+        listing = () if lines else (CLUSTER_NODES,)
+        try:
+            links, info, *nodes = await self._fleet.ask(observer, *_LINKS, *listing)
+            lines = lines or parse_nodes(text(*nodes))
+        except (NodeFailed, ValueError):
+            return False
+        self._note(observer, lines)
+        linked = lasting_links(links, parse_fields(text(info))) if isinstance(links, list) else None
+        doubtful = [line.id for line in lines if self._doubtful(observer, line, linked)]
+        for id_ in doubtful:
+            for at in self._listed[observer, id_]:
+                self._ask(at)
+        return bool(doubtful)
+
+    def _doubtful(self, observer: str, line: Peer, linked: frozenset[str] | None) -> bool:
+        """Whether a CLUSTER NODES line suggests that a node has a clone.
+
+        `linked` has the IDs of the nodes to which the observer has a stable link, or is None if unknown.
+        """
+        listed = self._listed.get((observer, line.id))
+        if not listed:
+            return False
+        strange = [at for at in listed if at not in self._own[line.id] and not self._is_other(at, line.id)]
+        if linked is None:
+            return bool(strange)
+        if line.id not in linked:
+            return not self._is_other(listed[-1], line.id)
+        # If the node has no link back to the observer, the observer may be linked to its clone.
+        link_back = self._by_id[line.id].knows(self._views[observer].id)
+        return bool(strange) and (link_back is None or not link_back.seen or self._elsewhere(link_back))
+
+    def _is_other(self, at: Endpoint, id_: str) -> bool:
+        """Whether the address is known to have no cluster node, or a node with a different ID."""
+        view = self._answers.get(at)
+        return at in self._answers and (view is None or view.id != id_)
+
+    def _ask(self, at: Endpoint) -> None:
+        if at not in self._answers and at not in self._asked and len(self._asked) < _MAX_ASKED:
+            self._asked[at] = asyncio.ensure_future(self._look(at))
+
+    async def _look(self, at: Endpoint) -> None:
+        node = Node(str(at), *at)
+        with suppress(NodeFailed):  # too few open files
+            self._fleet.add(node)
+            look = await look_at(self._fleet, [node.name])
+            view = look.views.get(node.name)
+            if view is not None or look.away[node.name].cause in _NOBODY:
+                self._answers[at] = view
+            if view and view.run_id and view.run_id in {member.run_id for member in self._views.values()}:
+                self._own.setdefault(view.id, set()).add(at)
+
+    async def problems(self) -> tuple[Problem, ...]:
+        """Return a problem for each node with a clone."""
+        clones: defaultdict[str, dict[Endpoint, View]] = defaultdict(dict)
+        processes = {view.run_id for view in self._views.values()} | {""}
+        for at, view in self._answers.items():
+            if view is not None and view.id in self._by_id and view.run_id not in processes:
+                processes.add(view.run_id)
+                clones[view.id][at] = view
+        hidden: defaultdict[str, set[Endpoint]] = defaultdict(set)
+        for (_, id_), listed in self._listed.items():
+            # A node that has merely moved is never listed at its former address again.
+            if len(listed) > 2:
+                hidden[id_] |= {at for at in listed if at not in self._own[id_] and not self._answers.get(at)}
+        names = [self._by_id[id_].name for id_ in self._by_id if clones[id_] or hidden[id_]]
+        # A node may have restarted in the meantime, and answer at both addresses.
+        current = (await look_at(self._fleet, names, until=now() + _SECONDS)).views
+        problems = []
+        for view in current.values():
+            copies = {at: clone for at, clone in clones[view.id].items() if clone.run_id != view.run_id}
+            if copies or hidden[view.id]:
+                problems.append(same_id(view, copies, hidden[view.id], self._logins[view.name]))
+        return tuple(problems)
+
+    def stop(self) -> None:
+        """Cancel the queries that are still pending."""
+        for task in self._asked.values():
+            task.cancel()
+
+
+def _address(line: Peer) -> Endpoint:
+    return Endpoint(line.ip, line.port)

@@ -1,0 +1,90 @@
+"""Discovers all members of a running cluster, starting from one node. Changes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Iterator, Sequence
+
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.command_lines import UP
+from clusterboot.errors import NodeFailed, Problem
+from clusterboot.goal.describe import Answers
+from clusterboot.nodes.views import Peer, View
+from clusterboot.observe.look import look_at
+from clusterboot.topology import Node
+from clusterboot.wire.ask import Asker, now
+
+
+async def discover(seed: Node, fleet: Asker, within: float, *, wait: float = 0.0) -> Answers:
+    """Return the members of `seed`'s cluster that answer in time. `within` is the time limit in seconds.
+
+    Waits up to `wait` seconds for `seed` to become usable, and raises NodeFailed if it does not. `fleet` must
+    already contain `seed`.
+    """
+    until = now() + within
+    first = (await look_at(fleet, [seed.name], until=until, wait=wait)).all[seed.name]
+    if len(first.peers) == 1 and not first.me.slots:
+        message = f"{seed.name} is not part of a cluster: it knows no other nodes and has no slots."
+        hint = f"to form one, write a topology file with 'clusterboot init {seed.address}', then run '{UP}'"
+        raise NodeFailed.of("no-cluster", message, node=seed.name, hint=hint)
+    answers, _ = await reach_members(fleet, seed.host, [first], until=until)
+    # The seed may be reachable only at the address that was given.
+    return {first.id: (Endpoint(seed.host, seed.port), first), **answers}
+
+
+async def reach_members(
+    fleet: Asker,
+    host: str,
+    views: Sequence[View],
+    skipped: Container[str] = (),
+    until: float | None = None,
+) -> tuple[Answers, dict[str, Problem]]:
+    """Query the members that `views` list, except those whose IDs are in `skipped`.
+
+    Returns the members that answer and, by ID, why the rest do not. `host` is where the first view's node was
+    reached. Each member is tried at the address that its peers list, then at its hostname. If the first node
+    is behind NAT or has the same IP address as the member, `host` is tried last, with the member's port.
+
+    No other hosts are tried, because that could leak the password. Only the node ID proves that a server is
+    the right one, and a server has already received the password by the time it reports its ID.
+    """
+    first = views[0]
+    answers: dict[str, tuple[Endpoint, View]] = {}
+    problems: dict[str, Problem] = {}
+    asked: set[Endpoint] = set()
+    behind_nat = first.me.ip not in ("", first.ip)
+    while True:
+        members = _known_members([*views, *(view for _, view in answers.values())])
+        places: dict[str, Endpoint] = {}
+        for id_, peer in members.items():
+            shared = host if behind_nat or peer.ip == first.ip else ""
+            if (
+                id_ not in answers
+                and id_ not in skipped
+                and (place := next(_places(peer, shared, asked), None))
+            ):
+                places[id_] = place
+        if not places:
+            return answers, {id_: problem for id_, problem in problems.items() if id_ not in answers}
+        asked.update(places.values())
+        named = {str(place): place for place in places.values()}
+        for name, place in named.items():
+            fleet.add(Node(name, *place))
+        look = await look_at(fleet, named, until=until)
+        for name, view in look.views.items():
+            if view.id in members and view.id not in skipped:
+                answers.setdefault(view.id, (named[name], view))
+        problems = {id_: look.away[str(at)] for id_, at in places.items() if str(at) in look.away} | problems
+
+
+def _known_members(views: Iterable[View]) -> dict[str, Peer]:
+    """Return a CLUSTER NODES line for each member, by ID, preferring lines that have an address."""
+    lines = [peer for view in views for peer in view.peers if not peer.handshake]
+    return {peer.id: peer for peer in sorted(lines, key=lambda peer: bool(peer.ip))}
+
+
+def _places(peer: Peer, shared: str, asked: set[Endpoint]) -> Iterator[Endpoint]:
+    """Yield the addresses not yet tried at which a member may answer, best first."""
+    for host in (peer.ip, peer.hostname, shared):
+        place = Endpoint(host, peer.port)
+        if host and peer.port and place not in asked:
+            yield place

@@ -1,0 +1,246 @@
+"""Polls the nodes, and waits for those that are not usable yet.
+
+All polling goes through `look_at`, except while a cluster is forming (see `watch`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from math import inf
+from typing import NamedTuple
+
+from clusterboot.base.wording import duration, shortened
+from clusterboot.errors import Cause, Lasting, NodeFailed, Problem
+from clusterboot.events import Note, Reporter
+from clusterboot.keys.key_copies import with_copies, with_shard_keys
+from clusterboot.nodes import parsing
+from clusterboot.nodes.views import View, Views, grouped
+from clusterboot.observe.survey import SMALL, survey
+from clusterboot.safety import rescue
+from clusterboot.wire.ask import CLUSTER_NODES, GREETING, Asker, ask_all, now, text
+from clusterboot.wire.replies import Rejected, no_permission, slow
+
+# Max CLUSTER NODES replies in flight. This limits memory use: a reply of 1,000 lines is 110 kB.
+MAX_FULL_REPLIES = 32
+_MAX_FIRST_REPLIES = 512
+# Max seconds to find out which nodes do not answer their peers' pings.
+_PINGS_SECONDS = 0.3
+
+# The progress text for each cause in Cause.MAY_PASS.
+_WAITING_BECAUSE = {
+    Cause.UNRESOLVED: "hostname does not resolve",
+    Cause.NOT_LISTENING: "connection refused",
+    Cause.TIMED_OUT: "no answer",
+    Cause.NO_ROUTE: "unreachable",
+    Cause.SILENT: "no answer",
+    Cause.HUNG_UP: "connection closed",  # a proxy with no server behind it
+    Cause.NO_TLS: "no TLS handshake",  # may be temporary, because a suspended process looks the same
+    Cause.TOO_MANY_CLIENTS: "too many clients",
+    Cause.BUSY: "running a script",
+    Cause.LOADING: "loading data",
+}
+# Min seconds before a node is retried, and max retries per second across all nodes.
+_MIN_PAUSE, _MAX_ASKS_PER_SECOND = 0.25, 100
+# Min seconds between progress updates.
+_PROGRESS_SECONDS = 1.0
+# The fraction of the time limit that is reserved for the last look, and its maximum in seconds.
+_LOOK_SHARE, _MAX_LOOK_SECONDS = 0.2, 5.0
+
+
+class Look(NamedTuple):
+    """One poll of all nodes: a view for each node that answered, and a problem for each that did not.
+
+    `seconds` is how long each node took to send all its replies, including the time to connect.
+    """
+
+    views: Views
+    away: Mapping[str, Problem]
+    seconds: Mapping[str, float] = {}
+
+    @property
+    def all(self) -> Views:
+        """The views. Raises NodeFailed, with a problem per node, if any node is away."""
+        if self.away:
+            raise NodeFailed(*self.away.values())
+        return self.views
+
+
+def end_of_waiting(wait: float, until: float) -> float:
+    """Return when to stop waiting: after `wait` seconds, or sooner to fit in a look before `until`."""
+    start = now()
+    return min(start + wait, until - min(_LOOK_SHARE * (until - start), _MAX_LOOK_SECONDS))
+
+
+async def look_at(
+    fleet: Asker,
+    names: Iterable[str],
+    *,
+    until: float | None = None,
+    wait: float = 0.0,
+    report: Reporter = lambda event: None,
+    meanwhile: Callable[[Views], Awaitable[None]] | None = None,
+) -> Look:
+    """Poll all nodes concurrently. With `wait`, first wait up to that many seconds for all to be usable.
+
+    A node is `away` if it fails, is loading its data, or has not sent all replies by `until` (loop time).
+
+    During the wait, only the nodes that are away are retried. Each is retried independently, so that a slow
+    node does not delay the rest. The wait ends shortly before `until`, or immediately if a problem is not
+    temporary or keys are being lost.
+
+    `meanwhile` is a callback for work to do during the wait. It receives the views of the nodes that answer,
+    and is called again whenever more nodes answer.
+    """
+    names, start = tuple(names), now()
+    end = end_of_waiting(wait, inf if until is None else until)
+    away: dict[str, Problem] = {}
+    while True:
+        # Poll the nodes that answered earlier as well, because the wait may have lasted minutes.
+        look = await _look_once(fleet, [name for name in names if name not in away], until)
+        away |= look.away
+        if meanwhile and away and _passing(away):
+            await meanwhile(look.views)
+        if not away or not _passing(away) or now() >= end:
+            break
+        if any(problem.lasting is Lasting.COSTS_KEYS for problem in rescue.urgent_problems(look.views, {})):
+            break
+        away = await _wait(fleet, away, report, end)
+    if wait and now() >= end:
+        waited = f"clusterboot waited {duration(now() - start)} for it"
+        away |= {name: why.with_remarks(waited) for name, why in away.items() if why.cause in Cause.MAY_PASS}
+    order = [name for name in names if name in away]
+    if wait:
+        order.sort(key=lambda name: away[name].cause in Cause.MAY_PASS)  # persistent problems come first
+    return look._replace(away={name: away[name] for name in order})
+
+
+async def _wait(
+    fleet: Asker, away: Mapping[str, Problem], report: Reporter, end: float
+) -> dict[str, Problem]:
+    """Wait until another node is usable, a node has a persistent problem, or `end` is reached.
+
+    Returns the problems of the nodes that are still away.
+    """
+    missing = dict(away)
+    pause = max(_MIN_PAUSE, len(missing) / _MAX_ASKS_PER_SECOND)
+
+    async def arrival(name: str) -> None:
+        while name in missing:
+            await asyncio.sleep(pause)
+            problems = (await look_at(fleet, [name])).away
+            if not problems:
+                del missing[name]
+            missing.update(problems)
+            if not _passing(problems):
+                raise NodeFailed(*problems.values())
+
+    try:
+        async with asyncio.timeout_at(end), asyncio.TaskGroup() as group:
+            arrivals = [group.create_task(arrival(name)) for name in away]
+            while len(missing) == len(away):
+                report(waiting_for(missing))
+                await asyncio.wait(arrivals, timeout=_PROGRESS_SECONDS)
+            for task in arrivals:
+                task.cancel()
+    except* (NodeFailed, TimeoutError):
+        pass  # `missing` has the problem
+    return missing
+
+
+def _passing(away: Mapping[str, Problem]) -> bool:
+    return all(problem.cause in Cause.MAY_PASS for problem in away.values())
+
+
+def waiting_for(away: Mapping[str, Problem]) -> Note:
+    """Return the progress note, such as "waiting for a and b: connection refused; c: loading data"."""
+    by_reason = grouped((_WAITING_BECAUSE[problem.cause], name) for name, problem in away.items())
+    return Note("waiting for " + "; ".join(f"{shortened(names)}: {why}" for why, names in by_reason.items()))
+
+
+async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) -> Look:
+    first_gate = asyncio.Semaphore(_MAX_FIRST_REPLIES)
+    full_gate = asyncio.Semaphore(MAX_FULL_REPLIES)
+    start, seconds = now(), {}
+
+    async def view(name: str) -> View:
+        try:
+            async with asyncio.timeout_at(until), first_gate:
+                surveyed = await survey(fleet, name, full_gate)
+            seconds[name] = now() - start
+            return surveyed
+        except TimeoutError as over:
+            raise NodeFailed(slow(name)) from over
+        except NodeFailed as failed:
+            if failed.problems[0].cause is not Cause.NO_PERMISSION:
+                raise
+            # Report every permission that a look needs, not just the first missing one.
+            looks = await fleet.ask(name, *GREETING, CLUSTER_NODES)
+            denied = [reply for reply in looks if isinstance(reply, Rejected) and reply.denied]
+            raise NodeFailed(no_permission(name, denied) if denied else failed.problems[0]) from failed
+
+    look = await look_with(names, view)
+    views = await _with_default_users(fleet, look.views, until)
+    silent = any(problem.cause is Cause.SILENT for problem in look.away.values())
+    if silent and len(views) <= SMALL and (until is None or now() + _PINGS_SECONDS < until):
+        views = await _without_unanswered(fleet, views)
+    if any(view.keys for view in views.values()):
+        views = await with_copies(fleet, await with_shard_keys(fleet, views))
+    return look._replace(views=views, seconds=seconds)
+
+
+async def _without_unanswered(fleet: Asker, views: Views) -> Views:
+    """Return the views with the links to silent nodes marked as disconnected.
+
+    A node is silent if it answers neither clusterboot nor its peers' pings. The peers keep listing the link
+    as connected for up to cluster-node-timeout.
+    """
+
+    async def ask(name: str) -> set[str]:
+        with suppress(NodeFailed, TimeoutError):
+            async with asyncio.timeout(_PINGS_SECONDS):
+                return parsing.silent_ids(text((await fleet.ask(name, CLUSTER_NODES))[0]))
+        return set()
+
+    lost = set().union(*await asyncio.gather(*map(ask, views))) - views.names.keys()
+    peers = {name: parsing.mark_disconnected(view.peers, lost) for name, view in views.items()}
+    return Views({name: replace(view, peers=peers[name]) for name, view in views.items()})
+
+
+async def _with_default_users(fleet: Asker, views: Views, until: float | None) -> Views:
+    """Return the views with `requirepass` corrected to show whether the default user needs a password.
+
+    ACL SETUSER may have changed the default user, and `requirepass` does not reflect that. The ACLs are read
+    only if some node seems to require a password while some node has no masterauth.
+    """
+    settings = [(view.config.get("masterauth"), view.config.get("requirepass")) for view in views.values()]
+    if not (any(auth == "" for auth, _ in settings) and any("set" in passwords for passwords in settings)):
+        return views
+    corrected = dict(views)
+
+    async def ask(name: str, view: View) -> None:
+        with suppress(NodeFailed):
+            (user,) = await fleet.ask(name, ("ACL", "GETUSER", "default"))
+            flags = user[1] if isinstance(user, list) and user[:1] == ["flags"] else None
+            if isinstance(flags, list):
+                free = "on" in flags and "nopass" in flags
+                corrected[name] = replace(view, config={**view.config, "requirepass": "" if free else "set"})
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout_at(until):
+            await asyncio.gather(*(ask(name, view) for name, view in views.items() if view.config))
+    return Views(corrected)
+
+
+async def look_with(names: Iterable[str], ask: Callable[[str], Awaitable[View]]) -> Look:
+    """Call `ask` for all nodes concurrently; return the views, and the problems of the nodes that failed."""
+    views, away = await ask_all(names, ask)
+    return Look(Views(views), away)
+
+
+def restarted_since(before: Views, after: Views) -> Views:
+    """Return the views in `after` of the nodes that have restarted since `before`."""
+    restarted = {name for name, view in before.items() if name in after and after[name].run_id != view.run_id}
+    return after.only(restarted)

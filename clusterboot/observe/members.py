@@ -1,0 +1,52 @@
+"""Finds a cluster's members: the nodes in its topology, plus retiring nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from clusterboot.nodes.views import Views
+from clusterboot.observe.look import look_at
+from clusterboot.safety.leaving import Leaving, find_leaving, nodes_to_ask
+from clusterboot.topology import Topology
+from clusterboot.wire.ask import Asker
+
+
+class Members(NamedTuple):
+    """A cluster's nodes. `own` has those in the topology file; `topology` adds the retiring members.
+
+    Retiring members take part until they are removed. `away` has the `retire` entries that do not answer.
+    """
+
+    own: Topology
+    topology: Topology
+    leaving: Leaving = Leaving()
+    away: frozenset[str] = frozenset()
+
+
+async def find_members(
+    fleet: Asker,
+    topology: Topology,
+    views: Views,
+    *,
+    away: Collection[str] = (),
+    gone: Collection[str] = (),
+    until: float | None = None,
+) -> tuple[Members, Views]:
+    """Query the nodes listed under `retire`; return the members, and `views` with the retiring members added.
+
+    `views` has the nodes listed under `nodes`. The `retire` entries in `away` are known not to answer, and
+    are skipped. `gone` has the IDs of nodes that the user declared permanently lost. Changes nothing and
+    never raises.
+    """
+    if not topology.retire:
+        return Members(topology, topology), views
+    nodes = [node for node in nodes_to_ask(topology, views) if node.name not in away]
+    for node in nodes:
+        fleet.add(node)
+    look = await look_at(fleet, [node.name for node in nodes], until=until)
+    addresses = {node.name: fleet.ip(node.name) for node in nodes if node.name in look.away}
+    leaving = find_leaving(topology, views, look.views, addresses, look.away, gone)
+    extended = leaving.extend(topology)
+    members = Members(topology, extended, leaving, frozenset((*away, *look.away)))
+    return members, views.updated(look.views.only(extended.leaving))

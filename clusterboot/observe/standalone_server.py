@@ -1,0 +1,43 @@
+"""Examines a standalone server: what it needs to become a cluster node, and what would change."""
+
+from __future__ import annotations
+
+from clusterboot.base.addresses import BUS_MODE
+from clusterboot.goal.standalone import Standalone, report, used
+from clusterboot.results import StandaloneResult
+from clusterboot.topology import Topology
+from clusterboot.wire.ask import Asker, ask_or_raise, text
+from clusterboot.wire.replies import items, settings
+
+_HELLO = "__sentinel__:hello"  # the channel on which Sentinels announce the servers that they monitor
+# Read one by one, because only Redis 7.0 and later accept several settings in one command.
+_SETTINGS = ("save", "appendonly", "databases", BUS_MODE, "tls-cluster")
+
+
+async def examine_server(topology: Topology, fleet: Asker, *, login: str, ask_pass: bool) -> StandaloneResult:
+    """Return the report (`standalone.report`) for the only node in `topology`. Changes nothing.
+
+    Omits anything that the user may not read. Raises NodeFailed if the server rejects INFO or is silent.
+    """
+    name = topology.nodes[0].name
+    [info] = await ask_or_raise(fleet, name, ("INFO", "everything"))
+    used_commands = used(text(info))
+    commands, functions, hello, *config = await fleet.ask(
+        name,
+        ("COMMAND", "INFO", *(command for command in used_commands if "|" not in command)),
+        ("FUNCTION", "LIST"),
+        ("PUBSUB", "NUMSUB", _HELLO),
+        *(("CONFIG", "GET", setting) for setting in _SETTINGS),
+    )
+    return report(
+        topology,
+        Standalone(
+            text(info),
+            items(commands),
+            settings(*config),
+            len(items(functions)),
+            sum(number for number in items(hello)[1:] if isinstance(number, int)),
+        ),
+        login=login,
+        ask_pass=ask_pass,
+    )

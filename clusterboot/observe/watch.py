@@ -1,0 +1,179 @@
+"""Polls a cluster repeatedly while it forms.
+
+A node is complete once its view matches the plan and it is otherwise Ready. Checking that requires reading
+the node in full, which includes CLUSTER NODES. In a small cluster, every look reads all nodes in full.
+
+In a large cluster, that is too expensive. CLUSTER INFO shows which nodes may be complete, and only a growing
+sample of nodes is read in full. One final full read of all nodes confirms the result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from statistics import median
+
+from clusterboot.diagnosis.verdict import Judge
+from clusterboot.errors import Problem
+from clusterboot.nodes.parsing import parse_fields, parse_info
+from clusterboot.nodes.views import View, Views
+from clusterboot.observe.look import MAX_FULL_REPLIES, Look, look_with
+from clusterboot.observe.survey import SMALL, misconf, role_fields, with_links, with_peers
+from clusterboot.wire.ask import (
+    ANSWER_SECONDS,
+    CLUSTER_INFO,
+    CLUSTER_NODES,
+    PING,
+    REPLICATION,
+    ROLE,
+    Asker,
+    now,
+    text,
+)
+from clusterboot.wire.replies import Command, Reply, raise_errors
+
+# In a large cluster, each round reads about _LINES_PER_ROUND lines of CLUSTER NODES in total, but always at
+# least _MIN_SAMPLE nodes.
+_LINES_PER_ROUND, _MIN_SAMPLE = 2_500, 4
+# A longer gap (in seconds) between two looks means that a node has just come back or this machine was paused.
+GAP = 5.0
+
+
+class Watch:
+    """Polls a cluster repeatedly while it forms.
+
+    `views` has the latest view of every node, and `away` the nodes that did not answer last time. `verdict`
+    comes from the last look, and `began` is when that look started (loop time). Only CLUSTER INFO, CLUSTER
+    NODES and INFO replication are reread; other fields keep their values from the first look.
+    `answer_seconds` is the median response time in the last look, and `timeout` is how long a node may take.
+    """
+
+    def __init__(self, fleet: Asker, views: Views, judge: Judge) -> None:
+        """Start with the views from `look_at`; `judge` decides which nodes are complete."""
+        self._fleet = fleet
+        self._judge = judge
+        self.views = views
+        self.away: Mapping[str, Problem] = {}
+        self.verdict = judge.verdict(views)
+        self.began = now()
+        self.answer_seconds = 0.0
+        self._answered: dict[str, float] = {}  # when each node first answered in the last look
+        self.timeout = ANSWER_SECONDS
+        self.small = len(views) <= SMALL
+        self._restarted = {name for name, view in views.items() if view.restarted}
+        self._complete: set[str] = set()
+        self._rounds = 0
+        self._read_in = dict.fromkeys(views, 0)
+        self._sample = self._least = max(_MIN_SAMPLE, _LINES_PER_ROUND // max(1, len(views)))
+
+    @property
+    def known(self) -> int:
+        """The number of known nodes, summed over all nodes."""
+        return sum(view.known for view in self.views.values())
+
+    def sample_at_least(self, count: int) -> None:
+        """In a large cluster, read at least `count` nodes in full in every round."""
+        self._sample = self._least = max(count, self._least)
+
+    async def look(self, *, may_end: bool) -> None:
+        """Poll all nodes once, in no more detail than necessary.
+
+        A large cluster can be judged Ready only if `may_end` is true. In that case, all nodes are read in
+        full as soon as all of them may be complete.
+        """
+        self.began = now()
+        self._answered.clear()
+        look = await (self._read(self.views) if self.small else self._read_some())
+        self.answer_seconds = median(self._answered.get(name, now()) for name in self.views) - self.began
+        ends = may_end and not self.small and self._promising
+        if ends:
+            look = await self._read(self.views)
+        verdict = self._judge.verdict(self.views, look.away)
+        # A sampled look mixes views from different moments, so it cannot prove that the cluster is Ready.
+        self.verdict = verdict if self.small or ends else verdict._replace(ready=False)
+        self.away = look.away
+
+    async def _read_some(self) -> Look:
+        look = await look_with(self.views, self._glance)
+        self.views = self.views.updated(look.views)
+        sample = self._next_sample(look.views)
+        if sample:
+            read = await self._read(sample)
+            # While any node in the sample is incomplete, there is no need to read more.
+            self._sample = self._sample * 4 if self._complete.issuperset(sample) else self._least
+            look = Look(look.views.updated(read.views), {**look.away, **read.away})
+        return look
+
+    def _next_sample(self, views: Mapping[str, View]) -> list[str]:
+        """Return the incomplete nodes to read next.
+
+        Half are the nodes that have gone unread the longest. The other half are the most recently read nodes
+        that may be complete by now.
+        """
+        names = sorted((name for name in views if name not in self._complete), key=self._read_in.__getitem__)
+        if len(names) <= self._sample:
+            return names
+        half = self._sample // 2
+        return names[:half] + [name for name in names[half:] if self._maybe_complete(views[name])][-half:]
+
+    def _maybe_complete(self, view: View) -> bool:
+        return view.known >= len(self._judge.ids) and (view.state_ok or self._judge.mesh_only)
+
+    def roles_changed(self) -> None:
+        """Forget which nodes were complete, because roles have just changed."""
+        self._complete.clear()
+        self._sample = self._least
+
+    @property
+    def _promising(self) -> bool:
+        """Whether reading all nodes might show that all of them are complete.
+
+        This is the case if every node was complete when it was last read. It is also the case if the last
+        sample was complete and the next one covers all remaining nodes, all of which may be complete.
+        """
+        others = self.views.keys() - self._complete
+        if self._least < self._sample >= len(others):
+            return all(self._maybe_complete(self.views[name]) for name in others)
+        return not others
+
+    async def _glance(self, name: str) -> View:
+        view = self.views[name]
+        more = () if view.in_sync and not view.me.replica else (_link_command(view),)
+        cluster, *link = await self._fleet.ask(name, CLUSTER_INFO, *more, timeout=self.timeout)
+        self._answered[name] = now()
+        raise_errors(name, cluster)
+        view = replace(view, cluster=parse_fields(text(cluster)))
+        return _with_link(view, *link) if link else view
+
+    async def _read(self, names: Iterable[str]) -> Look:
+        gate = asyncio.Semaphore(MAX_FULL_REPLIES)
+
+        async def read(name: str) -> View:
+            view = self.views[name]
+            async with gate:
+                pings = (PING,) if view.misconf else ()
+                looks = CLUSTER_INFO, CLUSTER_NODES, _link_command(view), *pings
+                cluster, nodes, link, *ping = await self._fleet.ask(name, *looks, timeout=self.timeout)
+                self._answered.setdefault(name, now())
+                view = _with_link(with_peers(self._fleet, view, cluster, nodes), link)
+                view = replace(view, misconf=misconf(ping[0])) if ping else view
+                return await with_links(self._fleet, view, nodes) if name in self._restarted else view
+
+        self._rounds += 1
+        look = await look_with(names, read)
+        self.views = self.views.updated(look.views)
+        self._read_in |= dict.fromkeys(look.views, self._rounds)
+        self._complete -= look.views.keys()
+        self._complete |= {name for name, view in look.views.items() if self._judge.node(view).ready}
+        return look
+
+
+def _link_command(view: View) -> Command:
+    return ROLE if view.hides_info else REPLICATION
+
+
+def _with_link(view: View, reply: Reply) -> View:
+    """Return the view updated from a reply to INFO replication or ROLE. An error reply changes nothing."""
+    fields = role_fields(reply) if isinstance(reply, list) else parse_info(text(reply))[0]
+    return replace(view, info={**view.info, **fields})

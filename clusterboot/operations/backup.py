@@ -1,0 +1,64 @@
+"""An overview of `backup`.
+
+    look     at all nodes: every slot must have one owner that answers, and no slot may be moving
+    choose   a replica that has caught up for each shard, or its primary if there is none
+    receive  all shards' RDB files in parallel; once every chosen node has forked, check the slots again
+    finish   add the topology and the manifest, and give the files their final names
+
+A backup does not change any node's settings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+
+from clusterboot.base import manifest
+from clusterboot.base.wording import count
+from clusterboot.errors import Refused
+from clusterboot.goal.describe import describe_with_access
+from clusterboot.nodes.views import Views
+from clusterboot.results import BackupResult
+from clusterboot.topology.writer import described
+from clusterboot.transfer.new_backup import NewBackup
+from clusterboot.transfer.session import Session, run_all
+from clusterboot.transfer.shards import look_at_shards, owners, refuse_moving_slots, replicas_of
+from clusterboot.transfer.snapshot import Snapshot, report_progress
+
+
+async def backup(session: Session, folder: NewBackup) -> BackupResult:
+    """Write a backup of the cluster into `folder`."""
+    async with session.running():
+        session.begin("look", count(len(session.topology.nodes), "node"), "checking the nodes")
+        created = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        views = await look_at_shards(session)
+        await refuse_moving_slots(session.fleet, views)
+        snapshots = [
+            Snapshot(session, primary, replicas_of(primary, views), folder.create(f"{number}.rdb"))
+            for number, primary in enumerate(owners(views), 1)
+        ]
+        session.begin("backup", count(len(snapshots), "shard"), "waiting for the files")
+        files = (snapshot.receive() for snapshot in snapshots)
+        await run_all(
+            [*files, _confirm_slots(session, snapshots, views), report_progress(session, snapshots)]
+        )
+    shards = [snapshot.shard() for snapshot in snapshots]
+    topology = describe_with_access(session.topology, views, Path.cwd())
+    text = described(topology, topology.nodes[0].address, tls=topology.tls)
+    folder.finish({manifest.TOPOLOGY: text, manifest.NAME: manifest.dumps(created, shards)})
+    return BackupResult(str(folder.folder), tuple(shards), session.deadline.spent, tuple(session.warnings))
+
+
+async def _confirm_slots(session: Session, snapshots: Sequence[Snapshot], before: Views) -> None:
+    """Wait until every chosen node has forked to write its RDB file, then raise Refused if slots have moved.
+
+    The keys of a slot that moved between two forks might not be in any file.
+    """
+    for snapshot in snapshots:
+        await snapshot.forked.wait()
+    after = await look_at_shards(session)
+    await refuse_moving_slots(session.fleet, after)
+    if [view.me.slots for view in owners(before)] != [view.me.slots for view in owners(after)]:
+        hint = "rerun the same command once the move has finished"
+        raise Refused.of("slots-open", "slots have moved since the backup began.", hint=hint)

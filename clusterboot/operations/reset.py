@@ -1,0 +1,181 @@
+"""`down --reset`: resets running nodes so that they have no peers and no slots.
+
+RESET HARD gives each node a new ID. With SOFT, peers that still know the old ID would undo the reset. The
+result is checked once all pending handshakes have expired.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
+
+from clusterboot.base.command_lines import REBALANCE
+from clusterboot.base.deadline import Deadline
+from clusterboot.base.wording import count, duration, join_words
+from clusterboot.control.boost import Boost, Helper
+from clusterboot.control.grace import borrowing
+from clusterboot.control.lock import find_other_run
+from clusterboot.control.write_disks import FLUSH_FUNCTIONS, read_disk, write_disk
+from clusterboot.errors import Exit, Kind, NodeFailed, OutOfTime, Problem, from_problems, not_ready
+from clusterboot.events import Phase, Reporter, Warned
+from clusterboot.nodes.borrowed import handshake_seconds
+from clusterboot.nodes.disks import SAVE, Disk, not_written
+from clusterboot.nodes.views import View, Views
+from clusterboot.observe.clone_search import find_clones
+from clusterboot.observe.investigate import find_away
+from clusterboot.observe.look import look_at
+from clusterboot.plan.steps import connected_groups
+from clusterboot.safety import preflight
+from clusterboot.topology import Topology
+from clusterboot.wire.ask import Asker
+from clusterboot.wire.permissions import missing_permissions
+from clusterboot.wire.replies import Command, Rejected, explain
+
+# Seconds after the deadline for finding out which nodes do not answer.
+_LATE_SECONDS = 0.5
+# Max seconds per node. FLUSHALL is slow with many keys.
+_RESET_SECONDS = 30.0
+_WHOLE = (
+    "to remove some members and keep the cluster, list them under 'retire' and the rest under 'nodes', "
+    f"then run '{REBALANCE}'; to reset the whole cluster, list all members under 'nodes'"
+)
+
+
+async def reset(
+    topology: Topology,
+    fleet: Asker,
+    report: Reporter,
+    helper: Helper | None,
+    *,
+    flush: bool,
+    timeout: float,
+    sure: bool = True,
+) -> tuple[str, ...]:
+    """Reset every node in the topology and return their names. If `sure` is false, only run the checks.
+
+    Raises NodeFailed if a node is away. Raises Refused if a node has a peer that is not in the topology, or
+    if a node has keys and `flush` is false. In these cases nothing is changed. Raises OutOfTime after
+    `timeout` seconds.
+    """
+    names = tuple(node.name for node in topology.nodes)
+    boost = Boost(fleet, names, helper)
+    deadline = Deadline(timeout)
+
+    async def why_ended(ended: BaseException) -> BaseException:
+        if not isinstance(ended, TimeoutError):
+            return ended
+        message = f"not all nodes were reset (no peers, no slots) within {duration(timeout)}."
+        timed_out = not_ready("out-of-time", message, hint="rerun the same command")
+        return OutOfTime(timed_out, *await find_away(fleet, names, _LATE_SECONDS))
+
+    try:
+        async with borrowing(boost, why_ended), deadline.enforced():
+            report(Phase("look", count(len(names), "node")))
+            with deadline.extended(2 * _LATE_SECONDS):  # extra time to name the nodes that did not answer
+                look = await look_at(fleet, names, until=deadline.end + _LATE_SECONDS)
+                running = await find_other_run(fleet, look.views)
+            if running is None:  # if another run is active, it is still using the lowered settings
+                boost.find_lowered(look.views)
+            views = look.all
+            await _refuse(topology, fleet, views, running, flush=flush)
+            if not sure:
+                return ()
+            report(Phase("down", count(len(names), "node")))
+            disks = await asyncio.gather(*(read_disk(fleet, view) for view in views.values() if flush))
+            await _reset(fleet, views, boost, {disk.node.name: _flushes(disk) for disk in disks})
+            for problem in chain(*await asyncio.gather(*(_check_flushed(fleet, disk) for disk in disks))):
+                report(Warned(problem))
+            if boost.must_restore:
+                await boost.restore()
+    finally:
+        for problem in boost.warnings:
+            report(Warned(problem))
+    return names
+
+
+async def _refuse(
+    topology: Topology, fleet: Asker, views: Views, running: Problem | None, *, flush: bool
+) -> None:
+    """Raise all problems that block a reset; `running` is the refusal for another active run, if any."""
+    refusals = preflight.node_refusals(topology, views)
+    problems = [problem.with_hint(_WHOLE) for problem in refusals if problem.kind is Kind.STRANGER]
+    problems += [running] if running else []
+    # A clone would keep the data that clients wrote to it, and keep looking for its former peers.
+    problems += await find_clones(fleet, topology, views)
+    if not flush:
+        # Suggest resetting the empty nodes only if there is no other problem. For example, nodes with peers
+        # outside the topology may be part of a live cluster.
+        groups = [] if problems else connected_groups(views, connected=False)
+        empty = [name for names in groups if not any(views[node].keys for node in names) for name in names]
+        problems += [_has_keys(name, view.keys, empty) for name, view in views.items() if view.keys]
+    if not problems:
+        commands = [(name, command) for name, view in views.items() for command in _commands(view)]
+        commands += [(name, ("FLUSHALL",)) for name, view in views.items() if view.keys]
+        problems = await missing_permissions(fleet, commands)
+    if problems:
+        raise from_problems(problems)
+
+
+def _has_keys(node: str, keys: int, empty: Sequence[str]) -> Problem:
+    hint = "if you still need these keys, do not reset the nodes. A reset needs --flush, which deletes "
+    hint += "the keys permanently"
+    if empty:
+        hint += f". To reset only the other nodes, run CLUSTER RESET HARD on {join_words(empty)}"
+    return Problem("has-keys", f"{node} holds {count(keys, 'key')}.", node, hint=hint, exit=Exit.REFUSED)
+
+
+async def _reset(fleet: Asker, views: Views, boost: Boost, flushes: Mapping[str, Sequence[Command]]) -> None:
+    """Keep resetting nodes until none has peers or slots. The caller sets the time limit."""
+    await _empty(fleet, views.values(), flushes)
+    # The nodes no longer own slots, so short timers are safe. Handshakes then expire in one second.
+    wait = handshake_seconds(await boost.lower(views, linking=False))
+    while True:
+        await asyncio.sleep(wait)
+        look = await look_at(fleet, views)
+        connected = [view for view in look.views.values() if len(view.peers) > 1 or view.me.slots]
+        if not connected and not look.away:
+            return
+        await _empty(fleet, connected, flushes)
+
+
+async def _empty(fleet: Asker, views: Iterable[View], flushes: Mapping[str, Sequence[Command]]) -> None:
+    """Reset the nodes concurrently. After trying all of them, raises NodeFailed with any failures.
+
+    Each node's `flushes` follow its reset in the same packet. The user may not be allowed to run them.
+    """
+
+    async def empty(view: View) -> list[Problem]:
+        commands = _commands(view)
+        try:
+            replies = await fleet.ask(
+                view.name, *commands, *flushes.get(view.name, ()), timeout=_RESET_SECONDS
+            )
+        except NodeFailed as failed:
+            return list(failed.problems)
+        refused = [reply for reply in replies[: len(commands)] if isinstance(reply, Rejected)]
+        return [explain(reply, view.name) for reply in refused]
+
+    failures = await asyncio.gather(*map(empty, views))
+    if any(failures):
+        raise NodeFailed(*(problem for problems in failures for problem in problems))
+
+
+def _flushes(disk: Disk) -> list[Command]:
+    """Return the commands that delete a node's functions and empty its files, which a reset does not."""
+    if disk.node.keys:
+        return [FLUSH_FUNCTIONS, ("FLUSHALL",), (SAVE,)]
+    return [FLUSH_FUNCTIONS, *((command,) for command in disk.after_reset)]
+
+
+async def _check_flushed(fleet: Asker, disk: Disk) -> Iterable[Problem]:
+    """Make sure that a node will start empty, or else return a warning. `disk` is from before the reset."""
+    if not disk.node.keys and disk.flushed:
+        return [not_written(disk, "it was empty already, so its dump.rdb was kept as a possible last copy")]
+    saved = disk.aof or (disk.node.keys and disk.config.get("save"))  # with save points, FLUSHALL saves
+    return await write_disk(fleet, disk, () if saved else disk.after_reset)
+
+
+def _commands(view: View) -> list[Command]:
+    reset: Command = ("CLUSTER", "RESET", "HARD")
+    return [("FLUSHALL",), reset] if view.keys and not view.me.replica else [reset]

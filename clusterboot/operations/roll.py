@@ -1,0 +1,364 @@
+"""An overview of `roll`, which restarts the nodes of a live cluster one at a time.
+
+    look       the cluster must be Ready, and no other run may be active
+    save       keys that a node holds in slots that it does not serve, because a restart would delete them
+    step       fail over, or restart a node with the user's command
+    wait       until the server is a new process and has loaded its data, and the cluster is Ready again
+
+After each step, `roll` polls the nodes again, and stops if anything seems wrong. `plan/restart_order` chooses
+the next step. `roll` calls `up` to wait for Ready, and to move the slots off a primary that has no replica.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+from clusterboot.base.command_lines import REBALANCE, UP
+from clusterboot.base.deadline import Deadline
+from clusterboot.base.wording import agree, count, shortened
+from clusterboot.control.act import Actor
+from clusterboot.control.boost import Helper
+from clusterboot.control.lock import Lock, hold
+from clusterboot.diagnosis.verdict import Verdict
+from clusterboot.errors import (
+    Cause,
+    ClusterbootError,
+    Exit,
+    Interrupted,
+    Kind,
+    NodeFailed,
+    Problem,
+    Refused,
+    from_problems,
+    node_problem,
+)
+from clusterboot.events import Event, Moved, Note, Phase, Reporter, Warned
+from clusterboot.keys.unserved_keys import unserved, unserved_warnings
+from clusterboot.nodes.parsing import parse_fields
+from clusterboot.nodes.views import View, Views, number
+from clusterboot.observe.look import look_at, restarted_since
+from clusterboot.operations import up as bootstrap
+from clusterboot.plan import restart_order
+from clusterboot.plan.restart_order import Restart, after_upgrade
+from clusterboot.plan.steps import Failover
+from clusterboot.rebalance.role_changes import fail_over, until_resynced
+from clusterboot.results import Keep, ListAdded, RollResult, UpResult
+from clusterboot.safety.absent_nodes import READ_LOG
+from clusterboot.topology import Node, Topology
+from clusterboot.wire.ask import PERSISTENCE, Asker, now, text
+from clusterboot.wire.permissions import missing_permissions
+from clusterboot.wire.replies import loading
+
+_PAUSE = 0.1
+_SERVER_STEPS = {
+    # Starting the server is safe, because it owns no slots and so no replica syncs from it.
+    Cause.NOT_LISTENING: f"check its log, and start it again with its data; {READ_LOG}",
+    # The other nodes still log in to this node with the old password, and `roll` needs every node to work.
+    Cause.WRONG_LOGIN: "start it again with the other nodes' password, which a restart must not change",
+}
+
+
+@dataclass(frozen=True)
+class Request:
+    """The input for a run of `roll`.
+
+    `restart` runs the user's command for a node and returns its exit status. The file descriptors passed to
+    it stay open as long as the command runs, even if this run is killed.
+
+    `seconds` is how long any wait may last without progress. Nodes that started after `since` count as done.
+    `time` returns the current time. Both use Unix timestamps. If `nodes` is not empty, only those restart.
+
+    `helper` is a separate process that restores settings if this process is killed while slots are moving.
+    `keep` and `list_added` are as for `up`. `lock` is set once this run holds the cluster lock.
+    """
+
+    topology: Topology
+    fleet: Asker
+    report: Reporter
+    restart: Callable[[Node, Sequence[int]], Awaitable[int]]
+    seconds: float
+    time: Callable[[], float]
+    since: float | None = None
+    nodes: tuple[str, ...] = ()
+    dry_run: bool = False
+    helper: Helper | None = None
+    keep: Keep | None = None
+    list_added: ListAdded | None = None
+    lock: Lock | None = None
+
+
+async def roll(request: Request) -> RollResult:
+    """Restart all nodes that are not done yet, and return what was done.
+
+    Raises Refused before the first step unless the cluster is Ready and can do without each node in turn. If
+    anything seems wrong later, raises NodeFailed or OutOfTime before touching another node. The error's
+    `outcome` holds the completed steps.
+    """
+    result = RollResult(request.topology, (), (), (), dry_run=request.dry_run)
+    start = now()
+    try:
+        request.report(Phase("look", count(len(request.topology.nodes), "node")))
+        result = _after(result, await _ready(request))
+        views = await _views_now(request)
+        finished = restart_order.restarted_nodes(views, request.since, request.time(), request.nodes)
+        names = [node.name for node in request.topology.nodes]
+        skipped = finished | {*names}.difference(request.nodes or names)
+        result = result._replace(left=tuple(name for name in names if name in skipped))
+        steps = restart_order.plan(request.topology, views, skipped)
+        await _refuse(request, steps, views)
+        result = await _save_unserved(request, result, views, dry_run=True)
+        if request.dry_run:
+            restarted = (views[step.node] for step in steps if isinstance(step, Restart))
+            if needed := next(filter(None, map(after_upgrade, restarted)), None):
+                request.report(Note(needed))
+            return result._replace(steps=steps, seconds=now() - start)
+        async with hold(request.fleet, views, partial(_warn, request)) as lock:
+            request = replace(request, lock=lock)
+            # Another run may have made changes since the first look, and may have been killed.
+            result = _after(result, await _ready(request))
+            result = await _save_unserved(request, result, await _views_now(request))
+            views = await _views_now(request)
+            while steps := restart_order.plan(request.topology, views, skipped | finished):
+                step = steps[0]
+                request.report(Phase("roll", restart_order.described(step)))
+                if (up := await _do(request, step, views, finished)) is not None:
+                    result, finished = _after(result, up), finished | {step.node}
+                result = result._replace(steps=(*result.steps, step))
+                views = await _views_now(request)
+            if any(isinstance(step, Restart) and step.emptied for step in result.steps):
+                request.report(Phase("move", "move slots back to match the topology"))
+                own = restart_order.with_emptied_primary(request.topology, views, None)
+                result = _after(result, await _up(request, own, rebalance=True))
+    except (ClusterbootError, asyncio.CancelledError) as ended:
+        failed = ended if isinstance(ended, ClusterbootError) else Interrupted()
+        if isinstance(failed.outcome, UpResult):
+            result = _after(result, failed.outcome)
+        failed.outcome = result._replace(seconds=now() - start)
+        raise failed from ended.__cause__
+    return result._replace(seconds=now() - start)
+
+
+def _after(result: RollResult, up: UpResult) -> RollResult:
+    """Return the result with the nodes and warnings from `up`, keeping earlier warnings about keys."""
+    lasting = [problem for problem in result.warnings if problem.kind is Kind.KEYS_AT_RISK]
+    warnings = [problem for problem in up.warnings if problem.kind is not Kind.FAILOVER]  # roll caused these
+    warnings += [reason._replace(exit=Exit.DONE) for reason in up.verdict.reasons]
+    return result._replace(nodes=up.nodes, warnings=tuple(dict.fromkeys((*lasting, *warnings))))
+
+
+async def _save_unserved(
+    request: Request, result: RollResult, views: Views, *, dry_run: bool = False
+) -> RollResult:
+    """Save any keys that a node holds in slots it does not serve, because newer servers drop them at startup.
+
+    The keys move to their slot's owner, or to a file. No served slot moves. Raises NodeFailed if a node does
+    not report whether it has such keys, and Refused if some of them could not be saved.
+    """
+    if not await unserved(request.fleet, views.values()):
+        return result
+    own = restart_order.with_current_slots(request.topology, views)
+    up = await _up(request, own, rebalance=True, dry_run=dry_run)
+    if not dry_run:
+        views = await _views_now(request)
+        lost = await unserved(request.fleet, views.values())
+        if problems := [problem._replace(exit=Exit.REFUSED) for problem in unserved_warnings(views, lost)]:
+            raise from_problems(problems)
+    return _after(result, up)
+
+
+def _can_roll(verdict: Verdict) -> bool:
+    """Return whether the cluster is Ready, apart from nodes whose memory is full.
+
+    Restarting such a node does no harm, and the restart may be meant to give it more memory.
+    """
+    return verdict.ready or {reason.kind for reason in verdict.reasons} == {Kind.MEMORY_FULL}
+
+
+async def _refuse(request: Request, steps: Sequence[Restart | Failover], views: Views) -> None:
+    """Raise an error if anything forbids `steps`. Changes nothing."""
+    # If CONFIG is denied, min-replicas-to-write is unknown. INFO reports the number of good replicas only if
+    # that setting is in use, so assume that all of those replicas are required.
+    needed = {
+        name: number(view.config.get("min-replicas-to-write", view.info.get("min_slaves_good_slaves", "")))
+        for name, view in views.items()
+    }
+    problems = list(restart_order.restart_refusals(steps, views, needed, request.topology.nodes))
+    failovers = ((step.node, ("CLUSTER", "FAILOVER")) for step in steps if isinstance(step, Failover))
+    # INFO is needed to tell a restarted process from the old one.
+    problems += await missing_permissions(request.fleet, failovers, ((name, ("INFO",)) for name in views))
+    if problems:
+        raise from_problems(problems)
+    if first := next((step for step in steps if isinstance(step, Restart) and step.emptied), None):
+        own = restart_order.with_emptied_primary(request.topology, views, first.node)
+        await _up(request, own, rebalance=True, dry_run=True)
+
+
+async def _do(
+    request: Request, step: Restart | Failover, views: Views, finished: Collection[str]
+) -> UpResult | None:
+    """Perform one step. Returns the cluster's state after a restart, and None after a failover."""
+    if isinstance(step, Failover):
+        actor = Actor(request.fleet, lambda event: None)
+        await fail_over(request.fleet, actor, step, views, lambda why: request.report(Note(why)))
+        return None
+    topology = request.topology
+    if step.emptied:
+        # This topology is also used after the restart. If the file calls for fewer primaries, `up` with the
+        # file's topology would turn the empty node into a replica.
+        topology = restart_order.with_emptied_primary(topology, views, step.node)
+        await _up(request, topology, rebalance=True)
+    await _restart(request, step.node, views, finished)
+    await until_resynced(request.fleet, views[step.node], views)
+    up = await _up(request, topology)
+    if others := restarted_since(views, await _views_now(request)).keys() - {step.node}:
+        message = f"{shortened(sorted(others))} {agree('was', others)} restarted along with {step.node}."
+        hint = "make the command restart only one server by including {port} in it"
+        raise NodeFailed.of("restarted-too", message, node=step.node, hint=hint)
+    return up
+
+
+async def _ready(request: Request) -> UpResult:
+    """Wait until the cluster is Ready, which it may not be if an earlier run was killed.
+
+    Raises Refused if the cluster does not match the topology, so that `up` has to run first.
+    """
+    preview = await _up(request, request.topology, dry_run=True)
+    moving = any(problem.kind is Kind.FOR_REBALANCE for problem in preview.warnings)
+    if preview.plan.steps or moving:
+        message = "the cluster does not match the topology, so no node will be restarted until it does."
+        hint = f"run '{REBALANCE if moving else UP}' first"
+        raise Refused.of("not-as-written", message, hint=hint)
+    if request.dry_run:
+        if not _can_roll(preview.verdict):
+            raise from_problems(preview.verdict.reasons)
+        return preview
+    # `missing` includes settings that a killed run has left lowered.
+    return (
+        await _up(request, request.topology) if preview.missing or not _can_roll(preview.verdict) else preview
+    )
+
+
+async def _up(
+    request: Request, topology: Topology, *, rebalance: bool = False, dry_run: bool = False
+) -> UpResult:
+    """Run `up`, which waits for unreachable nodes until the cluster is Ready."""
+
+    def report(event: Event) -> None:
+        warned = isinstance(event, Warned) and event.problem.kind is Kind.KEYS_AT_RISK
+        if warned or isinstance(event, Note | Moved):
+            request.report(event)
+
+    up_request = bootstrap.Request(
+        topology,
+        request.fleet,
+        report,
+        Deadline(request.seconds, bounded=False),
+        wait=0.0 if request.dry_run else request.seconds,
+        boost=False,
+        helper=request.helper,
+        rebalance=rebalance,
+        keep=request.keep,
+        list_added=request.list_added,
+        lock=request.lock,
+    )
+    return await (bootstrap.dry_run if dry_run else bootstrap.up)(up_request)
+
+
+async def _views_now(request: Request) -> Views:
+    return (await look_at(request.fleet, [node.name for node in request.topology.nodes])).all
+
+
+def _warn(request: Request, problems: Iterable[Problem]) -> None:
+    for problem in problems:
+        request.report(Warned(problem))
+
+
+async def _restart(request: Request, name: str, views: Views, finished: Iterable[str]) -> None:
+    """Restart a node and wait for it. It must return with its old ID, and the same version as `finished`."""
+    before = views[name]
+    if request.lock is not None:
+        await request.lock.keep()
+    if (await look_at(request.fleet, [name])).all[name].me.slots:
+        message = f"{name} was not restarted because it owns slots again after a failover."
+        raise Refused.of("serves-again", message, node=name, hint="find out why its primary failed")
+    [node] = (node for node in request.topology.nodes if node.name == name)
+    # The command keeps running if this run is killed. It keeps the lock's connections open, so that no other
+    # run can give the node slots while it restarts.
+    if status := await request.restart(node, request.lock.descriptors() if request.lock is not None else ()):
+        # A service manager's command also fails if the server exits at startup, so check the server too.
+        away = await _why_away(request.fleet, before)
+        message = f"the command for {name} failed with exit status {status}."
+        problem = node_problem("restart-failed", message, name, hint="check the command's output")
+        raise NodeFailed(problem.with_remarks(_needed_to_start(before, away[0]) if away else ""))
+    await _until_back(request, before)
+    after = (await look_at(request.fleet, [name])).all[name]
+    if doubt := next(_doubts(before, after, [views[other] for other in finished]), None):
+        raise NodeFailed(doubt)
+
+
+def _doubts(before: View, after: View, finished: Iterable[View]) -> Iterator[Problem]:
+    """Yield the reasons not to restart any more nodes, now that this one is back."""
+    name = before.name
+    if after.id != before.id:
+        message = f"{name} lost its cluster-config-file and came back as a new node with a new ID."
+        hint = f"add 'retire: [\"{before.id}\"]' to the topology and run '{REBALANCE}'; "
+        hint += "make sure that every node's data directory survives a restart"
+        yield node_problem("restarted-empty", message, name, hint=hint)
+    if after.me.slots:
+        message = f"{name} owned slots while it restarted, so any keys that it had not saved are lost."
+        hint = "before you continue, find out what else is moving slots or starting failovers"
+        yield node_problem("restarted-serving", message, name, hint=hint)
+    versions = {(view.kind, view.version) for view in finished}
+    if versions and (after.kind, after.version) not in versions:
+        message = f"{name} restarted with {after.kind} {after.version}, unlike the nodes restarted before it."
+        hint = "install the same version on this node before you continue"
+        yield node_problem("restarted-other-version", message, name, hint=hint)
+
+
+async def _until_back(request: Request, before: View) -> None:
+    """Wait until a server is a new process and has loaded its data, for as long as it makes progress."""
+    deadline, reported = Deadline(request.seconds, bounded=False), set()
+    while (away := await _why_away(request.fleet, before)) is not None:
+        problem, loaded = away
+        waits_for = "restarts" if problem.kind is Kind.SAME_PROCESS else "is back"
+        if problem.cause is Cause.LOADING:
+            waits_for = "has loaded its data"
+        if waits_for not in reported:
+            reported.add(waits_for)
+            request.report(Note(f"waiting until {before.name} {waits_for}"))
+        # A problem that has not been seen yet counts as progress. A server that keeps crashing only repeats
+        # its earlier problems, so the wait times out.
+        deadline.progress(loaded, of=problem.code)
+        if deadline.over or not (problem.kind is Kind.SAME_PROCESS or problem.cause in Cause.MAY_PASS):
+            raise NodeFailed(problem)
+        await asyncio.sleep(_PAUSE)
+
+
+async def _why_away(fleet: Asker, before: View) -> tuple[Problem, int] | None:
+    """Return why a server is not back yet and how many bytes it has loaded, or None once it is back."""
+    name = before.name
+    try:
+        server, data = await fleet.ask(name, ("INFO", "server"), PERSISTENCE)
+    except NodeFailed as failed:
+        [problem] = failed.problems
+        if problem.cause in _SERVER_STEPS:
+            problem = problem.with_hint(unless=_SERVER_STEPS[problem.cause])
+        return problem.with_remarks(_needed_to_start(before, problem)), 0
+    fields = parse_fields(text(server)) | parse_fields(text(data))
+    if fields.get("run_id", before.run_id) == before.run_id:
+        message = f"{name} has not restarted: it is still the same process."
+        hint = "check the command's output"
+        return node_problem("not-restarted", message, name, hint=hint, kind=Kind.SAME_PROCESS), 0
+    if fields.get("loading") == "1":
+        return loading(name), number(fields.get("loading_loaded_bytes", ""))
+    return None
+
+
+def _needed_to_start(before: View, away: Problem) -> str:
+    """Return the setting that a newer version needs, if the server seems to have failed to start."""
+    # A server that failed to start does not always refuse connections. Behind a proxy, or with a hostname
+    # that disappears with the server, any cause in UNREACHED is possible.
+    return after_upgrade(before) if away.cause in Cause.UNREACHED else ""

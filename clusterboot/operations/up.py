@@ -1,0 +1,102 @@
+"""An overview of `up`: look at every node, make the missing changes, and repeat until nothing is missing.
+
+    look        at all nodes once they answer, and refuse anything unsafe before making any change
+    take over*  promote the replicas of permanently lost primaries (--take-over)
+    begin*      acquire the cluster lock, so that no other run moves slots, and finish interrupted moves
+    form        briefly lower the timers on new nodes, so that they find each other sooner; send the missing
+                steps, such as MEET, and track them until the cluster is Ready
+    restore     set the timers back to their original values
+    stages*     fail over, reassign replicas, move slots with their keys, and remove retiring nodes; if a node
+                crashes along the way, wait until it returns or its replica takes over
+
+    * only with --rebalance, on a live cluster
+
+No matter how a run ends, the timers are restored and then the lock is released. The missing steps are always
+worked out from the nodes' current state, and a node with lowered timers stores their original values itself.
+So a crash, Ctrl-C or a second `up` needs no special handling.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+
+from clusterboot.control.grace import borrowing
+from clusterboot.events import Phase
+from clusterboot.forming.final_result import final_result, preview, why_ended, with_outcome
+from clusterboot.forming.first_goal import first_goal
+from clusterboot.forming.form import form
+from clusterboot.forming.request import Request
+from clusterboot.forming.run import Run, Work, find_lowered, next_goal
+from clusterboot.goal.examine import Goal
+from clusterboot.results import UpResult
+
+__all__ = ["Request", "dry_run", "up"]
+
+
+async def up(request: Request) -> UpResult:
+    """Turn a topology's nodes into a Ready cluster, and return what was done.
+
+    With --meet-only, the goal is only a full mesh, in which every node sees every other. If a node rejects
+    writes because its memory is full, the result reports that.
+    """
+    async with running(request) as run:
+        goal = await first_goal(run)
+        while work := next_work(run, goal):
+            goal = await work(goal)
+        return await final_result(run, goal)
+
+
+async def dry_run(request: Request) -> UpResult:
+    """Return what `up` would do, and change nothing."""
+    async with running(request, dry_run=True) as run:
+        goal = await first_goal(run)
+        return preview(run, await run.rebalance.measure(goal))
+
+
+@asynccontextmanager
+async def running(request: Request, *, dry_run: bool = False) -> AsyncIterator[Run]:
+    """Start a run and clean up after it: restore the nodes' timers, then release the lock.
+
+    If the run stops early, this raises Refused if something is unsafe, NodeFailed if a node is unreachable or
+    rejects a step, OutOfTime at the deadline, or Interrupted after a signal. The error lists every reason and
+    any timers that are left for the next run to restore. Its `outcome` holds the completed steps.
+    """
+    run = Run(request, dry_run=dry_run)
+    if request.rebalance:
+        from clusterboot.rebalance.rebalance import Rebalance
+
+        run.rebalance = Rebalance(run)
+    try:
+        restoring = borrowing(run.boost, partial(why_ended, run), partial(find_lowered, run))
+        async with run.at_end, restoring, run.deadline.enforced():
+            yield run
+    except BaseException as ended:
+        raise with_outcome(run, ended) from ended.__cause__
+
+
+def next_work(run: Run, goal: Goal) -> Work | None:
+    """Return the next piece of work, or None when nothing is left to do.
+
+    `goal` holds each node's state as last polled, and the steps still needed to match the topology.
+    """
+    assert run.verdict is not None, "each look ends with a verdict"
+    if work := run.rebalance.before_forming(goal):
+        return work
+    if goal.plan.steps or not run.verdict.ready:
+        return partial(form, run)
+    if run.boost.must_restore:
+        return partial(restore, run)
+    return run.rebalance.next_stage(goal)
+
+
+async def restore(run: Run, goal: Goal) -> Goal:
+    """Restore the nodes' original timers.
+
+    If a node stalls or fails during this, the cluster may no longer be Ready, so the nodes are polled again.
+    """
+    run.report(Phase("restore"))
+    calm = await run.boost.restore()
+    run.warn(run.boost.warnings)
+    return goal if calm else await next_goal(run)

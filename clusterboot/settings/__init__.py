@@ -1,1 +1,0 @@
-"""Changes node settings temporarily during a run, and restores them however the run ends."""

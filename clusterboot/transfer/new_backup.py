@@ -1,0 +1,161 @@
+"""Write a backup directory. No file gets its final name until all files are complete."""
+
+from __future__ import annotations
+
+import fcntl
+import hashlib
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from clusterboot.base import manifest
+from clusterboot.base.wording import system_reason
+from clusterboot.errors import Refused, UsageError
+
+_PARTIAL = ".partial"
+
+
+class PartialFile:
+    """A new file that only its owner can read. `header` holds its first bytes."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.partial = path.with_name(path.name + _PARTIAL)
+        self.size = 0
+        self.header = b""
+        self.sha256 = hashlib.sha256()
+        with _writing(path):
+            self._stream = os.fdopen(os.open(self.partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
+
+    def write(self, data: bytes) -> None:
+        """Append to the file."""
+        with _writing(self.path):
+            self._stream.write(data)
+        self.header += data[: manifest.HEADER_BYTES - len(self.header)]
+        self.sha256.update(data)
+        self.size += len(data)
+
+    def sync(self) -> None:
+        """Wait until everything written so far is on disk."""
+        with _writing(self.path):
+            self._stream.flush()
+            os.fsync(self._stream.fileno())
+
+    def close(self) -> None:
+        """Close the file. Only synced data is guaranteed to be in it."""
+        with suppress(OSError):
+            self._stream.close()
+
+
+class NewBackup:
+    """A context manager that writes a backup to a new or empty directory.
+
+    On entry, it locks the directory and deletes any partial files left by a killed run. It raises Refused if
+    the directory has other files, and UsageError if the directory is not writable. On exit, it removes the
+    files that it wrote, unless `finish` has succeeded.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._files: list[PartialFile] = []
+        self._finished = False
+
+    def __enter__(self) -> NewBackup:
+        folder = self.folder
+        with _writing(folder):
+            self._created = [path for path in (folder, *folder.parents) if not os.path.lexists(path)]
+            if not self._created and not folder.is_dir():
+                raise self._exists("is not a directory")
+            folder.mkdir(0o700, parents=True, exist_ok=True)
+            self._descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+            try:
+                self._claim()
+            except BaseException:
+                os.close(self._descriptor)
+                raise
+        return self
+
+    def _claim(self) -> None:
+        try:
+            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            locked = True
+        except BlockingIOError:
+            raise self._exists("is being written by another run") from None
+        except OSError:
+            # Some network file systems have no locks, so partial files may belong to a run in progress.
+            locked = False
+        paths = [*self.folder.iterdir()]
+        if not all(locked and _is_partial(path.name) for path in paths):
+            raise self._exists(
+                "already contains a backup" if self.folder / manifest.NAME in paths else "is not empty"
+            )
+        for path in paths:
+            path.unlink()
+
+    def _exists(self, state: str) -> Refused:
+        return Refused.of("backup-exists", f"{self.folder} {state}.", hint="choose a new or empty directory")
+
+    def create(self, name: str) -> PartialFile:
+        """Return a new file, which gets this name in `finish`."""
+        self._files.append(PartialFile(self.folder / name))
+        return self._files[-1]
+
+    def finish(self, texts: Mapping[str, str]) -> None:
+        """Add the text files in `texts`, then give all files their final names in the order of creation."""
+        for name, text in texts.items():
+            self.create(name).write(text.encode())
+        for file in self._files:
+            file.sync()
+        with _writing(self.folder):
+            for file in self._files:
+                file.partial.rename(file.path)
+                # After a power failure, the manifest must never exist without the other files.
+                _sync_folder(self.folder)
+            for path in self._created:
+                _sync_folder(path.parent)
+        self._finished = True
+
+    def __exit__(self, *exc: object) -> None:
+        for file in self._files:
+            file.close()
+        if not self._finished:
+            self._remove()
+        os.close(self._descriptor)
+
+    def _remove(self) -> None:
+        for file in reversed(self._files):
+            for path in (file.path, file.partial):
+                with suppress(OSError):
+                    path.unlink()
+        for folder in self._created:
+            with suppress(OSError):
+                folder.rmdir()
+
+
+def _is_partial(name: str) -> bool:
+    """Return whether `name` is that of a partial file left by `backup`."""
+    stem = name.removesuffix(_PARTIAL)
+    return stem != name and (
+        stem in (manifest.NAME, manifest.TOPOLOGY) or stem.removesuffix(".rdb").isdigit()
+    )
+
+
+def _sync_folder(folder: Path) -> None:
+    # Some file systems cannot sync a directory.
+    with suppress(OSError):
+        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+
+
+@contextmanager
+def _writing(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, ValueError) as error:
+        message = f"cannot write {path}: {system_reason(error)}."
+        hint = "choose a directory that you can write to, on a disk with enough free space"
+        raise UsageError.of("file-unwritable", message, hint=hint) from None

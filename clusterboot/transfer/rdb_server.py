@@ -1,0 +1,228 @@
+"""A standalone server that loads RDB files, one at a time, so that their keys can be read with DUMP.
+
+It listens only on a Unix socket in a private directory, and never saves. The guardian stops it and removes
+that directory, no matter how clusterboot exits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from clusterboot.base.wording import megabytes, system_reason
+from clusterboot.errors import (
+    ClusterbootError,
+    Exit,
+    NodeFailed,
+    Problem,
+    Refused,
+    UsageError,
+    from_problems,
+    refusal,
+)
+from clusterboot.local.binary import Binary
+from clusterboot.local.guardian_client import Keeper
+from clusterboot.local.launch import last_lines
+from clusterboot.local.server import CONFIG, LOG
+from clusterboot.nodes.parsing import parse_fields, parse_info
+from clusterboot.nodes.views import View, number
+from clusterboot.topology import Node, Topology
+from clusterboot.transfer.rdb_files import RdbFile, damaged
+from clusterboot.wire.ask import PERSISTENCE, Asker, text, until
+from clusterboot.wire.client import Fleet
+from clusterboot.wire.traffic import OnExchange
+
+_SOCKET, _RDB = "socket", "dump.rdb"
+# Use 1,024 databases, because a server rejects a file that uses a database it does not have.
+_CONFIGURATION = f"""port 0
+unixsocket {_SOCKET}
+unixsocketperm 600
+save ""
+dbfilename {_RDB}
+databases 1024
+"""
+# A socket path is limited to 103 bytes on macOS, and to 107 on Linux.
+_MAX_PATH = 103
+_PAUSE, _MAX_PAUSE = 0.01, 0.5
+# Seconds to wait for the guardian to report that a server has exited.
+_EXIT_SECONDS = 1.0
+# Matches the counts in log lines such as "… keys loaded: 7, keys expired: 2, all fields expired hashes: 1."
+# They are read from the log because INFO lacks some of them.
+_COUNTS = re.compile(r"(?:keys loaded|keys expired|keys skipped|expired hashes): (\d+)")
+_LOADED = "DB loaded from disk"
+_DAMAGE = re.compile(r"(?i)short read|checksum|CRC error|corrupt|RDB (reading|error)|unknown RDB|signature")
+_NO_MODULE = re.compile(r"(?i)The RDB file contains .*module.*")
+# Once loaded, the keys use at least this many times the size of the RDB file in memory.
+_GROWTH = 1.5
+
+
+class Loaded(NamedTuple):
+    """A loaded RDB file. `fleet` queries its server. `keys` counts all keys in the file, even if expired."""
+
+    file: RdbFile
+    fleet: Asker
+    view: View
+    keys: int
+
+
+class RdbServer:
+    """Runs `binary` on one RDB file after another."""
+
+    def __init__(self, binary: Binary, keeper: Keeper, tap: OnExchange | None, stack: ExitStack) -> None:
+        self._binary = binary
+        self._keeper = keeper
+        self._tap = tap
+        self._stack = stack
+        self._starts = 0  # also identifies the current server to the guardian, in place of a port
+        self._loaded: Loaded | None = None
+        self._fleet: Fleet | None = None
+        self._path = Path()
+        self.name = ""
+
+    @property
+    def _folder(self) -> Path:
+        return self._keeper.folder / str(self._starts)
+
+    async def load(self, file: RdbFile, progress: Callable[[int], object]) -> Loaded:
+        """Load a file in place of the previous one. `progress` is called with the bytes read so far."""
+        if self._loaded is not None and self._loaded.file == file:
+            return self._loaded
+        await self.stop()
+        self._path, self.name = file.path, f"the server for {file.path}"
+        fleet = self._fleet = Fleet(Topology((Node(self.name, self._start(), 0),)), _no_login, tap=self._tap)
+        fields: dict[str, str] = {}
+        pause = _PAUSE
+        while fields.get("loading") != "0":
+            await asyncio.sleep(pause := min(1.2 * pause, _MAX_PAUSE))
+            if not await self._runs():
+                raise self.failure()
+            with suppress(NodeFailed):  # it is not listening yet, or is busy with a big key
+                fields = parse_fields(text((await fleet.ask(self.name, PERSISTENCE))[0]))
+                progress(number(fields.get("loading_loaded_bytes", "")))
+        info, databases = parse_info(text((await fleet.ask(self.name, ("INFO",)))[0]))
+        view = View(self.name, "", (), info, databases=databases)
+        log = self._log()
+        if not file.unchanged:
+            raise Refused(damaged(file.path, "it was changed or removed during this run"))
+        if _LOADED not in log:
+            hint = (
+                "make sure that your --server script does not change the server's files, log or 'appendonly'"
+            )
+            raise self._not_loaded("it started without loading the file", hint)
+        in_file = sum(map(int, _COUNTS.findall(log)))
+        self._loaded = Loaded(file, fleet, view, max(view.keys, in_file))
+        return self._loaded
+
+    def _start(self) -> str:
+        """Start a server with the file, and return the path of its socket."""
+        self._starts += 1
+        with _temporary_files():
+            self._folder.mkdir(0o700)
+            (self._folder / CONFIG).write_text(_CONFIGURATION)
+            (self._folder / _RDB).symlink_to(self._path.absolute())
+        self._keeper.tell("start", self._starts)
+        if len(os.fsencode(path := self._folder / _SOCKET)) <= _MAX_PATH:
+            return str(path)
+        descriptor = os.open(self._folder, os.O_RDONLY | os.O_DIRECTORY)
+        self._stack.callback(os.close, descriptor)
+        return f"/proc/self/fd/{descriptor}/{_SOCKET}"
+
+    async def _runs(self) -> bool:
+        self._keeper.listen()
+        if pid := self._keeper.pids.get(self._starts):
+            _first_to_be_killed(pid)
+        return self._starts not in self._keeper.ended
+
+    async def stop(self) -> None:
+        """Stop the server, and wait until its memory is free."""
+        if self._fleet is not None:
+            await self._fleet.close()
+            self._keeper.tell("stop", self._starts)
+            await until(self._runs, pause=_PAUSE)
+        self._fleet = self._loaded = None
+
+    async def exited(self) -> bool:
+        """Return whether the server has exited. Call this after it has failed to answer."""
+        return not await until(self._runs, _EXIT_SECONDS)
+
+    def failure(self) -> ClusterbootError:
+        """Return an error that explains why the server exited."""
+        status, log, path = self._keeper.ended[self._starts], self._log(), self._path
+        why = last_lines(log) or f"it exited with status {status}"
+        hint = "choose another server with --server"
+        if module := _NO_MODULE.search(log):
+            why, hint = (
+                last_lines(module[0]),
+                "set --server to a script that starts the server with that module",
+            )
+        elif self._loaded is None and (damage := next(filter(_DAMAGE.search, log.splitlines()), None)):
+            return from_problems([damaged(path, f'{self._binary.title} reports "{last_lines(damage)}"')])
+        elif status < 0:
+            why = f"it was killed by signal {-status}"
+            hint = "this machine may be out of memory; free some, or run the command on another machine"
+        return self._not_loaded(why, hint)
+
+    def _not_loaded(self, why: str, hint: str) -> UsageError:
+        message = f"{self._binary.title} cannot read {self._path}: {why}."
+        return UsageError(Problem("backup-not-loaded", message, hint=hint, exit=Exit.USAGE))
+
+    def _log(self) -> str:
+        with suppress(OSError):
+            return (self._folder / LOG).read_text(errors="replace")
+        return ""
+
+
+def _first_to_be_killed(pid: int) -> None:
+    """Make Linux kill this process first if memory runs out, rather than a cluster node on this machine."""
+    with suppress(OSError):
+        Path(f"/proc/{pid}/oom_score_adj").write_text("1000")
+
+
+def _no_login(_: Node) -> tuple[None, None]:
+    return None, None
+
+
+@asynccontextmanager
+async def rdb_server(binary: Binary, tap: OnExchange | None) -> AsyncIterator[RdbServer]:
+    """Yield a server with no file loaded. If the block fails because the server exited, explain the exit."""
+    with ExitStack() as stack:
+        with _temporary_files():
+            keeper = Keeper(binary.path)
+        stack.callback(keeper.close)
+        server = RdbServer(binary, keeper, tap, stack)
+        try:
+            yield server
+        except NodeFailed as failed:
+            if failed.problems[0].node == server.name and await server.exited():
+                raise server.failure() from failed
+            raise
+        await server.stop()
+
+
+def too_big_to_load(file: RdbFile) -> Problem | None:
+    """Return a refusal if this machine clearly has too little free memory to load a file (Linux only)."""
+    with suppress(OSError):
+        available = 1024 * number(
+            parse_fields(Path("/proc/meminfo").read_text()).get("MemAvailable", "").strip(" kB")
+        )
+        if 0 < available < (needed := _GROWTH * file.size):
+            message = f"reading {file.path} needs at least {megabytes(needed)} of memory on this machine, "
+            message += f"but only {megabytes(available)} is free."
+            return refusal("too-little-memory", message, hint="run the command on a machine with more memory")
+    return None
+
+
+@contextmanager
+def _temporary_files() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        message = f"cannot write {error.filename or 'a temporary file'}: {system_reason(error)}."
+        raise UsageError.of(
+            "file-unwritable", message, hint="set TMPDIR to a directory with free space"
+        ) from None
