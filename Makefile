@@ -32,7 +32,7 @@ check: $(VENV)/.developing
 # Reruns the client tests. pip installs that redis-py into a separate directory, which goes first on the path.
 redis-py: $(VENV)/.redis-py $(VENV)/.servers
 	PYTHONPATH=$(CURDIR)/$(VENV)/redis-py CLUSTERBOOT_REDIS_PY=$(OLDEST_REDIS_PY). $(PYTEST) -m "not soak" -n 3 \
-		tests/wire tests/servers/test_ready.py tests/servers/test_secrets.py
+		tests/wire tests/servers/up/test_ready.py tests/servers/all_commands/test_secrets.py
 
 # On Docker, or else on podman.
 containers: $(VENV)/.containers $(VENV)/.servers
@@ -40,7 +40,8 @@ containers: $(VENV)/.containers $(VENV)/.servers
 
 soak: $(VENV)/.all-servers
 	$(PYTEST) -m soak -n 4 --dist worksteal
-	CLUSTERBOOT_TEST_EXAMPLES=1000 $(PYTEST) -m "not soak and not server" -n 4 tests/nodes tests/plan tests/safety tests/goal tests/loop tests/rebalance tests/test_slots.py
+	CLUSTERBOOT_TEST_EXAMPLES=1000 $(PYTEST) -m "not soak and not server" -n 4 tests/nodes tests/plan tests/safety tests/goal \
+		tests/keys tests/observe tests/control tests/moves tests/forming tests/rebalance tests/base
 	$(MAKE) mutants
 
 # Removes each safety rule, then mutates the modules that decide or revert settings. A fast test has to fail.

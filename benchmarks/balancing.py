@@ -25,11 +25,11 @@ from typing import Any
 from benchmarks.targets import Result, Target
 from clusterboot.nodes.memory import data_size
 from clusterboot.nodes.parsing import parse_info
-from tests.harness.load import tag
+from tests.clients.load import tag
+from tests.clients.writer import Phase, writing
 from tests.harness.resp import Connection, Error
 from tests.harness.servers import Servers
 from tests.harness.shards import shards
-from tests.harness.writer import Phase, writing
 
 KEYS = 10_000_000
 MEASURES = ("keys", "memory")

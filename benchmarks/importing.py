@@ -21,7 +21,7 @@ from pathlib import Path
 
 from benchmarks.moving import cli
 from benchmarks.targets import Result, Target
-from tests.harness.load import Data, Item
+from tests.clients.load import Data, Item
 from tests.harness.servers import Servers
 
 # The share of redis-cli's time that a copy may take.

@@ -24,10 +24,10 @@ from typing import NamedTuple
 from benchmarks.moving import cli, run_command, run_job
 from benchmarks.targets import SERVER_NAMES, Result, Target
 from clusterboot.base.slots import COUNT
+from tests.clients.writer import writing
 from tests.harness import shards
 from tests.harness.ready import wait_ready
 from tests.harness.servers import Servers
-from tests.harness.writer import writing
 
 
 class Case(NamedTuple):

@@ -33,12 +33,12 @@ from pathlib import Path
 
 from benchmarks.targets import Result, Target
 from clusterboot.base.slots import Slots
+from tests.clients.load import Data
+from tests.clients.writer import Phase, writing
 from tests.harness import shards
-from tests.harness.load import Data
 from tests.harness.ready import wait_ready
 from tests.harness.resp import Connection
 from tests.harness.servers import Servers
-from tests.harness.writer import Phase, writing
 
 TOOLS = ("redis-cli", "clusterboot")
 MORE_TOOLS = {"redis86": ("copying",)}

@@ -19,9 +19,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.targets import Result, Target
-from tests.harness.load import Data
+from tests.clients.load import Data
+from tests.clients.writer import Phase, writing
 from tests.harness.servers import Servers
-from tests.harness.writer import Phase, writing
 
 KEYS = 500_000
 # Milliseconds that a call may take during a restore.

@@ -5,6 +5,7 @@ Tests that start servers get the marker `server` from here, and run last.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 import signal
@@ -19,6 +20,7 @@ from _pytest.mark import ParameterSet
 
 from tests.harness import servers as harness
 from tests.harness.servers import DIFFER, KINDS, Missing, Servers
+from tests.models import virtual_clock
 
 # A shell makes its background jobs ignore these signals, and processes started by tests would inherit that.
 for _number in (signal.SIGINT, signal.SIGQUIT):
@@ -59,6 +61,16 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         about = metafunc.definition.get_closest_marker("about")
         kinds = [kind for subject in (about.args if about else ["moving"]) for kind in DIFFER[subject]]
         metafunc.parametrize("server_kind", in_soak_on_all(kinds), indirect=True)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    """Run a test that is a coroutine on an event loop with a virtual clock."""
+    if not asyncio.iscoroutinefunction(pyfuncitem.obj):
+        return None
+    names = pyfuncitem._fixtureinfo.argnames
+    virtual_clock.run(pyfuncitem.obj(**{name: pyfuncitem.funcargs[name] for name in names}))
+    return True
 
 
 def in_soak_on_all(kinds: Sequence[str]) -> list[ParameterSet]:

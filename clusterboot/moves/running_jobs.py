@@ -14,8 +14,7 @@ from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.slots import Slots
 from clusterboot.base.wording import join_words
 from clusterboot.errors import Problem, Refused, warning
-from clusterboot.moves import redis_jobs as redis
-from clusterboot.moves import valkey_jobs as valkey
+from clusterboot.moves import redis_jobs, valkey_jobs
 from clusterboot.moves.job import Job, JobPace, Window, shown, slots_moving
 from clusterboot.nodes.views import View, Views, grouped
 from clusterboot.wire.ask import Asker
@@ -24,13 +23,13 @@ from clusterboot.wire.replies import Rejected
 
 def window(fleet: Asker, source: View, target: View, slots: Slots) -> Window:
     """Return the window that moves `slots` with the right kind of job for the source."""
-    kind = valkey.JobWindow if source.kind == "valkey" else redis.TaskWindow
+    kind = valkey_jobs.JobWindow if source.kind == "valkey" else redis_jobs.TaskWindow
     return kind(fleet, source, target, slots)
 
 
 def pace(source: View) -> JobPace:
     """Return the pace for a source's jobs."""
-    return valkey.Pace(source) if source.kind == "valkey" else redis.Pace(source)
+    return valkey_jobs.Pace(source) if source.kind == "valkey" else redis_jobs.Pace(source)
 
 
 async def running_jobs(fleet: Asker, views: Views) -> list[Job]:
@@ -45,7 +44,11 @@ async def running_jobs(fleet: Asker, views: Views) -> list[Job]:
 
 
 async def _listed(fleet: Asker, view: View) -> list[Job]:
-    command, parse = (valkey.JOBS, valkey.parse) if view.kind == "valkey" else (redis.TASKS, redis.parse)
+    command, parse = (
+        (valkey_jobs.JOBS, valkey_jobs.parse)
+        if view.kind == "valkey"
+        else (redis_jobs.TASKS, redis_jobs.parse)
+    )
     [reply] = await fleet.ask(view.name, command)
     if isinstance(reply, Rejected) and view.moves:
         raise Refused(slots_moving(view.name, f"'{' '.join(command)}' shows the details."))
@@ -55,7 +58,7 @@ async def _listed(fleet: Asker, view: View) -> list[Job]:
 async def cancel(fleet: Asker, jobs: Iterable[Job], views: Views) -> None:
     """Cancel jobs; `jobs` contains the entries from both the source and the target."""
     for ends in grouped((job.id, job) for job in jobs).values():
-        await (valkey if views[ends[0].node].kind == "valkey" else redis).cancel(fleet, ends)
+        await (valkey_jobs if views[ends[0].node].kind == "valkey" else redis_jobs).cancel(fleet, ends)
 
 
 def foreign_job_refusals(jobs: Iterable[Job], views: Views) -> list[Problem]:

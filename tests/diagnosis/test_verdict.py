@@ -19,7 +19,7 @@ from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.plan.placement import Spot, place
 from clusterboot.plan.steps import AddSlots, Meet, Replicate, plan
 from tests.harness.problem_cases import codes_of, sections, shown
-from tests.harness.world import Server, World, fresh, judged, slots, stranger, topology
+from tests.models.world import Server, World, fresh, judged, slots, stranger, topology
 
 NAMES = "abcdef"
 TOP = topology(*NAMES, replicas=1)

@@ -18,13 +18,13 @@ import yaml
 from redis.cluster import RedisCluster
 
 from clusterboot.topology import load
+from tests.clients.writer import Verifier
 from tests.docs.images import Containers
 from tests.harness.cli import ROOT, clusterboot, program
-from tests.harness.kubectl import ControlPlane, expand
 from tests.harness.marked import wait_until
 from tests.harness.servers import parts
 from tests.harness.threads import repeating
-from tests.harness.writer import Verifier
+from tests.models.kubectl import ControlPlane, expand
 
 Manifest = dict[str, Any]
 

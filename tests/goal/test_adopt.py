@@ -19,7 +19,7 @@ from clusterboot.plan.placement import Placement, Spot, place
 from clusterboot.plan.steps import AddSlots, Meet, MoveSlots, Replicate, SetEpoch, Step, plan
 from clusterboot.topology import Topology
 from tests.harness.problem_cases import brief, codes_of, sections, shown
-from tests.harness.world import Server, World, build, examples, node, sketch, slots, stranger, topology
+from tests.models.world import Server, World, build, examples, node, sketch, slots, stranger, topology
 
 
 def file(text: str, **keys: Any) -> Topology:

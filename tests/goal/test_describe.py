@@ -18,7 +18,7 @@ from clusterboot.nodes.views import Views
 from clusterboot.topology import Announce, Node, Topology, load
 from clusterboot.topology.writer import described
 from tests.harness.problem_cases import codes_of
-from tests.harness.world import Server, World, examples, slots, stranger
+from tests.models.world import Server, World, examples, slots, stranger
 
 
 def cluster(*servers: Server) -> World:

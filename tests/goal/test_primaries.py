@@ -31,7 +31,7 @@ from tests.goal.test_stages import (
     running,
 )
 from tests.harness.problem_cases import codes_of, shown
-from tests.harness.world import Server, World, examples, topology
+from tests.models.world import Server, World, examples, topology
 
 
 def resized(world, primaries, replicas=0, **keys):

@@ -22,7 +22,7 @@ from clusterboot.plan.steps import plan
 from clusterboot.safety import preflight
 from clusterboot.topology import load
 from tests.harness.problem_cases import brief
-from tests.harness.world import judged
+from tests.models.world import judged
 
 DATA = Path(__file__).resolve().parents[1] / "data"
 SITUATIONS = sorted(path.parent.relative_to(DATA).as_posix() for path in DATA.glob("*/*/facts.json"))

@@ -19,7 +19,7 @@ from clusterboot.plan.steps import Failover, Forget, MoveSlots, Replicate, Reset
 from clusterboot.safety.leaving import Leaving, find_leaving, nodes_to_ask
 from clusterboot.topology import Node, Retire, Topology
 from tests.harness.problem_cases import brief, codes_of, sections, shown
-from tests.harness.world import Server, World, examples, stranger, topology
+from tests.models.world import Server, World, examples, stranger, topology
 
 P, R = {"role": "primary"}, {"role": "replica"}
 REFUSALS = sections("refusals.txt")

@@ -38,23 +38,23 @@ DECIDING = (
 PLACING = ("nodes/views", "plan/spread", "plan/placement", "plan/steps", "base/slots")
 _DECISIONS = (
     *("tests/nodes", "tests/plan", "tests/safety", "tests/goal", "tests/diagnosis"),
-    *("tests/loop/test_extra_meets.py", "tests/wire/test_replies.py"),
+    *("tests/forming/test_extra_meets.py", "tests/wire/test_replies.py"),
 )
 # The fast tests of each part; none needs a server.
 PARTS = {
     RESTORING: (
         *(
             "tests/nodes/test_borrowed.py",
-            "tests/loop/test_restoring.py",
-            "tests/loop/test_boost.py",
+            "tests/control/test_revert.py",
+            "tests/control/test_boost.py",
         ),
-        "tests/loop/test_order.py",
+        "tests/forming/test_order.py",
     ),
     DECIDING: _DECISIONS,
     PLACING: _DECISIONS,
 }
 # This test is slow and covers other modules.
-_NOT = "tests/loop/test_order.py::test_a_large_cluster_is_ready_in_one_snapshot_only"
+_NOT = "tests/forming/test_order.py::test_a_large_cluster_is_ready_in_one_snapshot_only"
 
 # The exit statuses of a surviving mutant: the tests passed, or no test runs the function at all.
 _SURVIVED = {0, 33}

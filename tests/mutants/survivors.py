@@ -89,7 +89,7 @@ def explained(survivor: Survivor) -> str | None:
     """Return the reason why a survivor needs no entry, or None.
 
     Sentences, meaning strings that contain a space, may change. Hints, and the node that a problem is about,
-    are covered by server tests and output tests (tests/servers/test_hints.py, tests/render).
+    are covered by server tests and output tests (tests/servers/up/test_hints.py, tests/render).
     """
     removed, added = " ".join(survivor.removed), " ".join(survivor.added)
     if _plain(removed) == _plain(added):

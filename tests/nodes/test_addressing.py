@@ -14,7 +14,7 @@ from clusterboot.plan.steps import Meet
 from clusterboot.safety.preflight import met_at_loopback, node_refusals
 from clusterboot.topology import Announce
 from tests.harness.problem_cases import sections, shown
-from tests.harness.world import Server, World, fresh, node, topology
+from tests.models.world import Server, World, fresh, node, topology
 
 
 def configured(view: View, **config: str) -> View:

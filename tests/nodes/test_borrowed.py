@@ -25,7 +25,7 @@ from clusterboot.nodes.borrowed import (
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View, Views
 from tests.harness.problem_cases import sections, shown
-from tests.harness.world import topology
+from tests.models.world import topology
 
 (PEER,) = parse_nodes(f"{'a' * 40} 10.0.0.1:6379@16379 myself,master - 0 0 1 connected\n")
 OWN = {TIMEOUT: "12000", DELAY: "3", LOAD: "disabled", NO_FAILOVER: "no", BARRIER: "2"}

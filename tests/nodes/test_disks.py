@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from clusterboot.nodes.disks import Disk, logs_moves_wrongly, not_written
-from tests.harness.world import Server, World
+from tests.models.world import Server, World
 
 AOF, CHANGED = {"aof_enabled": "1"}, {"rdb_changes_since_last_save": "7"}
 RAN, PROBED = (

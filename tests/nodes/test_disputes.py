@@ -9,7 +9,7 @@ import pytest
 from clusterboot.nodes.disputes import Dispute, disputes
 from clusterboot.plan.steps import MoveSlots
 from tests.goal.test_stages import running
-from tests.harness.world import slots
+from tests.models.world import slots
 
 
 def after_move(source, target, told, version="6.2.14"):

@@ -9,7 +9,7 @@ import pytest
 from clusterboot.base.slots import ALL, split
 from clusterboot.nodes.lost_primaries import electable, find_lost_primaries, heir_of, takeovers
 from clusterboot.nodes.views import Views
-from tests.harness.world import Server, World
+from tests.models.world import Server, World
 
 LOST = frozenset({"fail?"})
 

@@ -10,7 +10,7 @@ from clusterboot.errors import Problem
 from clusterboot.nodes.memory import is_full, memory, uneven_memory
 from clusterboot.nodes.views import View
 from clusterboot.topology import Topology
-from tests.harness.world import build, sketch
+from tests.models.world import build, sketch
 
 
 @pytest.mark.parametrize(

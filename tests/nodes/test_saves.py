@@ -8,7 +8,7 @@ import pytest
 
 from clusterboot.base.deadline import Deadline
 from clusterboot.nodes.saves import save_progress
-from tests.harness.world import fresh, topology
+from tests.models.world import fresh, topology
 
 # A slow disk needs 100 s for this node.
 NODE = replace(fresh(topology("a")).view("a"), info={"used_memory": "1000000000"}, databases={0: 5000})

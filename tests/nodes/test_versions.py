@@ -19,7 +19,7 @@ from clusterboot.nodes.views import View, Views
 from clusterboot.plan.placement import Spot, place
 from clusterboot.safety.preflight import warnings
 from clusterboot.topology import Topology
-from tests.harness.world import examples, node
+from tests.models.world import examples, node
 from tests.plan.test_placement import described, zoned
 
 

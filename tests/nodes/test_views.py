@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from clusterboot.nodes.parsing import KnownLines, mark_silent, mark_unlinked, parse_info, parse_nodes
 from clusterboot.nodes.views import Peer, View
-from tests.harness.world import examples, slots
+from tests.models.world import examples, slots
 
 ID = "a" * 40
 OTHER = "b" * 40

@@ -23,7 +23,7 @@ from clusterboot.plan.contents import (
 )
 from clusterboot.plan.steps import Failover, MoveSlots, Replicate
 from clusterboot.topology.model import Balance
-from tests.harness.world import examples, slots
+from tests.models.world import examples, slots
 from tests.plan.test_shares import after
 
 Owned = dict[str, Slots]

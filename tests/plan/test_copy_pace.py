@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from clusterboot.plan.copy_pace import Pace, first_window
-from tests.harness.world import examples
+from tests.models.world import examples
 
 
 def move(pace: Pace, *, call: float, key: float, calls: int = 20, slot: int = 1000) -> float:

@@ -18,7 +18,7 @@ from clusterboot.plan.open_slots import (
     settle,
     stale_marks,
 )
-from tests.harness.world import slots as s
+from tests.models.world import slots as s
 
 IDS = {name: name * 40 for name in "abcdef"}
 

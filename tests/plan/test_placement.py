@@ -17,7 +17,7 @@ from clusterboot.plan.placement import Placement, Spot, place, primary_count
 from clusterboot.plan.spread import closeness, pair
 from clusterboot.topology import Topology
 from tests.harness.problem_cases import sections, shown
-from tests.harness.world import examples, node, sketch, slots
+from tests.models.world import examples, node, sketch, slots
 from tests.plan.test_steps import topologies
 
 

@@ -15,7 +15,7 @@ from clusterboot.plan.restart_order import (
     restarted_nodes,
     with_emptied_primary,
 )
-from tests.harness.world import Server, World, slots, topology
+from tests.models.world import Server, World, slots, topology
 
 
 def shards(versions: str = "", **info: str) -> Views:

@@ -13,7 +13,7 @@ from clusterboot.goal.differences import slots_differ
 from clusterboot.plan.placement import place
 from clusterboot.plan.shares import TOLERANCE, Wanted, moves, shares, wants_of
 from clusterboot.plan.steps import MoveSlots
-from tests.harness.world import examples, node, slots, topology
+from tests.models.world import examples, node, slots, topology
 
 Owned = dict[str, Slots]
 

@@ -14,7 +14,7 @@ from clusterboot.plan.placement import place
 from clusterboot.plan.steps import Plan, Replicate, SetEpoch, connected_groups, plan
 from clusterboot.safety.preflight import node_refusals
 from clusterboot.topology import Topology
-from tests.harness.world import World, examples, fresh, judged, node, slots, stranger, topology
+from tests.models.world import World, examples, fresh, judged, node, slots, stranger, topology
 
 
 def again(top: Topology, world: World) -> Plan:

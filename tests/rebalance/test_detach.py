@@ -9,7 +9,7 @@ from clusterboot.errors import NodeFailed
 from clusterboot.plan.steps import Detach
 from clusterboot.rebalance.detach import detach, was_interrupted
 from tests.goal.test_stages import running
-from tests.harness import virtual
+from tests.models import virtual_clock
 
 STEP = Detach("p1-1", "p1", "RESET HARD")
 FAULTS = {
@@ -45,7 +45,7 @@ class Members:
 
 
 def run(members):
-    virtual.run(detach(members, Actor(members, lambda event: None), [STEP], running(1, 2).views()))
+    virtual_clock.run(detach(members, Actor(members, lambda event: None), [STEP], running(1, 2).views()))
 
 
 def test_all_members_forget_a_replica_before_it_gets_a_new_id():

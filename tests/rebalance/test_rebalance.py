@@ -13,7 +13,7 @@ from clusterboot.events import Moved
 from clusterboot.rebalance.rebalance import Rebalance
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.replies import Command, Reply
-from tests.loop.model import Fleet, Run, up
+from tests.forming.model import Fleet, Run, up
 
 Do = Callable[[Callable[..., Awaitable[None]]], None]
 

@@ -20,8 +20,8 @@ from clusterboot.rebalance import balance
 from clusterboot.rebalance.slot_survey import read_contents, telling_key
 from clusterboot.topology.model import Balance
 from clusterboot.wire.replies import Command, Rejected, Reply
-from tests.harness import virtual
-from tests.harness.load import tag
+from tests.clients.load import tag
+from tests.models import virtual_clock
 
 _LINE = f"{1:040x} 192.0.2.1:6379@16379 myself,master - 0 0 1 connected 0-9"
 
@@ -229,4 +229,4 @@ def test_measuring_load_over_and_over_is_not_progress(monkeypatch: pytest.Monkey
         return deadline.spent
 
     monkeypatch.setattr(balance, "count_load", count_load)
-    assert 120 < virtual.run(main()) < 180
+    assert 120 < virtual_clock.run(main()) < 180

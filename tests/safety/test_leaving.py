@@ -11,7 +11,7 @@ from clusterboot.errors import node_problem
 from clusterboot.nodes.views import Views
 from clusterboot.safety.leaving import Leaver, Leaving, find_leaving, nodes_to_ask
 from clusterboot.topology import Retire, Topology
-from tests.harness.world import Server, World, node, topology
+from tests.models.world import Server, World, node, topology
 
 
 def running() -> World:

@@ -13,7 +13,7 @@ from clusterboot.safety.absent_nodes import look_before_start, with_way_out
 from clusterboot.safety.preflight import ids_of_away, know_only_members
 from clusterboot.safety.unlisted_nodes import Unlisted
 from clusterboot.topology import Announce
-from tests.harness.world import World, fresh, stranger, topology
+from tests.models.world import World, fresh, stranger, topology
 from tests.safety.test_rescue import HOLD, held, ids, living, on, shards
 
 FOUR = topology(*"abcd")

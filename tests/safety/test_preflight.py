@@ -31,7 +31,7 @@ from clusterboot.safety.preflight import (
 from clusterboot.topology import Topology
 from clusterboot.topology.model import Retire
 from tests.harness.problem_cases import codes_of, sections, shown
-from tests.harness.world import Server, World, build, fresh, node, sketch, slots, stranger, topology
+from tests.models.world import Server, World, build, fresh, node, sketch, slots, stranger, topology
 
 THREE = topology("a", "b", "c")
 EIGHT = topology(*"abcdefgh")

@@ -15,7 +15,7 @@ from clusterboot.nodes.ports import redis_cli
 from clusterboot.nodes.views import Views
 from clusterboot.safety.rescue import merged_clusters, urgent_problems
 from clusterboot.topology.model import Auth, Secret
-from tests.harness.world import Server, World
+from tests.models.world import Server, World
 
 HOLD = "CONFIG SET repl-diskless-sync yes repl-diskless-sync-delay 3600 repl-diskless-sync-max-replicas 0"
 # Redis 6.2 accepts only one setting per command.

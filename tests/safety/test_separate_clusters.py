@@ -14,7 +14,7 @@ from clusterboot.safety.rescue import give_up
 from clusterboot.safety.separate_clusters import announcing_merge, without_copies
 from clusterboot.topology import Tls, Topology
 from tests.harness.problem_cases import sections, shown
-from tests.harness.world import World, build, sketch, slots
+from tests.models.world import World, build, sketch, slots
 
 FOUR = sketch("a b c d", replicas=1)
 

@@ -69,7 +69,7 @@ class Cluster(Nodes):
 
     def held_restore(self, *arguments: str | Path, **options: Any) -> Any:
         """Return a restore that has written its first keys and is waiting for `release`."""
-        process = launch(*self.restoring(*arguments), module="tests.servers.held_restore", **options)
+        process = launch(*self.restoring(*arguments), module="tests.servers.drivers.held_restore", **options)
         read_until(process, process.stderr, "held\n")
         return process
 

@@ -10,12 +10,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from tests.clients.load import Data
+from tests.clients.writer import Writers, writing
 from tests.harness import shards
 from tests.harness.cli import Outcome, clusterboot
-from tests.harness.load import Data
 from tests.harness.ready import wait_ready, why_not_ready
 from tests.harness.servers import parts
-from tests.harness.writer import Writers, writing
 from tests.servers.pool import Nodes
 
 # Low values, so that new nodes are ok immediately and a replica's first sync starts without delay.

@@ -27,8 +27,8 @@ from tests.harness.forks import Forked
 from tests.harness.marked import wait_until
 from tests.harness.ready import why_not_ready
 from tests.harness.resp import Connection, Error, call, pairs
-from tests.harness.scripted import DEFAULT_SETTINGS as TIMERS
 from tests.harness.servers import Servers
+from tests.models.scripted import DEFAULT_SETTINGS as TIMERS
 
 SIZE = 7
 
@@ -229,7 +229,7 @@ class Nodes:
         for command in (command for line in problem["commands"] for command in line.split(" && ")):
             program, *words = shlex.split(command)
             if program == "clusterboot":
-                run(*words, exit=None, module="tests.servers.short_waits")
+                run(*words, exit=None, module="tests.servers.drivers.short_waits")
                 continue
             assert (program, words[0], words[2]) == ("redis-cli", "-h", "-p"), command
             with suppress(ConnectionError):  # SHUTDOWN
@@ -315,9 +315,9 @@ def _alone(connection: Connection) -> bool:
 
 
 def up_with_signal(file: Path, k: int, moment: str, *flags: str, with_helper: bool = False) -> Outcome:
-    """Run `up` with a signal at its k-th changing command (see `tests.servers.signalled_run`)."""
+    """Run `up` with a signal at its k-th changing command (see `tests.servers.drivers.signalled_run`)."""
     words = [str(k), moment, *(["with-helper"] if with_helper else []), "up", file, *flags]
-    return clusterboot(*words, module="tests.servers.signalled_run")
+    return clusterboot(*words, module="tests.servers.drivers.signalled_run")
 
 
 def problems(outcome: Outcome, kind: str = "errors", code: str = "") -> list[Mapping[str, Any]]:

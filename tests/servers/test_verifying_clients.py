@@ -7,11 +7,11 @@ import re
 import pytest
 
 from clusterboot.base.slots import slot_of
+from tests.clients.load import Data
+from tests.clients.witness import Witness
+from tests.clients.writer import writing
 from tests.harness import shards
-from tests.harness.load import Data
 from tests.harness.servers import NEW_REDIS
-from tests.harness.witness import Witness
-from tests.harness.writer import writing
 from tests.servers.conftest import Take
 from tests.servers.pool import Nodes
 from tests.servers.trio import begin_moves, marks

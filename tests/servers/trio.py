@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.clients.load import tag
 from tests.conftest import in_soak_on_all
 from tests.harness import shards
-from tests.harness.load import tag
 from tests.harness.resp import Connection, Error
 from tests.harness.servers import Servers
 from tests.servers.pool import TIMERS, Nodes

@@ -16,7 +16,7 @@ from clusterboot.topology import Auth, Tls, load
 from clusterboot.topology.document import decode
 from clusterboot.topology.file_problems import Problems
 from clusterboot.topology.writer import starter
-from tests.harness.world import examples
+from tests.models.world import examples
 
 MIB = 1024 * 1024
 _NOT_UTF16 = "the file has a byte (0x63) that is not valid UTF-16, which its byte-order mark declares"

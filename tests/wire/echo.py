@@ -9,8 +9,8 @@ from typing import Any
 from clusterboot.topology import Credential, Node
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.replies import Command, Reply
-from tests.harness.fake import Answer, Fake
-from tests.harness.world import node, topology
+from tests.models.fake_node import Answer, Fake
+from tests.models.world import node, topology
 
 
 class Echo(Fake):

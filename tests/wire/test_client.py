@@ -25,10 +25,10 @@ from clusterboot.wire.connection import exchange
 from clusterboot.wire.failures import explain, refused_login
 from clusterboot.wire.replies import Login, Rejected, Reply
 from clusterboot.wire.replies import explain as explain_reply
-from tests.harness import virtual
-from tests.harness.fake import Fake, bulk
 from tests.harness.servers import Servers
-from tests.harness.world import node
+from tests.models import virtual_clock
+from tests.models.fake_node import Fake, bulk
+from tests.models.world import node
 from tests.wire.echo import Echo, ask, at, use
 
 PING = ("PING",)
@@ -381,7 +381,7 @@ def test_until_waits_while_there_is_a_reason(takes: float, seconds: float, looks
         await asyncio.sleep(takes)
         return reasons[len(seen) - 1]
 
-    assert virtual.run(until(why, seconds, pause=1.0)) == reasons[len(looks) - 1]
+    assert virtual_clock.run(until(why, seconds, pause=1.0)) == reasons[len(looks) - 1]
     assert seen == looks
 
 

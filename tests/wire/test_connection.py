@@ -23,8 +23,8 @@ from redis.exceptions import RedisError, ResponseError
 
 from clusterboot.wire.connection import Connection, ReplyReader, TooLong
 from clusterboot.wire.replies import Rejected, Reply
-from tests.harness.fake import Fake, bulk
-from tests.harness.world import examples
+from tests.models.fake_node import Fake, bulk
+from tests.models.world import examples
 
 MIB = 2**20
 

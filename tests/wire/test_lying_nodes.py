@@ -25,8 +25,8 @@ from clusterboot.commands.shell import Shell
 from clusterboot.errors import Exit
 from clusterboot.operations.status import status
 from clusterboot.topology import load
-from tests.harness.fake import ID, Answer, Fake, array, bulk, info
-from tests.harness.world import examples
+from tests.models.fake_node import ID, Answer, Fake, array, bulk, info
+from tests.models.world import examples
 
 EVIL = "\x1b]0;owned\x07\x1b[2J\x9b31m\r\x08\x7f\u202e\u2066\u200b\ufeff\ud800"
 LINE = f"{ID} 127.0.0.1:7001@17001 myself,master - 0 0 0 connected"

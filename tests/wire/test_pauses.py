@@ -15,9 +15,9 @@ from clusterboot.topology import Tls
 from clusterboot.wire.ask import PING, now
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.pauses import timeout_without_pauses
-from tests.harness import virtual
-from tests.harness.fake import Fake
-from tests.harness.world import node, topology
+from tests.models import virtual_clock
+from tests.models.fake_node import Fake
+from tests.models.world import node, topology
 from tests.wire.echo import at
 
 HOUR = 3600
@@ -101,4 +101,4 @@ def test_a_time_limit_is_extended_by_a_pause(pause, latest, ends):
             await block()
         return now() - start
 
-    assert virtual.run(main()) == pytest.approx(ends)
+    assert virtual_clock.run(main()) == pytest.approx(ends)

@@ -31,7 +31,7 @@ from clusterboot.wire.replies import (
 )
 from tests.harness import resp
 from tests.harness.servers import Servers
-from tests.harness.world import World, fresh, slots, topology
+from tests.models.world import World, fresh, slots, topology
 
 INFO: Command = ("CLUSTER", "INFO")
 ADDING: Command = ("CLUSTER", "ADDSLOTSRANGE", "0", "5460")

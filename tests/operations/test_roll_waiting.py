@@ -1,0 +1,68 @@
+"""How long `roll` waits for a restarting server, and how it tells the user to continue."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from clusterboot.commands import roll as command
+from clusterboot.errors import Exit, NodeFailed, Problem
+from clusterboot.events import Event, Note
+from clusterboot.nodes.parsing import parse_nodes
+from clusterboot.nodes.views import View
+from clusterboot.operations import roll
+from clusterboot.render.words import advice
+from clusterboot.results import RollResult
+from clusterboot.wire.replies import Command, Reply
+from tests.models import virtual_clock
+from tests.models.world import topology
+
+BEFORE = View("a", "192.0.2.1", parse_nodes(f"{1:040x} 192.0.2.1:6379@16379 myself,master - 0 0 1 connected"))
+
+
+class Restarting:
+    """A server with one problem after another, each for 40 seconds, and then another process."""
+
+    def __init__(self, *codes: str) -> None:
+        self.codes = codes
+
+    async def ask(self, name: str, *commands: Command, **options: object) -> list[Reply]:
+        place = int((asyncio.get_running_loop().time() - 1000) / 40)
+        if place < len(self.codes):
+            raise NodeFailed(Problem(self.codes[place], "It fails.", node=name, exit=Exit.NODE))
+        return ["run_id:new", "loading:0"]
+
+
+def wait_for(*codes: str) -> list[Event]:
+    events: list[Event] = []
+    asked = SimpleNamespace(fleet=Restarting(*codes), seconds=60, report=events.append)
+    virtual_clock.run(roll._until_back(asked, BEFORE))
+    return events
+
+
+def test_another_problem_than_before_is_progress() -> None:
+    events = wait_for("name-not-resolved", "connection-refused", "connection-lost")
+    assert events == [Note("waiting until a is back")]
+
+
+def test_the_same_problem_again_is_none() -> None:
+    with pytest.raises(NodeFailed):
+        wait_for("connection-refused", "connection-lost", "connection-refused", "connection-lost")
+
+
+@pytest.mark.parametrize(
+    ("remedy", "shown"),
+    [
+        ({}, "continue with:\nresume"),
+        ({"hint": "start it"}, "start it; then continue with:\nresume"),
+        ({"hint": "hold the copy:", "commands": ("save keys",)}, "hold the copy:\nsave keys"),
+        ({"hint": "allow it:", "extra_lines": ("ACL SETUSER",)}, "allow it:\nACL SETUSER"),
+    ],
+)
+def test_the_command_that_continues_never_comes_between_a_hint_and_its_lines(remedy, shown):
+    failed = NodeFailed(Problem("fails", "It fails.", exit=Exit.NODE, **remedy))
+    failed.outcome = RollResult(topology("a"), (), (), ())
+    shell = SimpleNamespace(fail=lambda name, problems, document: advice(problems[0]))
+    assert command._fail(shell, failed, SimpleNamespace(begun=True, resume="resume")) == shown
