@@ -102,6 +102,10 @@ class Kind(Enum):
     FAILOVER = auto()
     # Only `up --rebalance` fixes this problem.
     FOR_REBALANCE = auto()
+    # The hint of a backup or restore leaves the next step to `status`.
+    FOR_STATUS = auto()
+    # The nodes of a backup or restore are all fresh.
+    NEVER_FORMED = auto()
     # Another run left settings lowered, so `up` has work to do even if no step is missing.
     SETTINGS_LOWERED = auto()
     LOAD_UNKNOWN = auto()
@@ -388,3 +392,9 @@ def from_problems(problems: Iterable[Problem]) -> ClusterbootError:
         return Interrupted(*problems)
     kinds = {kind.exit_status: kind for kind in (UsageError, Refused, OutOfTime, NodeFailed)}
     return kinds.get(status, ClusterbootError)(*problems)
+
+
+def raise_problems(problems: Iterable[Problem | None]) -> None:
+    """Raise the problems, if there are any. None stands for a check that has passed."""
+    if present := [problem for problem in problems if problem]:
+        raise from_problems(present)

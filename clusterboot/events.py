@@ -5,7 +5,7 @@ As in `results`, other subpackages are imported only for type checking.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from clusterboot.errors import Problem
@@ -101,3 +101,21 @@ Event = Phase | Planned | Done | Looked | Moved | Copied | Warned | Note
 
 Reporter = Callable[[Event], None]
 """Shows a run to the user, one event at a time. It must return quickly and never raise."""
+
+
+class Warnings:
+    """The warnings of one run, in order."""
+
+    def __init__(self, report: Reporter) -> None:
+        self._report = report
+        self._reported: dict[Problem, None] = {}
+
+    def __iter__(self) -> Iterator[Problem]:
+        return iter(self._reported)
+
+    def add(self, problems: Iterable[Problem]) -> None:
+        """Report each warning once, however often it is found."""
+        for problem in problems:
+            if problem not in self._reported:
+                self._reported[problem] = None
+                self._report(Warned(problem))

@@ -28,7 +28,7 @@ from clusterboot.local import guardian_client
 from clusterboot.operations import roll as rolling
 from clusterboot.results import RollResult
 from clusterboot.topology import Node, Topology
-from clusterboot.wire.ask import until
+from clusterboot.wire.ask import poll_while
 
 _FIELDS = ("host", "port", "name", "zone")
 # Runs a command and exits with its status. If a signal killed it, the status is 128 + n, as in a shell.
@@ -140,7 +140,7 @@ class _Restarts:
             return process.poll() is None
 
         try:
-            await until(running)
+            await poll_while(running)
         except asyncio.CancelledError:
             stopped = Interrupted()
             stopped.waiting = f"running the command for {node.name}, which continues in the background"

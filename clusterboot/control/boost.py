@@ -22,7 +22,7 @@ from clusterboot.nodes import borrowed, timeouts
 from clusterboot.nodes.borrowed import BARRIER, DELAY, JOB_LOG, LOAD, TIMEOUT, Settings, decode_mark
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.results import BoostReport
-from clusterboot.wire.ask import CLUSTER_INFO, SHORT_PAUSE, Asker, now, text, until
+from clusterboot.wire.ask import CLUSTER_INFO, SHORT_PAUSE, Asker, now, poll_while, text
 
 # Max seconds for restoring settings that an interrupted run left lowered in a live cluster.
 _SKIPPED_SECONDS = 5.0
@@ -226,7 +226,7 @@ class Boost:
             return "cluster_state:ok" not in text(reply)
 
         with suppress(NodeFailed):
-            await until(down, _REJOINS, SHORT_PAUSE)
+            await poll_while(down, _REJOINS, SHORT_PAUSE)
         return await self._set_again(name, own) == own and lowered != 0
 
     async def _set_again(self, name: str, timeout: int) -> int | None:

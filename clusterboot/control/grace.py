@@ -1,18 +1,29 @@
-"""Gives a run that stops early a short grace period to restore node settings, and reports any that remain."""
+"""Handles a run that stops early: restores node settings within a grace period, and reports what was done."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 
 from clusterboot.control.boost import Boost
-from clusterboot.errors import Exit, Interrupted
+from clusterboot.errors import ClusterbootError, Exit, Interrupted
 from clusterboot.wire.ask import finish
 
 # Max seconds for restoring settings when a run stops early. After that, the helper process takes over.
 GRACE = 1.6
 _CALM_IN_GRACE = 1.0
+
+
+@contextmanager
+def on_early_exit(add_outcome: Callable[[ClusterbootError], None]) -> Iterator[None]:
+    """Let `add_outcome` add the partial result to the block's error. A cancellation becomes Interrupted."""
+    try:
+        yield
+    except (ClusterbootError, asyncio.CancelledError) as ended:
+        error = ended if isinstance(ended, ClusterbootError) else Interrupted()
+        add_outcome(error)
+        raise error from ended.__cause__
 
 
 @asynccontextmanager

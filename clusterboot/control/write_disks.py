@@ -14,7 +14,7 @@ from clusterboot.nodes.history import PREAMBLE
 from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.saves import is_saving, save_progress
 from clusterboot.nodes.views import View
-from clusterboot.wire.ask import COMMAND_STATS, PAUSE, PERSISTENCE, Asker, text, until
+from clusterboot.wire.ask import COMMAND_STATS, PAUSE, PERSISTENCE, Asker, poll_while, text
 from clusterboot.wire.replies import Command, Rejected, settings
 
 # FLUSHALL does not delete function libraries. Only a primary accepts this command, and logs it in its AOF.
@@ -79,7 +79,7 @@ async def write_disk(fleet: Asker, disk: Disk, commands: Sequence[str]) -> Itera
         return any("already in progress" in reply for reply in rejected.values())
 
     if commands:
-        await until(busy)
+        await poll_while(busy)
     if (loaded := REWRITE if disk.aof else SAVE) in rejected:
         return [not_written(disk, f"it rejected {loaded}")]
     if REWRITE in commands and (await until_saved(fleet, view)).get("aof_last_bgrewrite_status") == "err":

@@ -118,21 +118,16 @@ async def why_ended(run: Run, ended: BaseException) -> BaseException:
     return ended
 
 
-def with_outcome(run: Run, ended: BaseException) -> BaseException:
-    """Return the run's error with its warnings and outcome attached. Call after settings are restored."""
-    if isinstance(ended, asyncio.CancelledError):
-        ended = Interrupted()
-    if isinstance(ended, Interrupted):
+def add_outcome(run: Run, error: ClusterbootError) -> None:
+    """Attach the run's warnings and outcome to its error. Call after settings are restored."""
+    if isinstance(error, Interrupted):
         if run.rebalance.unfinished is not None:
-            ended = Interrupted(*ended.problems, run.rebalance.unfinished)
-        ended.waiting = _waiting(run)
-    run.warn(run.boost.warnings)
-    if isinstance(ended, ClusterbootError):
-        ended.problems = tuple(look_before_start(problem, run.views) for problem in ended.problems)
-        ended.warnings = tuple(run.warned)
-        done = run.goal is not None and (run.actor.done or run.rebalance.moved.slots)
-        ended.outcome = outcome(run) if done else run.rebalance.taken_over
-    return ended
+            error.problems += (run.rebalance.unfinished,)
+        error.waiting = _waiting(run)
+    error.problems = tuple(look_before_start(problem, run.views) for problem in error.problems)
+    error.warnings = tuple(run.warnings)
+    done = run.goal is not None and (run.actor.done or run.rebalance.moved.slots)
+    error.outcome = outcome(run) if done else run.rebalance.taken_over
 
 
 def _waiting(run: Run) -> str:
@@ -159,7 +154,7 @@ async def _out_of_time(run: Run) -> OutOfTime:
         return OutOfTime(late(run), *run.away.values())
     if (unfinished := run.rebalance.unfinished) is not None:
         # The cluster has formed; only the work of --rebalance is unfinished.
-        away = await find_away(run.fleet, run.names, _LOOK_SECONDS)
+        away = await find_away(run.fleet, run.names)
         stages = () if away and run.rebalance.all_moved else (unfinished,)
         return OutOfTime(late(run), *stages, *(problem._replace(exit=Exit.NOT_READY) for problem in away))
     await _judge_again(run)

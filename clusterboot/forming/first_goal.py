@@ -8,7 +8,7 @@ from functools import partial
 from clusterboot.base.addresses import is_numeric
 from clusterboot.base.wording import count, shortened
 from clusterboot.diagnosis.priority import in_order
-from clusterboot.errors import Cause, NodeFailed, from_problems, warning
+from clusterboot.errors import Cause, NodeFailed, from_problems, raise_problems, warning
 from clusterboot.events import Phase
 from clusterboot.forming.extra_meets import moved_meets
 from clusterboot.forming.refuse import refuse
@@ -81,8 +81,7 @@ async def _examine_all(run: Run) -> Goal:
         return examined(run, run.views)
     compared = await with_differences(fleet, run.views, until)
     urgent = await find_urgent(fleet, run.topology, compared, {}, {}, until=until)
-    if lasting := [problem for problem in urgent if not problem.passes]:
-        raise from_problems(lasting)
+    raise_problems(problem for problem in urgent if not problem.passes)
     find, until = partial(examined, run), run.deadline.end
     goal = await examine_closely(fleet, run.topology, run.views, find, asked.recorded, until=until)
     if goal.clones:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from clusterboot.control.act import command
-from clusterboot.errors import Exit, NodeFailed, Problem, from_problems
+from clusterboot.errors import Exit, NodeFailed, Problem, raise_problems
 from clusterboot.forming.run import Run
 from clusterboot.goal.examine import Goal
 from clusterboot.keys.unserved_keys import (
@@ -41,8 +41,7 @@ async def refuse(run: Run, goal: Goal) -> None:
         run.warn(reversed(by_advice.values()))
     else:
         problems += lacking
-    if problems:
-        raise from_problems(problems)
+    raise_problems(problems)
     run.warn(unknown)
     if run.dry_run or not run.request.rebalance:
         run.warn(unserved_warnings(views, lost))

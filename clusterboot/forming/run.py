@@ -13,7 +13,7 @@ from clusterboot.control.act import Actor
 from clusterboot.control.boost import Boost
 from clusterboot.control.lock import find_other_run, hold
 from clusterboot.diagnosis.verdict import Verdict
-from clusterboot.errors import Kind, NodeFailed, Problem, from_problems
+from clusterboot.errors import Kind, NodeFailed, Problem, raise_problems
 from clusterboot.events import Event
 from clusterboot.forming.extra_meets import one_sided_meets
 from clusterboot.forming.meets import SentMeets
@@ -31,7 +31,6 @@ from clusterboot.plan.steps import Plan
 from clusterboot.results import MoveReport, Transfer, UpResult, rows
 from clusterboot.safety import preflight
 from clusterboot.topology import Topology
-from clusterboot.wire.ask import Asker
 from clusterboot.wire.replies import Command
 
 # Seconds before retrying a node that is away.
@@ -118,6 +117,7 @@ class Run:
         self.request = request
         self.dry_run = dry_run
         self.members = Members(request.topology, request.topology)
+        self.fleet = request.fleet
         self.deadline = request.deadline
         self.boost = Boost(request.fleet, self.names, request.helper)
         self.actor = Actor(request.fleet, self.report)
@@ -132,13 +132,9 @@ class Run:
         self.lock = request.lock  # set once this run or its caller has locked the cluster
         self.at_end = AsyncExitStack()  # resources to release after the settings are restored
         self.last: Event | None = None  # the last event that shows what the run is doing
-        self.warned: dict[Problem, None] = {}
+        self.warnings = events.Warnings(self.report)
+        self.warn = self.warnings.add
         self.warn(request.warnings)
-
-    @property
-    def fleet(self) -> Asker:
-        """The connections to all nodes."""
-        return self.request.fleet
 
     @property
     def topology(self) -> Topology:
@@ -169,13 +165,6 @@ class Run:
                     if synced := number(view.info.get("master_sync_read_bytes", "")):
                         self.deadline.progress(synced, of=(view.id, view.me.primary))
         self.request.report(event)
-
-    def warn(self, problems: Iterable[Problem]) -> None:
-        """Report each warning once, however often it is found."""
-        for problem in problems:
-            if problem not in self.warned:
-                self.warned[problem] = None
-                self.report(events.Warned(problem))
 
     async def hold(self, views: Views) -> bool:
         """Lock the cluster, unless it is already locked; return whether this had to wait for another run."""
@@ -244,8 +233,7 @@ def assess(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
         run.warn(() if run.request.rebalance else uneven_memory(run.topology, views))
     ids = run.goal.judge.ids if run.goal is not None else {}
     ids = {name: node_id for name, node_id in ids.items() if name not in run.rebalance.new_ids}
-    if problems := during_run(ids, views, goal.refusals, acted=bool(run.actor.done)):
-        raise from_problems(problems)
+    raise_problems(during_run(ids, views, goal.refusals, acted=bool(run.actor.done)))
     does_all = run.request.rebalance and not run.dry_run
     run.warn(warning for warning in goal.warnings if not (does_all and warning.kind is Kind.FOR_REBALANCE))
     if leaving.leavers and not run.request.rebalance:
@@ -257,8 +245,7 @@ def assess(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
 
         unlisted = BusView(run.topology, views).unlisted()
         more = one_sided_meets(run.topology, views, unlisted)
-        if unmeetable := preflight.met_at_loopback(run.topology, more, views):
-            raise from_problems(unmeetable)
+        raise_problems(preflight.met_at_loopback(run.topology, more, views))
         goal = goal._replace(plan=Plan((*goal.plan.steps, *more), 1))
     if first or goal.plan.steps:
         run.report(events.Planned(goal.target, goal.everything if first else goal.plan))
@@ -299,7 +286,7 @@ def outcome(run: Run, plan: Plan | None = None) -> UpResult:
         seconds=run.deadline.spent,
         dry_run=run.dry_run,
         mesh_only=run.mesh_only,
-        warnings=tuple(run.warned),
+        warnings=tuple(run.warnings),
         moved=rebalance.moved,
         retired=rebalance.retired,
         repaired=rebalance.repaired or bool(boost.restored),

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from clusterboot.base.command_lines import STATUS, UP
-from clusterboot.errors import Exit, Problem, from_problems, node_problem
+from clusterboot.errors import Exit, Problem, node_problem, raise_problems
 from clusterboot.local.server import LOG, PIDFILE, is_of, read_reply, send, unsaved
 from clusterboot.local.spawned import SpawnedNode
 
@@ -61,8 +61,7 @@ def in_order(running: Sequence[SpawnedNode], *, ended: bool) -> tuple[list[Spawn
             hint += f"take over, run '{STATUS}' for the next step"
             problems.append(unsaved(node.name, why, hint)._replace(exit=Exit.REFUSED))
         (replicas if "role:slave" in info else primaries).append(node)
-    if problems:
-        raise from_problems(problems)
+    raise_problems(problems)
     return replicas, primaries
 
 
@@ -95,8 +94,7 @@ def save_and_end(nodes: Sequence[SpawnedNode], end: float) -> None:
         elif not has_saved(node):
             hint = f"run '{UP} --spawn' to restart it; {log}"
             problems.append(unsaved(node.name, "it was killed", hint))
-    if problems:
-        raise from_problems(problems)
+    raise_problems(problems)
 
 
 def has_saved(node: SpawnedNode) -> bool:

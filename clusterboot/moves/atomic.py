@@ -14,7 +14,7 @@ from typing import ClassVar
 
 from clusterboot.base.deadline import progress
 from clusterboot.base.slots import Slots
-from clusterboot.errors import NodeFailed, from_problems
+from clusterboot.errors import NodeFailed, raise_problems
 from clusterboot.keys.functions import conflicts, libraries
 from clusterboot.keys.node_keys import count_keys, databases
 from clusterboot.moves.conflicting_values import ConflictingValues
@@ -30,7 +30,7 @@ from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.plan.copy_pace import Pace
 from clusterboot.results import Transfer
-from clusterboot.wire.ask import PERSISTENCE, Asker, now, text, until
+from clusterboot.wire.ask import PERSISTENCE, Asker, now, poll_while, text
 
 # Max slots to copy at a time after their job has failed. Slots are open while they are copied.
 _MAX_COPIED = 50
@@ -120,8 +120,7 @@ class JobMover:
             # but a client may have loaded other functions since.
             asked = libraries(self.fleet, source), libraries(self.fleet, target)
             incoming, present = await asyncio.gather(*asked)
-            if problems := list(conflicts(source, incoming, target, present)):
-                raise from_problems(problems)
+            raise_problems(conflicts(source, incoming, target, present))
         counted = await count_keys(self.fleet, source, slots)
         keys = sum(counted.values())
         sent.counted = max(sent.counted, keys)
@@ -179,7 +178,7 @@ class JobMover:
             jobs = await running_jobs(self.fleet, Views({target.name: target}))
             return any(job.source == source.id for job in jobs)
 
-        return target.kind == "valkey" and await until(runs, _LINGERS)
+        return target.kind == "valkey" and await poll_while(runs, _LINGERS)
 
     async def arrive(self, members: Successors, source: View, target: View, slots: Slots) -> None:
         """Wait until all primaries know the slots' new owner, and its replicas have the keys."""

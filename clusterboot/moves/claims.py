@@ -21,7 +21,7 @@ from clusterboot.base.slots import Slots
 from clusterboot.errors import NodeFailed
 from clusterboot.moves.slot_owners import HEARS, changed, listed, set_slots
 from clusterboot.nodes.views import Version, View, Views
-from clusterboot.wire.ask import Asker, now, until
+from clusterboot.wire.ask import Asker, now, poll_while
 
 _AFFECTED = ((Version(7, 0, 13), Version(7, 0, 15)), (Version(7, 2, 0), Version(7, 2, 3)))
 # Seconds between requests to send claims, and between polls.
@@ -94,7 +94,7 @@ async def _claims(
                 await greet(fleet, sender, hearer)
         return True
 
-    if await until(unheard, HEARS, _CLAIM_LOOK):
+    if await poll_while(unheard, HEARS, _CLAIM_LOOK):
         raise changed(senders[-1], f"{hearer.name} does not hear from it")
 
 

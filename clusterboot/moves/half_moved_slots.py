@@ -19,7 +19,7 @@ from dataclasses import replace
 from clusterboot.base.deadline import progress, work_counter
 from clusterboot.base.slots import ALL, Slots
 from clusterboot.base.wording import duration
-from clusterboot.errors import Problem, Refused, from_problems
+from clusterboot.errors import Problem, Refused, from_problems, raise_problems
 from clusterboot.events import Done
 from clusterboot.keys.compare_values import alike, same_value
 from clusterboot.keys.node_keys import ask_each, ask_in, count_keys, databases, listings
@@ -73,8 +73,7 @@ async def settle(
         return True
     mover.merge.nodes |= await from_disk(fleet, views, holders)
     todo = decide(views, await _count(fleet, views, holders), mover.merge.nodes)
-    if todo.problems:
-        raise from_problems(todo.problems)
+    raise_problems(todo.problems)
     for give in todo.gives:
         await _give(fleet, views, views[give.node], give.slots)
         mover.report(Done(give))

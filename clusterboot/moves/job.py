@@ -15,7 +15,7 @@ from clusterboot.errors import Cause, Kind, NodeFailed, Problem, node_problem, r
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View, number
 from clusterboot.plan.copy_pace import first_with
-from clusterboot.wire.ask import CLUSTER_NODES, Asker, now, text, until
+from clusterboot.wire.ask import CLUSTER_NODES, Asker, now, poll_while, text
 from clusterboot.wire.replies import Command, Reply, items, raise_errors
 
 # A job is abandoned once a node has not answered for SILENT seconds. Retries are _BACK_OFF seconds apart.
@@ -190,7 +190,7 @@ class Window(ABC):
                 return unanswered(failed)
             return None
 
-        if failed := await until(silent, SILENT, _BACK_OFF):
+        if failed := await poll_while(silent, SILENT, _BACK_OFF):
             raise failed
         raise_errors(node.name, *replies)
         return replies

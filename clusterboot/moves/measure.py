@@ -13,7 +13,15 @@ from itertools import chain
 
 from clusterboot.base.slots import Slots, union
 from clusterboot.base.wording import shortened
-from clusterboot.errors import Cause, NodeFailed, Problem, from_problems, node_problem, refusal
+from clusterboot.errors import (
+    Cause,
+    NodeFailed,
+    Problem,
+    from_problems,
+    node_problem,
+    raise_problems,
+    refusal,
+)
 from clusterboot.keys.big_keys import too_big
 from clusterboot.keys.functions import cannot_copy_functions
 from clusterboot.keys.modules import unreadable
@@ -106,8 +114,7 @@ async def measure(
             problem for problem in failed.problems if not (lacking and problem.cause in Cause.FORBIDDEN)
         )
         raise from_problems((*problems, *lacking, *others)) from failed
-    if problems or lacking:
-        raise from_problems((*problems, *lacking))
+    raise_problems((*problems, *lacking))
     return transfers
 
 

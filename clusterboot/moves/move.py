@@ -18,7 +18,15 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from functools import partial
 
 from clusterboot.base.slots import Slots, union
-from clusterboot.errors import Cause, ClusterbootError, Exit, Kind, NodeFailed, Problem, from_problems
+from clusterboot.errors import (
+    Cause,
+    ClusterbootError,
+    Exit,
+    Kind,
+    NodeFailed,
+    Problem,
+    raise_problems,
+)
 from clusterboot.events import Done, Moved, Note, Reporter, Warned
 from clusterboot.moves.atomic import JobMover
 from clusterboot.moves.claims import hear_claims, may_lose_slots
@@ -148,8 +156,7 @@ class Mover:
             if error is not None and not isinstance(error, ClusterbootError):
                 raise error
         failures = [error for error in errors if isinstance(error, ClusterbootError)]
-        if problems := dict.fromkeys(problem for failure in failures for problem in failure.problems):
-            raise from_problems(problems)
+        raise_problems(dict.fromkeys(problem for failure in failures for problem in failure.problems))
 
     async def _drain(self, transfers: Sequence[Transfer]) -> None:
         """Move one source's slots, one transfer at a time."""

@@ -34,7 +34,7 @@ from clusterboot.moves.job import (
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, number
 from clusterboot.plan.copy_pace import first_with
-from clusterboot.wire.ask import SHORT_PAUSE, Asker, now, text, until
+from clusterboot.wire.ask import SHORT_PAUSE, Asker, now, poll_while, text
 from clusterboot.wire.replies import Command, Rejected, Reply, explain
 
 _MIGRATION: Command = ("CLUSTER", "MIGRATION")
@@ -114,7 +114,7 @@ class TaskWindow(Window):
             return failed
 
         self._id = ""
-        if failed := await until(refused, SILENT, _BACK_OFF):
+        if failed := await poll_while(refused, SILENT, _BACK_OFF):
             raise failed
 
     async def follow(self, end: float = inf) -> Job:
@@ -194,7 +194,7 @@ class TaskWindow(Window):
             return at_source is not None and not at_source.ended
 
         with suppress(NodeFailed):  # the source may have died in the meantime
-            await until(unheard, SILENT, SHORT_PAUSE)
+            await poll_while(unheard, SILENT, SHORT_PAUSE)
             task = task._replace(paused=at_source.paused if at_source else 0.0)
         if at_source is not None and not at_source.moved and task.source == self.source.id:
             raise NodeFailed(self.lost_writes(at_source))

@@ -10,7 +10,7 @@ from clusterboot.keys.node_keys import ask_each, batches
 from clusterboot.moves.copying import WindowState
 from clusterboot.moves.slot_owners import times_run
 from clusterboot.nodes.views import View, grouped
-from clusterboot.wire.ask import Asker, until
+from clusterboot.wire.ask import Asker, poll_while
 
 # The target has finished restoring keys once _SAME_LOOKS polls in a row show the same count. Polls are
 # _LOOK_SECONDS apart, and stop after _SECONDS.
@@ -44,7 +44,7 @@ async def warn_of_resurrected(
         return len(looks) < _SAME_LOOKS or len({*looks[-_SAME_LOOKS:]}) > 1
 
     try:
-        await until(restoring, _SECONDS, _LOOK_SECONDS)
+        await poll_while(restoring, _SECONDS, _LOOK_SECONDS)
         keys = await _moved(fleet, source, target, keys)
     except NodeFailed:
         pass

@@ -29,8 +29,8 @@ from clusterboot.wire.ask import (
     Asker,
     ask_or_raise,
     now,
+    poll_while,
     text,
-    until,
 )
 from clusterboot.wire.replies import Command, Rejected
 
@@ -97,7 +97,7 @@ async def agreed(
             return await ask_again()
         return disagreeing
 
-    if await until(ask_again, _AGREE, SHORT_PAUSE):
+    if await poll_while(ask_again, _AGREE, SHORT_PAUSE):
         raise NodeFailed(_no_agreement(disagreeing[0], target, slots))
 
 
@@ -120,7 +120,7 @@ async def times_run(fleet: Asker, name: str, command: str) -> str:
     return parse_fields(text(reply)).get(f"cmdstat_{command}", "").partition(",")[0]
 
 
-async def caught_up(fleet: Asker, target: View, views: Views) -> float:
+async def wait_for_replicas(fleet: Asker, target: View, views: Views) -> float:
     """Wait until `target`'s replicas have all its writes so far, and return how many seconds that took.
 
     Only replicas that are in sync according to `views` count. They are queried directly, because a primary
@@ -201,7 +201,7 @@ async def set_slots(fleet: Asker, node: View, slots: Iterable[int], *how: str, i
             return failed
         return None
 
-    if failed := await until(refused, _TRIMS, SHORT_PAUSE):
+    if failed := await poll_while(refused, _TRIMS, SHORT_PAUSE):
         raise failed
 
 
@@ -213,7 +213,7 @@ async def until_ok(fleet: Asker, view: View) -> bool:
         return parse_fields(text(reply)).get("cluster_state") != "ok"
 
     # A node may report the cluster as down for up to twice its node timeout after a slot's owner is back.
-    return not await until(down, 2 * view.node_timeout + _OK_SECONDS)
+    return not await poll_while(down, 2 * view.node_timeout + _OK_SECONDS)
 
 
 async def take(fleet: Asker, source: View, target: View, slots: Slots) -> None:
@@ -237,7 +237,7 @@ async def take(fleet: Asker, source: View, target: View, slots: Slots) -> None:
         # because one of them gets a new epoch within moments.
         return source_line.epoch < sender.epoch or sender.epoch == seen[target.id].epoch
 
-    if await until(unheard, HEARS):
+    if await poll_while(unheard, HEARS):
         raise changed(source, f"{target.name} disagrees about its role, state or epoch")
     # If the user may not run BUMPEPOCH, the epoch still rises with each importing slot that the target
     # claims.

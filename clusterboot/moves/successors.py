@@ -21,7 +21,7 @@ from clusterboot.errors import Cause, NodeFailed
 from clusterboot.events import Note, Reporter
 from clusterboot.keys.node_keys import setslot
 from clusterboot.moves.conflicting_values import outdated_keys
-from clusterboot.moves.slot_owners import Tell, agreed, caught_up, changed, listed, set_slots
+from clusterboot.moves.slot_owners import Tell, agreed, changed, listed, set_slots, wait_for_replicas
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, Views, grouped
 from clusterboot.observe.look import look_at
@@ -131,7 +131,7 @@ class Successors:
         """
         views = Views(self.views)
         await agreed(self._fleet, [view.name for view in views.primaries], target, slots, tell)
-        return await caught_up(self._fleet, target, views)
+        return await wait_for_replicas(self._fleet, target, views)
 
     def share_shard(self, name: str, other: str) -> bool:
         """Return whether two members were in the same shard at the start."""

@@ -28,7 +28,7 @@ from clusterboot.moves.job import (
 )
 from clusterboot.nodes.views import View
 from clusterboot.plan.copy_pace import first_with
-from clusterboot.wire.ask import SHORT_PAUSE, Asker, now, text, until
+from clusterboot.wire.ask import SHORT_PAUSE, Asker, now, poll_while, text
 from clusterboot.wire.replies import Command, Rejected, Reply, explain
 
 JOBS: Command = ("CLUSTER", "GETSLOTMIGRATIONS")
@@ -114,7 +114,7 @@ class JobWindow(Window):
                 raise failed
             return failed
 
-        if failed := await until(refused, SILENT, _BACK_OFF):
+        if failed := await poll_while(refused, SILENT, _BACK_OFF):
             raise failed
 
     async def follow(self, end: float = inf) -> Job:

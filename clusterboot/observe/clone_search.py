@@ -19,7 +19,7 @@ from clusterboot.nodes.parsing import parse_fields, parse_nodes
 from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.observe.look import look_at
 from clusterboot.topology import Node, Topology
-from clusterboot.wire.ask import CLUSTER_LINKS, CLUSTER_NODES, Asker, now, text, until
+from clusterboot.wire.ask import CLUSTER_LINKS, CLUSTER_NODES, Asker, now, poll_while, text
 from clusterboot.wire.replies import Command
 
 # How many observers to query. _MORE_OBSERVERS applies if any node lists a peer at an unexpected address.
@@ -51,7 +51,7 @@ async def find_clones(fleet: Asker, topology: Topology, views: Views) -> tuple[P
         return ()
     search = _Search(fleet, topology, members)
     try:
-        await until(search.doubts, _SECONDS, _PAUSE)
+        await poll_while(search.doubts, _SECONDS, _PAUSE)
         return await search.problems()
     finally:
         search.stop()

@@ -38,8 +38,8 @@ from clusterboot.wire.ask import (
     REPLICATION,
     Asker,
     now,
+    poll_while,
     text,
-    until,
 )
 from clusterboot.wire.replies import Rejected, Reply, explain, loading, settings, stopped
 from clusterboot.wire.resolve import probe
@@ -55,6 +55,8 @@ _MAX_SILENT = 500
 _LINK_SECONDS = 0.15
 # The INFO sections that count full syncs, rejected commands and errors since the server started.
 _COUNTERS = (("INFO", "stats"), ("INFO", "commandstats"), ("INFO", "errorstats"))
+# Extra seconds after a run's deadline to find out which nodes do not answer.
+LATE_SECONDS = 0.5
 # A replica tries to reach its primary once a second (replicationCron), or less often on a busy host.
 _RETRY_SECONDS = 1.3
 # Extra seconds allowed for checking a primary that rejects replicas.
@@ -105,7 +107,7 @@ async def why(
     return diagnose(bus, findings, evidence)
 
 
-async def find_away(fleet: Asker, names: Iterable[str], seconds: float) -> list[Problem]:
+async def find_away(fleet: Asker, names: Iterable[str], seconds: float = LATE_SECONDS) -> list[Problem]:
     """Check the first 500 nodes; return a problem for each that no longer answers or is loading data."""
 
     async def ask(name: str) -> Problem | None:
@@ -167,7 +169,7 @@ class _Inquiry:
             left = [gap for gap in gaps if self.evidence.ports.get(gap.at, "open") == "open"]
             return any((gap.node, gap.peer) not in self.evidence.closed for gap in left)
 
-        await until(missing, self.seconds * 0.8, _LINK_SECONDS)
+        await poll_while(missing, self.seconds * 0.8, _LINK_SECONDS)
 
     async def _links(self, name: str) -> None:
         with suppress(NodeFailed, ValueError):
@@ -210,7 +212,7 @@ class _Inquiry:
             return not (syncs or waits or replication[name].get("master_link_status") == "up")
 
         with suppress(NodeFailed):
-            await until(idle, _RETRY_SECONDS, _LINK_SECONDS)
+            await poll_while(idle, _RETRY_SECONDS, _LINK_SECONDS)
 
     async def _primary(self, name: str) -> None:
         """Watch a primary to see which requests from replicas it rejects and how many syncs start."""

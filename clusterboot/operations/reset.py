@@ -17,13 +17,21 @@ from clusterboot.control.boost import Boost, Helper
 from clusterboot.control.grace import borrowing
 from clusterboot.control.lock import find_other_run
 from clusterboot.control.write_disks import FLUSH_FUNCTIONS, read_disk, write_disk
-from clusterboot.errors import Exit, Kind, NodeFailed, OutOfTime, Problem, from_problems, not_ready
-from clusterboot.events import Phase, Reporter, Warned
+from clusterboot.errors import (
+    Exit,
+    Kind,
+    NodeFailed,
+    OutOfTime,
+    Problem,
+    not_ready,
+    raise_problems,
+)
+from clusterboot.events import Phase, Reporter, Warnings
 from clusterboot.nodes.borrowed import handshake_seconds
 from clusterboot.nodes.disks import SAVE, Disk, not_written
 from clusterboot.nodes.views import View, Views
 from clusterboot.observe.clone_search import find_clones
-from clusterboot.observe.investigate import find_away
+from clusterboot.observe.investigate import LATE_SECONDS, find_away
 from clusterboot.observe.look import look_at
 from clusterboot.plan.steps import connected_groups
 from clusterboot.safety import preflight
@@ -32,8 +40,6 @@ from clusterboot.wire.ask import Asker
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import Command, Rejected, explain
 
-# Seconds after the deadline for finding out which nodes do not answer.
-_LATE_SECONDS = 0.5
 # Max seconds per node. FLUSHALL is slow with many keys.
 _RESET_SECONDS = 30.0
 _WHOLE = (
@@ -60,20 +66,20 @@ async def reset(
     """
     names = tuple(node.name for node in topology.nodes)
     boost = Boost(fleet, names, helper)
-    deadline = Deadline(timeout)
+    deadline, warnings = Deadline(timeout), Warnings(report)
 
     async def why_ended(ended: BaseException) -> BaseException:
         if not isinstance(ended, TimeoutError):
             return ended
         message = f"not all nodes were reset (no peers, no slots) within {duration(timeout)}."
         timed_out = not_ready("out-of-time", message, hint="rerun the same command")
-        return OutOfTime(timed_out, *await find_away(fleet, names, _LATE_SECONDS))
+        return OutOfTime(timed_out, *await find_away(fleet, names))
 
     try:
         async with borrowing(boost, why_ended), deadline.enforced():
             report(Phase("look", count(len(names), "node")))
-            with deadline.extended(2 * _LATE_SECONDS):  # extra time to name the nodes that did not answer
-                look = await look_at(fleet, names, until=deadline.end + _LATE_SECONDS)
+            with deadline.extended(2 * LATE_SECONDS):  # extra time to name the nodes that did not answer
+                look = await look_at(fleet, names, until=deadline.end + LATE_SECONDS)
                 running = await find_other_run(fleet, look.views)
             if running is None:  # if another run is active, it is still using the lowered settings
                 boost.find_lowered(look.views)
@@ -84,13 +90,11 @@ async def reset(
             report(Phase("down", count(len(names), "node")))
             disks = await asyncio.gather(*(read_disk(fleet, view) for view in views.values() if flush))
             await _reset(fleet, views, boost, {disk.node.name: _flushes(disk) for disk in disks})
-            for problem in chain(*await asyncio.gather(*(_check_flushed(fleet, disk) for disk in disks))):
-                report(Warned(problem))
+            warnings.add(chain(*await asyncio.gather(*(_check_flushed(fleet, disk) for disk in disks))))
             if boost.must_restore:
                 await boost.restore()
     finally:
-        for problem in boost.warnings:
-            report(Warned(problem))
+        warnings.add(boost.warnings)
     return names
 
 
@@ -113,8 +117,7 @@ async def _refuse(
         commands = [(name, command) for name, view in views.items() for command in _commands(view)]
         commands += [(name, ("FLUSHALL",)) for name, view in views.items() if view.keys]
         problems = await missing_permissions(fleet, commands)
-    if problems:
-        raise from_problems(problems)
+    raise_problems(problems)
 
 
 def _has_keys(node: str, keys: int, empty: Sequence[str]) -> Problem:
@@ -156,9 +159,8 @@ async def _empty(fleet: Asker, views: Iterable[View], flushes: Mapping[str, Sequ
         refused = [reply for reply in replies[: len(commands)] if isinstance(reply, Rejected)]
         return [explain(reply, view.name) for reply in refused]
 
-    failures = await asyncio.gather(*map(empty, views))
-    if any(failures):
-        raise NodeFailed(*(problem for problems in failures for problem in problems))
+    if problems := [*chain(*await asyncio.gather(*map(empty, views)))]:
+        raise NodeFailed(*problems)
 
 
 def _flushes(disk: Disk) -> list[Command]:

@@ -20,7 +20,8 @@ from typing import NamedTuple
 
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.wording import clause, count
-from clusterboot.errors import ClusterbootError, Interrupted, Refused, node_problem, warning
+from clusterboot.control.grace import on_early_exit
+from clusterboot.errors import ClusterbootError, Refused, node_problem, raise_problems, warning
 from clusterboot.local.binary import Binary
 from clusterboot.nodes.views import Views
 from clusterboot.results import Existing, RestoreResult
@@ -32,8 +33,8 @@ from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.live_source import live_source
 from clusterboot.transfer.rdb_files import RdbFile, verify, with_other_files
 from clusterboot.transfer.rdb_server import rdb_server, too_big_to_load
-from clusterboot.transfer.session import Session, refuse
-from clusterboot.transfer.shards import caught_up, look_at_shards, owners, refuse_moving_slots, replicas_of
+from clusterboot.transfer.session import Session
+from clusterboot.transfer.shards import catches_up, look_at_shards, owners, refuse_moving_slots, replicas_of
 from clusterboot.transfer.source import FileSource, Source
 from clusterboot.wire.ask import ask_or_raise
 from clusterboot.wire.permissions import missing_permissions
@@ -62,12 +63,12 @@ class Request(NamedTuple):
 async def restore(session: Session, request: Request) -> RestoreResult:
     """Restore all sources, and return what was restored. An error has the partial result as its `outcome`."""
     run = _Restore(session, request)
-    try:
-        await run.run()
-    except (ClusterbootError, asyncio.CancelledError) as ended:
-        error = ended if isinstance(ended, ClusterbootError) else Interrupted()
+
+    def add_outcome(error: ClusterbootError) -> None:
         error.outcome = run.result
-        raise error from ended.__cause__
+
+    with on_early_exit(add_outcome):
+        await run.run()
     return run.result
 
 
@@ -99,7 +100,7 @@ class _Restore:
                 sources = [*await self._live_sources(views), *await self._file_sources(views, stack)]
                 inventory = await self._check(sources, views)
                 views = await self._look()  # reading the sources may have taken minutes
-                refuse(inventory.too_little_memory(views))
+                raise_problems(inventory.too_little_memory(views))
                 functions = await plan_libraries(session, views, inventory.libraries, request.existing)
                 self._plan(inventory, views, functions)
                 if request.dry_run:
@@ -127,7 +128,7 @@ class _Restore:
             *target_checks.takes_no_writes(views),
             *await missing_permissions(session.fleet, restores),
         )
-        refuse(problems)
+        raise_problems(problems)
         return views
 
     async def _live_sources(self, views: Views) -> list[Source]:
@@ -138,7 +139,9 @@ class _Restore:
             sources.append(await live_source(session))
             origins = await sources[-1].origins()
             for origin in origins:
-                refuse([target_checks.named_twice(origin, servers) or target_checks.too_new(origin, views)])
+                raise_problems(
+                    [target_checks.named_twice(origin, servers) or target_checks.too_new(origin, views)]
+                )
             servers[session.name] = [origin.view for origin in origins]
         return sources
 
@@ -148,7 +151,7 @@ class _Restore:
         if not files:
             return []
         binary = target_checks.choose_server(self._request.binaries, files, views)
-        refuse(map(too_big_to_load, files))
+        raise_problems(map(too_big_to_load, files))
         server = await stack.enter_async_context(rdb_server(binary, self._request.tap))
         session.begin("check", count(len(files), "checksum"), "reading the files")
         for file in files:
@@ -200,12 +203,12 @@ class _Restore:
             later = after.get(name)
             if later is None or later.me.replica or later.run_id != before[name].run_id:
                 message = f"{name} failed over or restarted during the restore, so keys may be missing."
-                refuse([node_problem("primary-changed", message, name)])
+                raise_problems([node_problem("primary-changed", message, name)])
         await writer.check_evictions()
         pairs = [(primary, replica) for primary in owners(after) for replica in replicas_of(primary, after)]
         with session.deadline.extended(_CATCH_UP_SECONDS):
             done = await asyncio.gather(
-                *(caught_up(session.fleet, *pair, _CATCH_UP_SECONDS) for pair in pairs)
+                *(catches_up(session.fleet, *pair, _CATCH_UP_SECONDS) for pair in pairs)
             )
         if behind := [replica.name for (_, replica), has_all in zip(pairs, done, strict=True) if not has_all]:
             message = f"{clause(behind, 'has')} not caught up yet. A failover now would lose restored keys."

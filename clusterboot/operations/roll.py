@@ -14,28 +14,28 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
 
 from clusterboot.base.command_lines import REBALANCE, UP
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import agree, count, shortened
 from clusterboot.control.act import Actor
 from clusterboot.control.boost import Helper
+from clusterboot.control.grace import on_early_exit
 from clusterboot.control.lock import Lock, hold
 from clusterboot.diagnosis.verdict import Verdict
 from clusterboot.errors import (
     Cause,
     ClusterbootError,
     Exit,
-    Interrupted,
     Kind,
     NodeFailed,
     Problem,
     Refused,
     from_problems,
     node_problem,
+    raise_problems,
 )
-from clusterboot.events import Event, Moved, Note, Phase, Reporter, Warned
+from clusterboot.events import Event, Moved, Note, Phase, Reporter, Warned, Warnings
 from clusterboot.keys.unserved_keys import unserved, unserved_warnings
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, Views, number
@@ -99,7 +99,12 @@ async def roll(request: Request) -> RollResult:
     """
     result = RollResult(request.topology, (), (), (), dry_run=request.dry_run)
     start = now()
-    try:
+
+    def add_outcome(error: ClusterbootError) -> None:
+        so_far = _after(result, error.outcome) if isinstance(error.outcome, UpResult) else result
+        error.outcome = so_far._replace(seconds=now() - start)
+
+    with on_early_exit(add_outcome):
         request.report(Phase("look", count(len(request.topology.nodes), "node")))
         result = _after(result, await _ready(request))
         views = await _views_now(request)
@@ -115,7 +120,7 @@ async def roll(request: Request) -> RollResult:
             if needed := next(filter(None, map(after_upgrade, restarted)), None):
                 request.report(Note(needed))
             return result._replace(steps=steps, seconds=now() - start)
-        async with hold(request.fleet, views, partial(_warn, request)) as lock:
+        async with hold(request.fleet, views, Warnings(request.report).add) as lock:
             request = replace(request, lock=lock)
             # Another run may have made changes since the first look, and may have been killed.
             result = _after(result, await _ready(request))
@@ -132,12 +137,6 @@ async def roll(request: Request) -> RollResult:
                 request.report(Phase("move", "move slots back to match the topology"))
                 own = restart_order.with_emptied_primary(request.topology, views, None)
                 result = _after(result, await _up(request, own, rebalance=True))
-    except (ClusterbootError, asyncio.CancelledError) as ended:
-        failed = ended if isinstance(ended, ClusterbootError) else Interrupted()
-        if isinstance(failed.outcome, UpResult):
-            result = _after(result, failed.outcome)
-        failed.outcome = result._replace(seconds=now() - start)
-        raise failed from ended.__cause__
     return result._replace(seconds=now() - start)
 
 
@@ -164,8 +163,7 @@ async def _save_unserved(
     if not dry_run:
         views = await _views_now(request)
         lost = await unserved(request.fleet, views.values())
-        if problems := [problem._replace(exit=Exit.REFUSED) for problem in unserved_warnings(views, lost)]:
-            raise from_problems(problems)
+        raise_problems(problem._replace(exit=Exit.REFUSED) for problem in unserved_warnings(views, lost))
     return _after(result, up)
 
 
@@ -189,8 +187,7 @@ async def _refuse(request: Request, steps: Sequence[Restart | Failover], views: 
     failovers = ((step.node, ("CLUSTER", "FAILOVER")) for step in steps if isinstance(step, Failover))
     # INFO is needed to tell a restarted process from the old one.
     problems += await missing_permissions(request.fleet, failovers, ((name, ("INFO",)) for name in views))
-    if problems:
-        raise from_problems(problems)
+    raise_problems(problems)
     if first := next((step for step in steps if isinstance(step, Restart) and step.emptied), None):
         own = restart_order.with_emptied_primary(request.topology, views, first.node)
         await _up(request, own, rebalance=True, dry_run=True)
@@ -269,11 +266,6 @@ async def _up(
 
 async def _views_now(request: Request) -> Views:
     return (await look_at(request.fleet, [node.name for node in request.topology.nodes])).all
-
-
-def _warn(request: Request, problems: Iterable[Problem]) -> None:
-    for problem in problems:
-        request.report(Warned(problem))
 
 
 async def _restart(request: Request, name: str, views: Views, finished: Iterable[str]) -> None:

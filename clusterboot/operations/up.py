@@ -22,9 +22,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 
-from clusterboot.control.grace import borrowing
+from clusterboot.control.grace import borrowing, on_early_exit
 from clusterboot.events import Phase
-from clusterboot.forming.final_result import final_result, preview, why_ended, with_outcome
+from clusterboot.forming.final_result import add_outcome, final_result, preview, why_ended
 from clusterboot.forming.first_goal import first_goal
 from clusterboot.forming.form import form
 from clusterboot.forming.request import Request
@@ -68,12 +68,14 @@ async def running(request: Request, *, dry_run: bool = False) -> AsyncIterator[R
         from clusterboot.rebalance.rebalance import Rebalance
 
         run.rebalance = Rebalance(run)
-    try:
-        restoring = borrowing(run.boost, partial(why_ended, run), partial(find_lowered, run))
-        async with run.at_end, restoring, run.deadline.enforced():
-            yield run
-    except BaseException as ended:
-        raise with_outcome(run, ended) from ended.__cause__
+    restoring = borrowing(run.boost, partial(why_ended, run), partial(find_lowered, run))
+    with on_early_exit(partial(add_outcome, run)):
+        try:
+            async with run.at_end, restoring, run.deadline.enforced():
+                yield run
+        except BaseException:
+            run.warn(run.boost.warnings)
+            raise
 
 
 def next_work(run: Run, goal: Goal) -> Work | None:

@@ -17,7 +17,7 @@ from clusterboot.moves.slot_owners import replication
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import Detach, Forget
 from clusterboot.rebalance.role_changes import send_or_fail
-from clusterboot.wire.ask import Asker, until
+from clusterboot.wire.ask import Asker, poll_while
 
 # Max seconds for a replica that has just lost its link to reconnect.
 _SYNC_SECONDS = 5.0
@@ -72,7 +72,7 @@ async def _check_spare(fleet: Asker, step: Detach) -> None:
         in_sync = same_history and replica.get("master_link_status") == "up"
         return None if in_sync else f"it is not in sync with {step.peer}"
 
-    if why := await until(why_needed, _SYNC_SECONDS):
+    if why := await poll_while(why_needed, _SYNC_SECONDS):
         message = f"{step.node} was not made a primary and still has its keys, because {why}."
         hint = f"check both nodes with '{STATUS}', then rerun the same command"
         raise NodeFailed.of("replica-not-spare", message, node=step.node, hint=hint)

@@ -34,8 +34,8 @@ from clusterboot.wire.ask import (
     REPLICATION,
     Asker,
     now,
+    poll_while,
     text,
-    until,
 )
 from clusterboot.wire.replies import Command
 
@@ -79,7 +79,7 @@ async def fail_over(
             raise NodeFailed(actor.refusals[step])
         if step.node in actor.failures:
             raise NodeFailed(actor.failures[step.node])
-        if not await until(lambda: _is_replica(fleet, step.node), _dropped_after(views[step.node])):
+        if not await poll_while(lambda: _is_replica(fleet, step.node), _dropped_after(views[step.node])):
             timeout = max(view.node_timeout for view in views.values())
             # Roles spread through pings, and a node pings every other node within half the node timeout.
             seconds = 2 * timeout + _SYNC_SECONDS
@@ -124,7 +124,7 @@ async def _until_electable(fleet: Asker, view: View) -> float:
 
 async def _must_end(why: Callable[[], Awaitable[str | None]], step: Failover, seconds: float) -> None:
     """Poll `why` until it returns None. After `seconds`, raise NodeFailed with the last reason."""
-    if reason := await until(why, seconds):
+    if reason := await poll_while(why, seconds):
         message = f"gave up waiting after {duration(seconds)}: {reason}."
         hint = f"check the logs of {step.node} and {step.peer}, then rerun the same command"
         raise NodeFailed.of("failover-incomplete", message, node=step.node, hint=hint)
@@ -212,7 +212,7 @@ async def send_or_fail(
         refused = await actor.send([step for step in steps if step in refused], views, then=then)
         return refused
 
-    await until(send, seconds)
+    await poll_while(send, seconds)
     problems = [actor.refusals[step] for step in refused]
     problems += [actor.failures[step.node] for step in steps if step.node in actor.failures]
     if problems:
@@ -257,7 +257,7 @@ async def until_resynced(fleet: Asker, replica: View, views: Views) -> None:
         return why is not None and history == primary.info.get("master_replid") and not deadline.over
 
     with suppress(NodeFailed):
-        await until(syncing)
+        await poll_while(syncing)
 
 
 async def _sync(fleet: Asker, step: Replicate, primary: View) -> tuple[str | None, str, list[int]]:

@@ -43,7 +43,7 @@ from clusterboot.safety.absent_nodes import with_way_out
 from clusterboot.safety.newer_replicas import replicas_in_danger
 from clusterboot.safety.preflight import ids_of_away
 from clusterboot.topology import Node, Retire
-from clusterboot.wire.ask import now, until
+from clusterboot.wire.ask import now, poll_while
 from clusterboot.wire.permissions import missing_permissions
 
 # Max seconds to wait for nodes that did not answer last time, and the pause between looks.
@@ -175,7 +175,7 @@ class TakingOver:
         """Look again, and return the remaining takeovers. Raises Refused if a lost node may be running."""
         timeout = max((view.node_timeout for view in self._members().values()), default=0.0)
         # The other nodes keep seeing a dead node until the node timeout expires.
-        if why := await until(self._why_alive, 2 * timeout, _PAUSE):
+        if why := await poll_while(self._why_alive, 2 * timeout, _PAUSE):
             raise why
         steps = [
             TakeOver(heir.name, self._gone[primary.id], votes, heir.shard_keys, silent_seconds(heir))
@@ -232,14 +232,14 @@ class TakingOver:
                 await run.actor.send([step], members)
                 # The replica broadcasts its new role immediately. A member that did not know the replica
                 # would miss that message, which is why `_introduce` comes first.
-                await until(partial(self._why_not_agreed, step.node), _ELECTION_SECONDS, _PAUSE)
+                await poll_while(partial(self._why_not_agreed, step.node), _ELECTION_SECONDS, _PAUSE)
             except NodeFailed as failed:
                 refused = failed  # ignored below if the replica has just been elected
             steps = await self._next()
             if refused is not None and step.node in [pending.node for pending in steps]:
                 raise refused
         timeout = max(view.node_timeout for view in members.values())
-        await until(partial(self._why_not_agreed, serving=True), 2 * timeout + _ELECTION_SECONDS, _PAUSE)
+        await poll_while(partial(self._why_not_agreed, serving=True), 2 * timeout + _ELECTION_SECONDS, _PAUSE)
         run.rebalance.unfinished = None
         # Once there was a majority, other replicas may have been elected on their own.
         sent = {done.step.node for done in run.actor.done}

@@ -6,7 +6,7 @@ import asyncio
 
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.slots import ALL, NONE, Slots, union
-from clusterboot.errors import Cause, NodeFailed, Problem, refusal
+from clusterboot.errors import Cause, NodeFailed, Problem, raise_problems, refusal
 from clusterboot.events import Note
 from clusterboot.nodes.views import View, Views
 from clusterboot.observe.discovery import reach_members
@@ -15,10 +15,10 @@ from clusterboot.topology import Node
 from clusterboot.transfer.batches import Origin, Work
 from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.node_scan import NodeScan, Reading, settled
-from clusterboot.transfer.session import Session, refuse
-from clusterboot.transfer.shards import look_at_nodes, look_at_shards, owners
+from clusterboot.transfer.session import Session
+from clusterboot.transfer.shards import for_status, look_at_nodes, look_at_shards, owners
 from clusterboot.transfer.source import Totals
-from clusterboot.wire.ask import CLUSTER_NODES, until
+from clusterboot.wire.ask import CLUSTER_NODES, poll_while
 
 # A slot that stays open for this many seconds was probably left behind by an interrupted move.
 _MOVE_SECONDS = 10.0
@@ -45,8 +45,8 @@ class ClusterSource:
             return marked
 
         with session.explained():
-            if marked and await until(still_marked, min(_MOVE_SECONDS, session.deadline.left() / 2)):
-                refuse([_half_moved(marked, views)])
+            if marked and await poll_while(still_marked, min(_MOVE_SECONDS, session.deadline.left() / 2)):
+                raise_problems([_half_moved(marked, views)])
             origins = [session.origin(await session.with_info(view), view.me.slots) for view in owners(views)]
             await session.refuse_unreadable(origins)
         return origins
@@ -104,7 +104,7 @@ class ClusterSource:
     async def _look_at_members(self, session: Session) -> tuple[Views, dict[str, Problem]]:
         """Return the views of the members that answer, and the other members' problems by ID."""
         views, away = await look_at_nodes(session)
-        refuse(why for why in away.values() if why.cause is Cause.NO_CLUSTER_NODE)
+        raise_problems(why for why in away.values() if why.cause is Cause.NO_CLUSTER_NODE)
         with_slots = {line.id for line in views.lines if line.slots}
         # Skip unreachable replicas. Each attempt takes seconds, and nothing is read from them.
         skipped = views.names.keys() | (self._unreached - with_slots)
@@ -134,4 +134,4 @@ def _half_moved(slots: Slots, views: Views) -> Problem:
     name = next(view.name for view in views.primaries if view.me.marked & slots)
     message = f"the move of {slots.named} to or from {name} has not finished."
     hint = f"wait for the move to finish; if it was interrupted, '{STATUS}' explains how to complete it"
-    return refusal("slots-open", message, name, hint=hint, commands=(STATUS,))
+    return for_status(refusal("slots-open", message, name), hint, as_command=True)

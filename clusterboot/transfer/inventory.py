@@ -8,7 +8,7 @@ from math import ceil
 
 from clusterboot.base.command_lines import call
 from clusterboot.base.wording import beginning, megabytes
-from clusterboot.errors import NodeFailed, Problem, Refused, refusal, warning
+from clusterboot.errors import NodeFailed, Problem, Refused, raise_problems, refusal, warning
 from clusterboot.keys.big_keys import MAX_SECONDS_PER_BYTE, measure_key
 from clusterboot.keys.functions import Library, libraries
 from clusterboot.keys.modules import first_of_module
@@ -17,7 +17,7 @@ from clusterboot.nodes.views import View, Views, number
 from clusterboot.results import Existing
 from clusterboot.transfer.batches import Batch, Origin, Values
 from clusterboot.transfer.libraries import obstacle
-from clusterboot.transfer.session import Session, refuse
+from clusterboot.transfer.session import Session
 from clusterboot.transfer.shards import owners
 from clusterboot.transfer.source import FileSource, Source
 from clusterboot.transfer.target_checks import SIZE_LIMITS, lacking_modules, lacks_databases, module_missing
@@ -65,7 +65,7 @@ class Inventory:
         """
         session, views, origins = self._session, self._views, await source.origins()
         self.shards += len(origins)
-        refuse(await lacks_databases(session.fleet, views, origins, later))
+        raise_problems(await lacks_databases(session.fleet, views, origins, later))
         for origin in origins:
             await self._add_libraries(origin)
         lacking = lacking_modules(views, origins)
@@ -187,7 +187,7 @@ class Inventory:
     def refuse_too_long(self, values: Values) -> None:
         """Raise Refused if a value is larger than the target accepts in one command."""
         if (size := max(map(len, values.dumps), default=0)) >= self._max_value:
-            refuse([_too_long(values.keys[[*map(len, values.dumps)].index(size)], size)])
+            raise_problems([_too_long(values.keys[[*map(len, values.dumps)].index(size)], size)])
 
     def memory_after(self, view: View) -> int:
         """Estimate a primary's peak memory use during the restore, in bytes, including a reserve."""

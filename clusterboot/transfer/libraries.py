@@ -5,11 +5,11 @@ from __future__ import annotations
 from shlex import quote
 
 from clusterboot.base.command_lines import call
-from clusterboot.errors import Problem, refusal, warning
+from clusterboot.errors import Problem, raise_problems, refusal, warning
 from clusterboot.keys.functions import Libraries, Library, libraries
 from clusterboot.nodes.views import Views
 from clusterboot.results import Existing
-from clusterboot.transfer.session import Session, refuse
+from clusterboot.transfer.session import Session
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import Command
 
@@ -30,7 +30,7 @@ async def plan_libraries(
     if not incoming:
         return {}
     needed = [(view.name, ("FUNCTION", verb)) for view in views.primaries for verb in ("LIST", "LOAD")]
-    refuse(await missing_permissions(session.fleet, needed))
+    raise_problems(await missing_permissions(session.fleet, needed))
     commands: dict[str, list[Command]] = {}
     blocked: dict[tuple[str, str], list[str]] = {}
     for view in views.primaries:
@@ -42,7 +42,7 @@ async def plan_libraries(
             elif present.get(name) != library:
                 commands.setdefault(view.name, []).append(("FUNCTION", "LOAD", "REPLACE", library.script))
     if policy != "keep":
-        refuse(_refusal(name, other, nodes) for (name, other), nodes in blocked.items())
+        raise_problems(_refusal(name, other, nodes) for (name, other), nodes in blocked.items())
     for (name, other), nodes in blocked.items():
         message = f"the source's library {name} is not restored, because {nodes[0]} keeps its own library "
         message += f"{other}."

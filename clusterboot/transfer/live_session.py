@@ -7,16 +7,24 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
-from clusterboot.base.command_lines import STATUS, UP
 from clusterboot.base.slots import Slots
-from clusterboot.errors import Cause, ClusterbootError, Problem, from_problems, steps, warning
+from clusterboot.errors import (
+    Cause,
+    ClusterbootError,
+    Kind,
+    Problem,
+    from_problems,
+    raise_problems,
+    steps,
+    warning,
+)
 from clusterboot.keys.node_keys import used_databases
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.safety.absent_nodes import look_before_start
 from clusterboot.topology import Topology
 from clusterboot.transfer.batches import Origin, Scan, Work, another_process
-from clusterboot.transfer.session import Session, refuse
+from clusterboot.transfer.session import Session
 from clusterboot.wire.ask import Asker, ask_or_raise, text
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import loading
@@ -37,7 +45,8 @@ class LiveSession(Session):
     """
 
     def __init__(self, run: Session, name: str, topology: Topology, fleet: Asker, *, has_file: bool) -> None:
-        super().__init__(topology, fleet, run.report, run.deadline, run.warnings)
+        super().__init__(topology, fleet, run.report, run.deadline)
+        self.warnings = run.warnings
         self.run = run
         self.name = name
         run.sources.append(self)
@@ -49,10 +58,12 @@ class LiveSession(Session):
         """Return the problem, reworded to name the source and with advice that applies to it."""
         if problem.source:
             return problem
-        if problem.advice and STATUS not in problem.advice:
+        needs_status = problem.kind is Kind.FOR_STATUS or problem.cause is Cause.CLUSTER_DOWN
+        if problem.advice and not needs_status:
             problem = self._with_own_hint(problem)
-        problem = look_before_start(problem, self.views)
-        if STATUS in problem.advice and self._has_file and not self.lists_all_members:
+        if (stopped := look_before_start(problem, self.views)) != problem:
+            problem = stopped
+        elif needs_status and self._has_file and not self.lists_all_members:
             # `status` would treat the other members as unlisted nodes, and might suggest retiring them.
             step = f"add the other members to 'nodes' in {self.name}, at the addresses that clients use"
             problem = problem._replace(unless=steps(step, problem.unless or ""))
@@ -67,7 +78,7 @@ class LiveSession(Session):
         if not (self._has_file or self._run_ids) and problem.cause in Cause.NO_SERVER | Cause.HUNG_UP:
             tls = "tls: {ca: ca.pem}  # add 'cert' and 'key' if it requires a client certificate"
             return self._needs_file(problem, "check the port; if it uses TLS, put", tls)
-        if UP in problem.advice and not problem.node:  # the source cluster was never formed
+        if problem.kind is Kind.NEVER_FORMED:
             return problem.with_hint("check that this is the right source")
         return problem.with_hint(_HINTS[problem.cause]) if problem.cause in _HINTS else problem
 
@@ -99,9 +110,9 @@ class LiveSession(Session):
         [reply] = await ask_or_raise(self.fleet, view.name, ("INFO",))
         info, databases = parse_info(text(reply))
         view = replace(view, info=info, databases=databases)
-        refuse([loading(view.name)] if info.get("loading") == "1" else [])
+        raise_problems([loading(view.name)] if info.get("loading") == "1" else [])
         if self._run_ids.setdefault(view.name, view.run_id) != view.run_id:
-            refuse([another_process(view.name)])
+            raise_problems([another_process(view.name)])
         return view
 
     def origin(self, view: View, slots: Slots) -> Origin:
@@ -129,4 +140,4 @@ class LiveSession(Session):
             needed += [(name, (command,)) for command in ("SCAN", "DUMP", origin.expiry_command)]
             if others := [database for database in used_databases(origin.view) if database]:
                 selects += [(name, ("SELECT", str(database))) for database in (*others, 0)]
-        refuse(await missing_permissions(self.fleet, needed, selects))
+        raise_problems(await missing_permissions(self.fleet, needed, selects))

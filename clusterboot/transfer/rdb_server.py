@@ -33,7 +33,7 @@ from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.views import View, number
 from clusterboot.topology import Node, Topology
 from clusterboot.transfer.rdb_files import RdbFile, damaged
-from clusterboot.wire.ask import PERSISTENCE, Asker, text, until
+from clusterboot.wire.ask import PERSISTENCE, Asker, poll_while, text
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.traffic import OnExchange
 
@@ -143,12 +143,12 @@ class RdbServer:
         if self._fleet is not None:
             await self._fleet.close()
             self._keeper.tell("stop", self._starts)
-            await until(self._runs, pause=_PAUSE)
+            await poll_while(self._runs, pause=_PAUSE)
         self._fleet = self._loaded = None
 
     async def exited(self) -> bool:
         """Return whether the server has exited. Call this after it has failed to answer."""
-        return not await until(self._runs, _EXIT_SECONDS)
+        return not await poll_while(self._runs, _EXIT_SECONDS)
 
     def failure(self) -> ClusterbootError:
         """Return an error that explains why the server exited."""

@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Coroutine, Iterable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
 from itertools import chain
 
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import duration
-from clusterboot.errors import Exit, NodeFailed, OutOfTime, Problem, from_problems, not_ready
-from clusterboot.events import Phase, PhaseName, Reporter, Warned
+from clusterboot.errors import Exit, NodeFailed, OutOfTime, Problem, not_ready
+from clusterboot.events import Phase, PhaseName, Reporter, Warnings
 from clusterboot.nodes.views import Views
 from clusterboot.observe.investigate import find_away
 from clusterboot.safety.absent_nodes import look_before_start
@@ -19,11 +18,7 @@ from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.pauses import after_pauses
 
-# Extra seconds after the deadline to find out which nodes do not answer.
-_LATE_SECONDS = 0.5
 
-
-@dataclass
 class Session:
     """The connections to a cluster, the warnings so far, and the latest views of its nodes.
 
@@ -31,15 +26,16 @@ class Session:
     also names the nodes that do not answer, both in this cluster and in the live `sources`.
     """
 
-    topology: Topology
-    fleet: Asker
-    report: Reporter
-    deadline: Deadline
-    warnings: list[Problem] = field(default_factory=list)
-    views: Views = field(default_factory=Views)
-    doing: str = "checking the nodes"
-    waiting: str = ""
-    sources: list[Session] = field(default_factory=list)
+    def __init__(self, topology: Topology, fleet: Asker, report: Reporter, deadline: Deadline) -> None:
+        self.topology = topology
+        self.fleet = fleet
+        self.report = report
+        self.deadline = deadline
+        self.warnings = Warnings(report)
+        self.views = Views()
+        self.doing = "checking the nodes"
+        self.waiting = ""
+        self.sources: list[Session] = []
 
     def begin(self, phase: PhaseName, detail: str, doing: str) -> None:
         """Begin a phase, which counts as progress."""
@@ -49,10 +45,7 @@ class Session:
 
     def warn(self, problems: Iterable[Problem]) -> None:
         """Report each warning once."""
-        for problem in problems:
-            if problem not in self.warnings:
-                self.warnings.append(problem)
-                self.report(Warned(problem))
+        self.warnings.add(problems)
 
     def explain(self, problem: Problem) -> Problem:
         """Return the problem, without any advice to start a stopped node if that could lose keys."""
@@ -60,7 +53,7 @@ class Session:
 
     async def away(self) -> list[Problem]:
         """Return the problems of the nodes that do not answer."""
-        problems = await find_away(self.fleet, [node.name for node in self.topology.nodes], _LATE_SECONDS)
+        problems = await find_away(self.fleet, [node.name for node in self.topology.nodes])
         return [*map(self.explain, problems)]
 
     @asynccontextmanager
@@ -91,9 +84,3 @@ async def run_all(jobs: Iterable[Coroutine[object, object, None]]) -> None:
                 group.create_task(job)
     except ExceptionGroup as failed:
         raise failed.exceptions[0] from None
-
-
-def refuse(problems: Iterable[Problem | None]) -> None:
-    """Raise the problems, if there are any."""
-    if refusals := [problem for problem in problems if problem]:
-        raise from_problems(refusals)

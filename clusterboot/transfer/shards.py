@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from clusterboot.base.command_lines import REBALANCE, STATUS, UP
 from clusterboot.base.slots import ALL, union
-from clusterboot.errors import Cause, Exit, NodeFailed, Problem, node_problem, refusal
+from clusterboot.errors import Cause, Exit, Kind, NodeFailed, Problem, node_problem, raise_problems, refusal
 from clusterboot.moves.running_jobs import running_jobs
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import View, Views, number
@@ -17,8 +17,8 @@ from clusterboot.observe.look import look_at
 from clusterboot.observe.members import find_members
 from clusterboot.safety.preflight import ids_of_away
 from clusterboot.safety.rescue import urgent_problems
-from clusterboot.transfer.session import Session, refuse
-from clusterboot.wire.ask import PAUSE, REPLICATION, Asker, text, until
+from clusterboot.transfer.session import Session
+from clusterboot.wire.ask import PAUSE, REPLICATION, Asker, poll_while, text
 from clusterboot.wire.pauses import timeout_without_pauses
 from clusterboot.wire.permissions import missing_permissions
 
@@ -26,6 +26,11 @@ _LOOKS = 10
 _ASK_STATUS = f"run '{STATUS}' for the next step"
 
 _Look = Callable[[Session], Awaitable[tuple[Views, dict[str, Problem]]]]
+
+
+def for_status(problem: Problem, hint: str = _ASK_STATUS, *, as_command: bool = False) -> Problem:
+    """Return the problem with a hint to run `status`. `as_command` also offers that command to scripts."""
+    return problem.with_hint(hint, commands=(STATUS,) if as_command else ())._replace(kind=Kind.FOR_STATUS)
 
 
 def owners(views: Views) -> list[View]:
@@ -52,16 +57,14 @@ async def look_at_shards(session: Session, look: _Look | None = None) -> Views:
             break
         # While slots are moving, nodes that are queried a moment apart may disagree about the owners.
         await asyncio.sleep(PAUSE)
-    refuse(problems)
+    raise_problems(problems)
     # Refuse if keys are in danger. If a primary has restarted empty, a backup without its keys would look
     # complete.
-    urgent = [
-        problem._replace(exit=Exit.REFUSED) for problem in urgent_problems(views, {}) if not problem.passes
-    ]
-    refuse(problem.with_hint(_ASK_STATUS, commands=(STATUS,)) for problem in urgent)
+    urgent = (problem for problem in urgent_problems(views, {}) if not problem.passes)
+    raise_problems(for_status(problem._replace(exit=Exit.REFUSED), as_command=True) for problem in urgent)
     hiding = [name for name, view in views.items() if view.hides_info]
-    refuse(await missing_permissions(fleet, [(name, ("INFO",)) for name in hiding]))
-    session.warn(problem._replace(exit=Exit.DONE).with_hint(_ASK_STATUS) for problem in away.values())
+    raise_problems(await missing_permissions(fleet, [(name, ("INFO",)) for name in hiding]))
+    session.warn(for_status(problem._replace(exit=Exit.DONE)) for problem in away.values())
     session.views = session.views.updated(views)
     return views
 
@@ -75,7 +78,7 @@ async def look_at_nodes(session: Session) -> tuple[Views, dict[str, Problem]]:
         hint = f"check its host and port; if all servers are down, run '{STATUS}' before starting any of them"
         stopped = Cause.NOT_LISTENING | Cause.HUNG_UP
         raise NodeFailed(
-            *(why.with_hint(hint) if why.cause in stopped else why for why in look.away.values())
+            *(for_status(why, hint) if why.cause in stopped else why for why in look.away.values())
         )
     _, views = await find_members(fleet, topology, look.views)
     ids = ids_of_away(topology, views, look.away, fleet.ip)
@@ -90,16 +93,16 @@ def _unserved(views: Views, away: Mapping[str, Problem]) -> Iterator[Problem]:
         if node_id in away:
             name = away[node_id].node
             message = f"the shard with {line.slots.named} is unavailable: its primary {name} cannot be used."
-            yield node_problem("shard-unavailable", message, name, hint=_ASK_STATUS, commands=(STATUS,))
+            yield for_status(node_problem("shard-unavailable", message, name), as_command=True)
             yield away[node_id].with_hint()  # drop the hint to start the node, which could lose keys
         else:
             message = f"the shard with {line.slots.named} is unavailable: its primary {line.address} is "
             message += "not in the topology."
             hint = f"add it under 'nodes'; if it is dead, {_ASK_STATUS}"
-            yield node_problem("shard-unavailable", message, line.address, hint=hint)
+            yield for_status(node_problem("shard-unavailable", message, line.address), hint)
     if unassigned := missing - union(line.slots for line in holders.values()):
-        hint = f"run '{UP}' first" if views.fresh else _ASK_STATUS
-        yield refusal("slots-missing", f"no node serves {unassigned.named}.", hint=hint)
+        unformed = refusal("slots-missing", f"no node serves {unassigned.named}.", hint=f"run '{UP}' first")
+        yield unformed._replace(kind=Kind.NEVER_FORMED) if views.fresh else for_status(unformed)
         yield from (problem.with_hint() for node_id, problem in away.items() if node_id not in holders)
 
 
@@ -116,7 +119,7 @@ def _disputed(views: Views) -> Iterator[Problem]:
         if rival := next(rivals, None):
             name = views.names.get(rival.id, rival.address)
             message = f"{view.name} and {name} both claim {(rival.slots & own).named}."
-            yield refusal("slots-disagree", message, view.name, name, _ASK_STATUS, commands=(STATUS,))
+            yield for_status(refusal("slots-disagree", message, view.name, name), as_command=True)
 
 
 async def refuse_moving_slots(fleet: Asker, views: Views) -> None:
@@ -124,10 +127,12 @@ async def refuse_moving_slots(fleet: Asker, views: Views) -> None:
     names = [view.name for view in views.primaries if view.me.moving or view.moves]
     if names := names or [job.node for job in await running_jobs(fleet, views)]:
         hint = f"wait for the move to finish; if it was interrupted, '{REBALANCE}' completes it"
-        refuse([refusal("slots-open", f"slots are being moved to or from {names[0]}.", names[0], hint=hint)])
+        raise_problems(
+            [refusal("slots-open", f"slots are being moved to or from {names[0]}.", names[0], hint=hint)]
+        )
 
 
-async def caught_up(fleet: Asker, primary: View, replica: View, seconds: float) -> bool:
+async def catches_up(fleet: Asker, primary: View, replica: View, seconds: float) -> bool:
     """Return whether a replica catches up, within `seconds`, to the offset in its primary's view."""
 
     async def behind() -> bool:
@@ -140,5 +145,5 @@ async def caught_up(fleet: Asker, primary: View, replica: View, seconds: float) 
 
     with suppress(NodeFailed, TimeoutError):
         async with timeout_without_pauses(seconds):
-            return not await until(behind)
+            return not await poll_while(behind)
     return False

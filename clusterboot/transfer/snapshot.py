@@ -22,8 +22,8 @@ from clusterboot.nodes.views import View, number
 from clusterboot.nodes.waiting_replicas import LONG_DELAY
 from clusterboot.transfer.new_backup import PartialFile
 from clusterboot.transfer.session import Session
-from clusterboot.transfer.shards import caught_up
-from clusterboot.wire.ask import PERSISTENCE, now, text, until
+from clusterboot.transfer.shards import catches_up
+from clusterboot.wire.ask import PERSISTENCE, now, poll_while, text
 from clusterboot.wire.raw import RawConnection, packed
 from clusterboot.wire.replies import Rejected, no_permission
 
@@ -74,7 +74,7 @@ class Snapshot:
         Raises NodeFailed, or UsageError if the file cannot be written.
         """
         for replica in self._replicas:
-            if replica.in_sync and await caught_up(
+            if replica.in_sync and await catches_up(
                 self._session.fleet, self._primary, replica, _CATCH_UP_SECONDS
             ):
                 try:
@@ -96,7 +96,7 @@ class Snapshot:
                     return await self._save(connection)
             # The offered file lacks the latest writes. Without repl-diskless-sync, a node offers a file that
             # it is already writing for another reader, so wait for that save to finish and try again.
-            await until(self._writes_older_file, pause=_PROGRESS_SECONDS)
+            await poll_while(self._writes_older_file, pause=_PROGRESS_SECONDS)
         message = f"{sender.name} offers only data from before the backup started. It may have restarted."
         raise NodeFailed.of(
             "primary-changed", message, node=sender.name, hint=f"run '{STATUS}' and follow its advice"

@@ -118,15 +118,15 @@ async def ask_all(
     return {name: result for name, result in results.items() if not isinstance(result, Problem)}, problems
 
 
-async def until(look: Callable[[], Awaitable[T]], seconds: float = inf, pause: float = PAUSE) -> T:
-    """Call `look` repeatedly while it returns a reason to wait (any true value), and return its last result.
+async def poll_while(why_wait: Callable[[], Awaitable[T]], seconds: float = inf, pause: float = PAUSE) -> T:
+    """Call `why_wait` repeatedly while it returns a reason (any true value), and return its last result.
 
-    Gives up after `seconds`. If a look is slow because the nodes are busy, the pause after it is longer.
+    Gives up after `seconds`. If a call is slow because the nodes are busy, the pause after it is longer.
     """
     end = now() + seconds
     while True:
         start = now()
-        reason = await look()
+        reason = await why_wait()
         if not reason or now() >= end:
             return reason
         await asyncio.sleep(max(pause, min(10 * pause, now() - start)))

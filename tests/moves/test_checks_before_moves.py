@@ -19,7 +19,7 @@ from clusterboot.keys.unserved_keys import unserved
 from clusterboot.moves import half_moved_slots as module
 from clusterboot.moves.half_moved_slots import drop
 from clusterboot.moves.move import Mover
-from clusterboot.moves.slot_owners import caught_up
+from clusterboot.moves.slot_owners import wait_for_replicas
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View, Views
 from clusterboot.observe.look import Look
@@ -120,7 +120,7 @@ def test_a_replica_that_is_catching_up_counts_as_progress() -> None:
         model = Slow([7])
         model.nodes["n0"].offset = 1000
         async with Deadline(2.5, bounded=False).enforced():
-            return await caught_up(model, model.views()["n0"], model.views())
+            return await wait_for_replicas(model, model.views()["n0"], model.views())
 
     assert virtual_clock.run(wait()) > 2.5
 

@@ -19,7 +19,7 @@ from clusterboot.base.addresses import BUS_OFFSET
 from clusterboot.errors import Exit, NodeFailed
 from clusterboot.topology import Announce, Auth, Credential, Node, Retire, Secret, Tls, Topology
 from clusterboot.wire import resolve
-from clusterboot.wire.ask import until
+from clusterboot.wire.ask import poll_while
 from clusterboot.wire.client import Fleet, allow_open_files
 from clusterboot.wire.connection import exchange
 from clusterboot.wire.failures import explain, refused_login
@@ -381,7 +381,7 @@ def test_until_waits_while_there_is_a_reason(takes: float, seconds: float, looks
         await asyncio.sleep(takes)
         return reasons[len(seen) - 1]
 
-    assert virtual_clock.run(until(why, seconds, pause=1.0)) == reasons[len(looks) - 1]
+    assert virtual_clock.run(poll_while(why, seconds, pause=1.0)) == reasons[len(looks) - 1]
     assert seen == looks
 
 
