@@ -146,6 +146,8 @@ class Urgency(IntEnum):
 class Lasting(Enum):
     """How long a problem lasts without intervention, which decides whether waiting makes sense."""
 
+    # It is known to be temporary, like a sync or a failover that is in progress.
+    PASSES = auto()
     # It may clear on its own, when a sync finishes, gossip arrives or a node comes back.
     MAY_PASS = auto()
     # Only `up` corrects it.
@@ -156,6 +158,17 @@ class Lasting(Enum):
     SETTING = auto()
     # Keys may be lost, so a run does not wait at all.
     COSTS_KEYS = auto()
+
+
+class Location(NamedTuple):
+    """A topology file, or a position in it (1-based)."""
+
+    file: str
+    line: int | None = None
+    column: int | None = None
+
+    def __str__(self) -> str:
+        return ":".join(str(part) for part in self if part is not None)
 
 
 class Remedy(TypedDict, total=False):
@@ -175,7 +188,7 @@ class Problem(NamedTuple):
         code         a stable identifier for scripts
         message      one statement that names the node
         node, peer   names from the topology, or addresses for nodes without a name
-        file, line, column   the location in a topology file (1-based)
+        location     where it is, if it is in a topology file
 
     What to do about it, in the order shown:
         unless       steps that the operator must first take on a server or verify, one per line (see
@@ -193,8 +206,7 @@ class Problem(NamedTuple):
         exit         the exit status for this problem alone
         kind         any special handling by a run
         urgency      the display order
-        lasting      how long such a problem persists
-        passes       true if this particular problem is known to clear on its own, whatever `lasting` says
+        lasting      how long it persists
         replaces     the less urgent problems to hide: by code, by exit status, or by (code, node) for one
                      node. The default is `state-fail`, because a cluster that is down is only a consequence
                      of whatever else is wrong
@@ -206,10 +218,7 @@ class Problem(NamedTuple):
     peer: str | None = None
     hint: str | None = None
     exit: Exit = Exit.DEFECT
-    file: str | None = None
-    line: int | None = None
-    column: int | None = None
-    passes: bool = False
+    location: Location | None = None
     commands: tuple[str, ...] = ()
     unless: str | None = None
     retire: tuple[str, ...] = ()
@@ -225,6 +234,11 @@ class Problem(NamedTuple):
     def cause(self) -> Cause:
         """The cause of a node's failure, so that a run can react without reading the message."""
         return _CAUSES.get(self.code, Cause.OTHER)
+
+    @property
+    def passes(self) -> bool:
+        """Whether the problem is known to clear on its own."""
+        return self.lasting is Lasting.PASSES
 
     @property
     def remedy(self) -> Remedy:

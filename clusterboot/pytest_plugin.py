@@ -184,8 +184,7 @@ def _open(config: pytest.Config) -> _Session:
 
 def _reason(problem: Problem) -> str:
     """Return a problem as text, with its file location and its hint."""
-    place = [str(part) for part in (problem.file, problem.line, problem.column) if part is not None]
-    message = ": ".join(filter(None, (":".join(place), problem.message)))
+    message = f"{problem.location}: {problem.message}" if problem.location else problem.message
     return "\n  → ".join(filter(None, (message, problem.advice.replace("\n", "\n    "))))
 
 

@@ -63,7 +63,7 @@ def load_new(text: str, file: str, option: str = "") -> Topology:
         for problem in wrong.problems:
             about = option if problem.node or not file else ""
             message = re.sub(r", first on line \d+$", "", problem.message)  # arguments have no line numbers
-            problem = problem._replace(message=f"{about}{message}.", file=None, line=None, column=None)
+            problem = problem._replace(message=f"{about}{message}.", location=None)
             problems.append(_of_options(problem, {}))
         raise UsageError(*problems) from None
 

@@ -10,7 +10,7 @@ from clusterboot.commands.connect import name_file
 from clusterboot.commands.process import write
 from clusterboot.commands.shell import Shell
 from clusterboot.disk.topology_file import label, read, security_warnings
-from clusterboot.errors import Exit, TopologyError, warning, worst
+from clusterboot.errors import Exit, Location, TopologyError, warning, worst
 from clusterboot.plan.placement import place
 from clusterboot.plan.steps import plan as make_plan
 from clusterboot.results import Validated
@@ -79,7 +79,8 @@ def validate(shell: Shell, files: Sequence[Path]) -> Exit:
 def _validate(shell: Shell, file: Path, *, named: bool = False) -> None:
     """Check one file and print that it is valid. With `named`, each warning begins with the file name."""
     result, name = plan_fresh(file), label(file)
-    shell.warn([problem._replace(file=name) for problem in result.warnings] if named else result.warnings)
+    located = [problem._replace(location=problem.location or Location(name)) for problem in result.warnings]
+    shell.warn(located if named else result.warnings)
     shell.result(lambda: render.json.validated(result), lambda to: render.text.validated(to, result, name))
 
 

@@ -36,6 +36,4 @@ def one_stays_after(reasons: Sequence[Problem]) -> float:
 
 
 def _stays_after(reason: Problem, handshake: float = 0.0) -> float:
-    if reason.passes:
-        return inf
     return _SECONDS.get(reason.lasting, inf) + (handshake if reason.lasting is Lasting.NETWORK else 0.0)

@@ -91,8 +91,9 @@ class _Replica:
         message = f"{self.name} is not in sync with {self.primary}{why}."
         return self.problem(code, message, hint, **fields)
 
-    def lags(self, why: str, hint: str | None, **fields: Any) -> Problem:
-        return self.because("replica-out-of-sync", why, hint, lasting=Lasting.NETWORK, **fields)
+    def lags(self, why: str, hint: str | None, *, passes: bool = False, **fields: Any) -> Problem:
+        lasting = Lasting.PASSES if passes else Lasting.NETWORK
+        return self.because("replica-out-of-sync", why, hint, lasting=lasting, **fields)
 
 
 def _versions_differ(replica: _Replica) -> Iterator[Problem]:

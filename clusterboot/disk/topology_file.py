@@ -16,7 +16,7 @@ from typing import TypeVar
 
 from clusterboot.base.background import within
 from clusterboot.base.wording import system_reason
-from clusterboot.errors import Exit, OutOfTime, Problem, TopologyError, UsageError, warning
+from clusterboot.errors import Exit, Location, OutOfTime, Problem, TopologyError, UsageError, warning
 from clusterboot.topology import Auth, Credential, Tls, Topology
 
 STDIN = "-"  # the argument that stands for stdin
@@ -126,7 +126,8 @@ def _hint_to_find(file: str) -> str:
 
 def _unreadable(file: str, reason: str, hint: str | None = None) -> TopologyError:
     message = f"cannot read the topology file: {reason}"
-    return TopologyError(Problem("topology-unreadable", message, hint=hint, exit=Exit.USAGE, file=file))
+    problem = Problem("topology-unreadable", message, hint=hint, exit=Exit.USAGE, location=Location(file))
+    return TopologyError(problem)
 
 
 def read_passwords(

@@ -29,8 +29,8 @@ _STATES = {"ok": "ok", "fail": "cluster_state:fail", "away": "does not answer", 
 def error_lines(problems: Iterable[Problem]) -> Iterator[str]:
     """Yield a workflow command for each problem in a file, so that GitHub annotates that location."""
     for problem in problems:
-        if problem.file is not None:
-            place = {"file": _from_workspace(problem.file), "line": problem.line, "col": problem.column}
+        if at := problem.location:
+            place = {"file": _from_workspace(at.file), "line": at.line, "col": at.column}
             yield command("error", problem.message, **place, title=problem.code)
 
 

@@ -14,7 +14,7 @@ from typing import Any
 from clusterboot import results
 from clusterboot.base.slots import Slots
 from clusterboot.base.wording import defused
-from clusterboot.errors import Exit, Problem, worst
+from clusterboot.errors import Exit, Location, Problem, worst
 from clusterboot.plan.restart_order import Restart
 from clusterboot.plan.steps import Step
 from clusterboot.render import words
@@ -33,7 +33,6 @@ _UNSAFE = re.compile(
 )
 
 # The problem and node fields that appear in documents, in this order.
-_OF_PROBLEM = "code message node peer hint file line column commands unless retire"
 _OF_NODE = "name address ip id role primary slots keys memory maxmemory version state unseen unseen_by"
 
 # The fields of each command's document if the command failed before it had a result.
@@ -213,10 +212,14 @@ def explained(entries: Sequence[Entry]) -> Document:
 
 def problem(reported: Problem) -> Document:
     """Return an error, warning or reason. `file`, `line` and `column` are null unless it is in a file."""
-    hint = words.advice(reported) or None
-    commands = [words.with_file(command, reported.source) for command in reported.commands]
-    unless = reported.unless and words.with_file(reported.unless, reported.source)
-    return {**_fields(reported, *_OF_PROBLEM.split()), "hint": hint, "commands": commands, "unless": unless}
+    return {
+        **_fields(reported, "code", "message", "node", "peer"),
+        "hint": words.advice(reported) or None,
+        **(reported.location._asdict() if reported.location else dict.fromkeys(Location._fields)),
+        "commands": [words.with_file(command, reported.source) for command in reported.commands],
+        "unless": reported.unless and words.with_file(reported.unless, reported.source),
+        "retire": reported.retire,
+    }
 
 
 def step(planned: Step | Restart) -> Document:

@@ -134,11 +134,11 @@ def _wrap(page: Page, text: str, style: str = "", margin: str = "", hang: str = 
 
 def _head(problem: Problem, label: Part) -> list[Part]:
     """Return the text before the message, with the location first, as compilers print it."""
-    if problem.file is None:
+    if problem.location is None:
         return [label, " "]
-    numbers = [f"{number}:" for number in (problem.line, problem.column) if number is not None]
-    where: Part = (f"{clean(problem.file, MAX_MESSAGE)}:{''.join(numbers)}", HEAD)
-    if problem.line is None:
+    location = problem.location._replace(file=clean(problem.location.file, MAX_MESSAGE))
+    where: Part = (f"{location}:", HEAD)
+    if location.line is None:
         return [label, " ", where, " "]
     # A warning keeps its label.
     return [where, " "] if label == ERROR else [where, " ", label, " "]
@@ -154,11 +154,11 @@ def _safe_lines(message: str) -> list[str]:
 
 def _first_of_each_code(problems: Sequence[Problem]) -> Iterator[tuple[Problem, int]]:
     """Yield the problems to show, each with the number of similar problems omitted after it."""
-    number = Counter(problem.code for problem in problems if problem.file is None)
+    number = Counter(problem.code for problem in problems if problem.location is None)
     seen: Counter[str] = Counter()
     for problem in problems:
         code, omitted = problem.code, number[problem.code] - MAX_ALIKE
-        if problem.file is not None or omitted <= 1:
+        if problem.location is not None or omitted <= 1:
             yield problem, 0
         elif seen[code] < MAX_ALIKE:
             seen[code] += 1

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from clusterboot.base.command_lines import DOWN, REBALANCE
 from clusterboot.base.slots import union
 from clusterboot.base.wording import agree, clause
-from clusterboot.errors import Cause, Exit, Kind, Problem, Remedy, refusal, warning
+from clusterboot.errors import Cause, Exit, Kind, Lasting, Problem, Remedy, refusal, warning
 from clusterboot.nodes.addressing import listed_at
 from clusterboot.nodes.history import was_promoted
 from clusterboot.nodes.lost_primaries import LOST, all_lost, heir_of
@@ -279,4 +279,5 @@ def _slots_lost(entry: Retire, node_id: str, lines: Mapping[str, Peer], views: V
     message = f"{member} is gone but still owns slots {slots.short}. {copies}."
     teller = next(iter(lines))
     remedy["unless"] = unless
-    yield refusal("slots-lost", message, teller, entry.name, passes=bool(replica), **remedy)
+    lasting = Lasting.PASSES if replica else Lasting.SETTING
+    yield refusal("slots-lost", message, teller, entry.name, lasting=lasting, **remedy)

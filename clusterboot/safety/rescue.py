@@ -13,7 +13,7 @@ from types import MappingProxyType
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.command_lines import LOOK_AGAIN, REBALANCE, TAKEOVER, call, send
 from clusterboot.base.wording import agree, clause, count, duration, it_or_them, join_words, shortened
-from clusterboot.errors import Cause, Problem, Remedy, steps
+from clusterboot.errors import Cause, Lasting, Problem, Remedy, steps
 from clusterboot.nodes.borrowed import BARRIER
 from clusterboot.nodes.history import created_aof
 from clusterboot.nodes.lost_primaries import (
@@ -304,7 +304,7 @@ def _failover_pending(gone: Sequence[str], heirs: Sequence[View]) -> Problem:
     names, wait = [heir.name for heir in heirs], duration(2 * heirs[0].node_timeout + 2)
     message = f"{clause(gone, 'is')} gone, and {shortened(names)} should take over within about {wait}."
     hint = f"do not start any server yet. Wait for the failover, then {LOOK_AGAIN}"
-    return danger("failover-pending", message, gone[0], names[0], hint, passes=True)
+    return danger("failover-pending", message, gone[0], names[0], hint, lasting=Lasting.PASSES)
 
 
 def _name_of(gone: LostPrimary, names: Mapping[str, str]) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NoReturn
 
-from clusterboot.errors import Exit, Problem, TopologyError
+from clusterboot.errors import Exit, Location, Problem, TopologyError
 from clusterboot.topology.excerpts import Span
 from clusterboot.topology.typos import typo_in_value
 
@@ -47,13 +47,13 @@ class Problems:
             message, at, hint = typo
         place = (at.line, at.column) if at else ()
         if (place, message) not in self._problems and not self.full():
-            problem = Problem(code, message, node, peer, hint, Exit.USAGE, self._file, *place)
+            problem = Problem(code, message, node, peer, hint, Exit.USAGE, Location(self._file, *place))
             self._problems[place, message] = problem
 
     def warn(self, code: str, message: str, at: Span, node: str | None, hint: str) -> None:
         """Add a warning about something that is valid, but probably a mistake."""
-        place = (self._file, at.line, at.column)
-        self.warnings += (Problem(code, message, node, None, hint, Exit.DONE, *place),)
+        location = Location(self._file, at.line, at.column)
+        self.warnings += (Problem(code, message, node, None, hint, Exit.DONE, location),)
 
     def fail(self, code: str, message: str, at: Span | None, hint: str | None = None) -> NoReturn:
         """Add a problem that prevents further checks, and raise TopologyError with all problems."""
@@ -74,5 +74,5 @@ class Problems:
         if self._more:
             more = f"there are more problems; only the first {MAX_PROBLEMS} found are listed"
             code, hint = "topology-more-problems", "fix the problems above first"
-            problems.append(Problem(code, more, hint=hint, exit=Exit.USAGE, file=self._file))
+            problems.append(Problem(code, more, hint=hint, exit=Exit.USAGE, location=Location(self._file)))
         raise TopologyError(*problems) from None

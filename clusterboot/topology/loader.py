@@ -28,7 +28,7 @@ def load(data: bytes | str, file: str) -> Topology:
     except TopologyError as error:
         from clusterboot.topology import syntax
 
-        lines = [problem.line for problem in error.problems if problem.line]
+        lines = [at.line for problem in error.problems if (at := problem.location) and at.line]
         if foreign := syntax.find_foreign(text, lines, parsed=problems.is_yaml):
             # Report only the line from another format, not all the problems that it caused.
             Problems(file).fail("topology-syntax", *foreign)

@@ -9,7 +9,7 @@ from typing import Self, TypeAlias
 
 from clusterboot.base.command_lines import STATUS, call
 from clusterboot.base.wording import shortened
-from clusterboot.errors import Cause, Kind, NodeFailed, Problem, Remedy, node_problem
+from clusterboot.errors import Cause, Kind, Lasting, NodeFailed, Problem, Remedy, node_problem
 from clusterboot.wire.node_commands import name_of, rules_of
 
 Command = tuple[str, ...]
@@ -245,7 +245,8 @@ def explain(reply: Rejected, node: str) -> Problem:
     setslot = Kind.SETSLOT_AT_REPLICA if "SETSLOT only with" in reply else Kind.SETSLOT_REFUSED
     kind = setslot if reply.command == "CLUSTER SETSLOT" else Kind.OTHER
     message = f"{node} refused {reply.command}: {shown}"
-    return node_problem("refused", message, node, hint=hint, kind=kind, passes=reply.passes)
+    lasting = Lasting.PASSES if reply.passes else Lasting.MAY_PASS
+    return node_problem("refused", message, node, hint=hint, kind=kind, lasting=lasting)
 
 
 def raise_errors(node: str, *replies: object) -> None:

@@ -10,7 +10,7 @@ import pytest
 from clusterboot.diagnosis.lasting import all_stay_after, one_stays_after
 from clusterboot.errors import Lasting, node_problem, not_ready, refusal
 
-MAY_PASS, FOR_UP, NETWORK, SETTING, COSTS_KEYS = Lasting
+PASSES, MAY_PASS, FOR_UP, NETWORK, SETTING, COSTS_KEYS = Lasting
 reason = partial(not_ready, "x", "a: no.")
 
 
@@ -38,7 +38,7 @@ def test_up_waits_while_any_reason_may_pass_and_status_until_one_stays(
 
 
 def test_a_sync_may_end_and_a_replica_may_take_over() -> None:
-    sync = reason(lasting=NETWORK, passes=True)
+    sync = reason(lasting=PASSES)
     assert all_stay_after([sync]) == one_stays_after([sync]) == inf
     assert one_stays_after([reason(lasting=FOR_UP), node_problem("loading", "a: no.", "a")]) == inf
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from clusterboot.disk import topology_file
-from clusterboot.errors import Exit, Problem, TopologyError, UsageError
+from clusterboot.errors import Exit, Location, Problem, TopologyError, UsageError
 from clusterboot.topology import load
 from clusterboot.topology.document import decode
 from clusterboot.topology.file_problems import Problems
@@ -32,7 +32,7 @@ def problem_at(path: str | Path) -> Problem:
     with pytest.raises(TopologyError) as caught:
         topology_file.read(path)
     (problem,) = caught.value.problems
-    assert (problem.exit, problem.file) == (Exit.USAGE, str(path))
+    assert (problem.exit, problem.location.file) == (Exit.USAGE, str(path))
     return problem
 
 
@@ -44,7 +44,7 @@ def test_a_file_is_read_and_its_paths_are_relative_to_it(tmp_path: Path, encodin
     assert topology.tls.ca == tmp_path / "ca.pem"
     assert topology_file.read(str(file)) == topology
     file.write_text("version: 1\nnodes: [h]\n", encoding)
-    assert (problem_at(file).line, problem_at(file).column) == (2, 9)
+    assert problem_at(file).location == Location(str(file), 2, 9)
 
 
 def test_the_hint_for_a_missing_file_names_the_one_with_the_other_ending(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import pytest
 from clusterboot import render
 from clusterboot.commands.shell import Shell
 from clusterboot.disk.log import LogFile
-from clusterboot.errors import Exit, Problem
+from clusterboot.errors import Exit, Location, Problem
 from clusterboot.events import Note, Phase, Warned
 from clusterboot.render import github, live
 from clusterboot.render.page import console
@@ -33,8 +33,8 @@ def actions(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
 
 
 def test_a_problem_of_a_file_is_an_annotation_with_everything_escaped(actions: Path) -> None:
-    inside = Problem("code", "100% :: wrong,\nhere", file=str(actions / "a,b:c.yaml"), line=3, column=7)
-    outside = Problem("code", "wrong", file="/elsewhere/x.yaml")
+    inside = Problem("code", "100% :: wrong,\nhere", location=Location(str(actions / "a,b:c.yaml"), 3, 7))
+    outside = Problem("code", "wrong", location=Location("/elsewhere/x.yaml"))
     nowhere = Problem("code", "wrong")
     assert list(github.error_lines([inside, outside, nowhere])) == [
         "::error file=a%2Cb%3Ac.yaml,line=3,col=7,title=code::100%25 :: wrong,\\nhere",

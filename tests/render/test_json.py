@@ -11,7 +11,7 @@ import pytest
 
 from clusterboot.base.manifest import Shard
 from clusterboot.base.slots import ALL
-from clusterboot.errors import SIGNALS, Exit, Problem
+from clusterboot.errors import SIGNALS, Exit, Location, Problem
 from clusterboot.plan.restart_order import Restart
 from clusterboot.plan.steps import Failover, Plan
 from clusterboot.render import json
@@ -33,7 +33,7 @@ from tests.render import moving
 from tests.render.paper import NOT_SEEN, REASONS, broken, formed, local, node_rows, valid, verdict
 
 ROOT = Path(__file__).parents[2]
-WRONG = Problem("topology-unknown-key", "unknown key.", file="t.yaml", line=1, column=2, exit=Exit.USAGE)
+WRONG = Problem("topology-unknown-key", "unknown key.", location=Location("t.yaml", 1, 2), exit=Exit.USAGE)
 CLUSTERS = LsResult((ClusterRow("local", "local.yaml", "valkey 9.1.2", (ServerRow("a:1", 1, True),)),))
 
 DRY = formed()._replace(dry_run=True, steps=(), boost=None, verdict=verdict(local(6), NOT_SEEN))

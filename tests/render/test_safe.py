@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from clusterboot import results
 from clusterboot.base.slots import ALL
 from clusterboot.diagnosis.verdict import Verdict
-from clusterboot.errors import Exit, Problem
+from clusterboot.errors import Exit, Location, Problem
 from clusterboot.render import json, plan_text, problems, script, text
 from clusterboot.render.page import Page
 from clusterboot.render.words import clean
@@ -76,7 +76,7 @@ def test_nothing_that_a_terminal_obeys_comes_through(given: str) -> None:
 def hostile_screens(evil: str) -> dict[str, Callable[[Page], None]]:
     """Every text function, with `evil` wherever a text may come from outside."""
     problem = Problem(evil, evil, evil, evil, evil, Exit.NODE)
-    in_file = problem._replace(file=evil, line=1, column=1)
+    in_file = problem._replace(location=Location(evil, 1, 1))
     other = evil + "2"
     topology = Topology(
         (Node(evil, evil, 1, 2, evil), Node(other, evil, 2, None, evil)), name=evil, replicas=1

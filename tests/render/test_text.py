@@ -15,7 +15,7 @@ from rich.console import Console
 
 from clusterboot.base.slots import Slots
 from clusterboot.diagnosis.slow_nodes import Timing, slow_nodes
-from clusterboot.errors import Exit, Kind, Problem
+from clusterboot.errors import Exit, Kind, Location, Problem
 from clusterboot.goal.standalone import Standalone, report
 from clusterboot.plan.contents import Balanced
 from clusterboot.plan.restart_order import Restart
@@ -57,14 +57,15 @@ from tests.render.paper import (
 
 START = "start it, or start local servers with --spawn"
 HOST = "redis-{}.redis-headless.orders.svc.cluster.local:6379 cannot be reached: connection refused."
-IN_FILE = partial(Problem, file="topologies/orders.yaml", exit=Exit.USAGE)
+AT = partial(Location, "topologies/orders.yaml")
+IN_FILE = partial(Problem, location=AT(), exit=Exit.USAGE)
 PROBLEMS = (
-    IN_FILE("topology-unknown-key", "unknown key 'prot', did you mean 'port'?", line=7, column=5),
+    IN_FILE("topology-unknown-key", "unknown key 'prot', did you mean 'port'?", location=AT(7, 5)),
     IN_FILE(
         "topology-replicas",
         "replicas is 7, but 6 nodes have room for at most 5.",
         hint="add nodes, or ask for fewer replicas",
-        line=12,
+        location=AT(12),
     ),
     Problem("unreachable", HOST.format(0), hint=START),
     Problem("unreachable", HOST.format(1), hint=START),

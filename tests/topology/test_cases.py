@@ -37,7 +37,7 @@ def problems_in(text: str) -> tuple[Problem, ...]:
 def written(problems: tuple[Problem, ...]) -> str:
     """Format problems as they appear in the case files."""
     return "".join(
-        f"{problem.line or '-'}:{problem.column or '-'} {problem.code}: {problem.message}\n"
+        f"{problem.location.line or '-'}:{problem.location.column or '-'} {problem.code}: {problem.message}\n"
         + (f"    hint: {problem.hint}\n" if problem.hint else "")
         for problem in problems
     )
@@ -48,7 +48,7 @@ def test_a_file_has_exactly_these_problems(text: str, expected: str) -> None:
     problems = problems_in(text)
     assert written(problems) == expected
     for problem in problems:
-        assert problem.file == "t.yaml"
+        assert problem.location.file == "t.yaml"
         assert re.fullmatch(r"topology(-[a-z]+)+", problem.code)
         assert problem.message.isprintable()
         assert len(problem.message) < 330

@@ -32,8 +32,8 @@ def attempt(text: str) -> None:
         assert problem.exit is Exit.USAGE
         assert (problem.message + (problem.hint or "").replace("\n", "")).isprintable()
         assert len(problem.message) < 500
-        assert problem.line is None or 1 <= problem.line <= len(text.splitlines()) + 1
-        assert problem.column is None or problem.column >= 1
+        assert problem.location.line is None or 1 <= problem.location.line <= len(text.splitlines()) + 1
+        assert problem.location.column is None or problem.location.column >= 1
         assert "hunter2" not in repr(problem)
 
 

@@ -78,7 +78,7 @@ def test_a_file_that_is_not_text_is_refused(
     with pytest.raises(TopologyError) as caught:
         load(data, "t.yaml")
     (problem,) = caught.value.problems
-    assert (problem.line, problem.column, problem.message) == (line, column, message)
+    assert (problem.location.line, problem.location.column, problem.message) == (line, column, message)
 
 
 @pytest.mark.parametrize("part", ["pass", "pass ", "${a", "{{a ", "–", "-a ", "1:", ":"])
