@@ -1,0 +1,160 @@
+"""Keys are restored from RDB files only if the files are intact and a local server has really loaded them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from clusterboot.local.binary import Binary
+from clusterboot.local.guardian_client import Keeper
+from clusterboot.local.server import LOG
+from clusterboot.topology import Topology
+from clusterboot.transfer import rdb_server
+from clusterboot.wire.client import Fleet
+from tests.models.world import slots
+from tests.transfer.model import (
+    HIGH_KEYS,
+    KEYS,
+    LOW_KEY,
+    RDB_HEADER,
+    KeyFleet,
+    KeyServer,
+    KeyWorld,
+    Value,
+    code_of,
+    keys_in,
+    rdb_with,
+    warning_codes,
+)
+
+BACKUP, DUMP = Path("backup"), Path("dump.rdb")
+
+
+def write_dump(keys: dict[str, Value], header: bytes = RDB_HEADER) -> None:
+    DUMP.write_bytes(rdb_with(keys).replace(RDB_HEADER, header))
+
+
+class FakeGuardian(Keeper):
+    """Loads each file into a server of the model, instead of starting a process."""
+
+    def __init__(self, world: KeyWorld, directory: Path) -> None:
+        self.folder, self.pids, self.ended = directory, {}, {}
+        self.server_log = "DB loaded from disk"
+        self.server_exit: int | None = None
+        self.after_load: Callable[[], object] = lambda: None
+        self._world = world
+        world.add(KeyServer("local", port=0))
+
+    def tell(self, word: str, number: int) -> None:
+        if word == "start":
+            directory = self.folder / str(number)
+            self._world["local"].databases[0] = keys_in(directory / "dump.rdb")
+            (directory / LOG).write_text(self.server_log)
+            self.after_load()
+        if word == "stop" or self.server_exit is not None:
+            self.ended[number] = self.server_exit or 0
+
+    def listen(self) -> None:
+        """Do nothing, because `tell` takes effect immediately."""
+
+    def close(self) -> None:
+        """Do nothing, because there is no process."""
+
+
+@pytest.fixture(autouse=True)
+def guardian(world: KeyWorld, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeGuardian:
+    def connect(topology: Topology, *login: object, **options: object) -> KeyFleet:
+        world.fleet.add(*topology.nodes)
+        return world.fleet
+
+    guardian = FakeGuardian(world, tmp_path)
+    monkeypatch.setattr(rdb_server, Keeper.__name__, lambda path: guardian)
+    monkeypatch.setattr(rdb_server, Fleet.__name__, connect)
+    return guardian
+
+
+async def test_a_backup_is_restored_into_a_cluster_with_other_slots(world: KeyWorld) -> None:
+    await world.back_up(BACKUP, "x y")
+    world.move("a", "b", slots("0-4000"))
+    result = await world.restore(BACKUP)
+    assert (world.cluster_keys(), result.keys, result.shards) == (KEYS, len(KEYS), 2)
+
+
+async def test_keys_outside_the_slots_of_their_shard_are_left_out(world: KeyWorld) -> None:
+    world["y"].store({LOW_KEY: Value("stale")})
+    await world.back_up(BACKUP, "x y")
+    assert (await world.restore(BACKUP)).outdated == 1
+    assert world.cluster_keys() == KEYS
+
+
+async def test_keys_that_expired_in_the_file_are_counted(world: KeyWorld, guardian: FakeGuardian) -> None:
+    write_dump(KEYS)
+    guardian.server_log += f"\nDone loading RDB, keys loaded: {len(KEYS)}, keys expired: 2."
+    result = await world.restore(DUMP)
+    assert (result.keys, result.expired) == (len(KEYS), 2)
+
+
+async def test_one_damaged_file_stops_the_restore_before_the_first_write(world: KeyWorld) -> None:
+    await world.back_up(BACKUP, "x y")
+    (BACKUP / "2.rdb").write_bytes(rdb_with(HIGH_KEYS).replace(b"value", b"valve", 1))
+    assert await code_of(world.restore(BACKUP)) == "backup-damaged"
+    assert not world.written_to()
+
+
+async def test_a_file_that_changes_during_the_run_is_refused(world: KeyWorld, guardian: FakeGuardian) -> None:
+    write_dump(KEYS)
+    guardian.after_load = lambda: write_dump({})
+    assert await code_of(world.restore(DUMP)) == "backup-damaged"
+
+
+@pytest.mark.parametrize(
+    ("log", "status", "code"),
+    [
+        ("Ready to accept connections", None, "backup-not-loaded"),
+        ("Wrong RDB checksum", 1, "backup-damaged"),
+        ("The RDB file contains module data I can't load", 1, "backup-not-loaded"),
+        ("", -9, "backup-not-loaded"),
+    ],
+)
+async def test_a_file_that_the_server_did_not_load_fails_the_restore(
+    world: KeyWorld, guardian: FakeGuardian, log: str, status: int | None, code: str
+) -> None:
+    write_dump(KEYS)
+    guardian.server_log, guardian.server_exit = log, status
+    assert await code_of(world.restore(DUMP)) == code
+
+
+@pytest.mark.parametrize(
+    ("header", "local_version", "code"),
+    [
+        (b"REDIS0011", "7.2.4", "versions-cannot-load"),
+        (b"REDIS0010", "6.2.14", "server-not-found"),
+        (b"REDIS0010", "7.2.4", "server-not-found"),
+    ],
+)
+async def test_the_file_and_the_local_server_have_to_suit_the_version_of_the_target(
+    world: KeyWorld, header: bytes, local_version: str, code: str
+) -> None:
+    write_dump(KEYS, header)
+    world.binaries = [Binary("redis-server", "Redis", local_version)]
+    assert await code_of(world.restore(DUMP)) == code
+
+
+async def test_a_file_that_shares_a_key_with_a_backup_is_refused(world: KeyWorld) -> None:
+    await world.back_up(BACKUP, "x y")
+    write_dump({LOW_KEY: Value("other")})
+    assert await code_of(world.restore(BACKUP, DUMP)) == "backup-overlaps"
+
+
+async def test_the_check_finds_a_value_that_is_too_big_for_the_target(world: KeyWorld) -> None:
+    write_dump({LOW_KEY: Value("x" * 1_100_000)})
+    world["a"].config["proto-max-bulk-len"] = "1048576"
+    assert await code_of(world.restore(DUMP, dry_run=True)) == "key-too-big"
+
+
+async def test_the_check_warns_about_a_value_that_may_cause_a_failover(world: KeyWorld) -> None:
+    write_dump({LOW_KEY: Value("x" * 1_100_000)})
+    world["a"].config["cluster-node-timeout"] = "10"
+    assert warning_codes(await world.restore(DUMP, dry_run=True)) == ["key-too-big"]
