@@ -283,12 +283,12 @@ class Restoring:
 
 
 def _synced(reply: Reply) -> bool:
-    return parse_fields(text(reply)).get("master_link_status", "up") == "up"
+    return parse_fields(reply).get("master_link_status", "up") == "up"
 
 
 def _health(replies: list[Reply]) -> tuple[bool, tuple[Peer, ...]]:
     """Return whether a node sees no failing slots, and its peers. An unknown state does not count as calm."""
-    fields = parse_fields(text(replies[0]))
+    fields = parse_fields(replies[0])
     calm = "cluster_state" in fields and all(
         fields.get(f"cluster_slots_{what}", "0") == "0" for what in ("pfail", "fail")
     )

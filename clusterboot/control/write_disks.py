@@ -14,7 +14,7 @@ from clusterboot.nodes.history import PREAMBLE
 from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.saves import is_saving, save_progress
 from clusterboot.nodes.views import View
-from clusterboot.wire.ask import COMMAND_STATS, PAUSE, PERSISTENCE, Asker, poll_while, text
+from clusterboot.wire.ask import COMMAND_STATS, PAUSE, PERSISTENCE, Asker, poll_while
 from clusterboot.wire.replies import Command, Rejected, settings
 
 # FLUSHALL does not delete function libraries. Only a primary accepts this command, and logs it in its AOF.
@@ -28,8 +28,8 @@ async def read_disk(fleet: Asker, view: View) -> Disk:
     reads = (("CONFIG", "GET", setting) for setting in (PREAMBLE, "save"))
     info, stats, *config = await fleet.ask(view.name, ("INFO",), COMMAND_STATS, *reads)
     if not isinstance(info, Rejected):
-        view = replace(view, databases=parse_info(text(info))[1])
-    return Disk(view, parse_fields(f"{text(info)}\n{text(stats)}"), settings(*config))
+        view = replace(view, databases=parse_info(info)[1])
+    return Disk(view, parse_fields(info, stats), settings(*config))
 
 
 def with_reset(disk: Disk) -> list[Command]:
@@ -49,7 +49,7 @@ async def until_saved(fleet: Asker, view: View) -> dict[str, str]:
     """
     deadline = Deadline(_STUCK_SECONDS, bounded=False)
     while True:
-        fields = parse_fields(text((await fleet.ask(view.name, PERSISTENCE))[0]))
+        fields = parse_fields(*await fleet.ask(view.name, PERSISTENCE))
         if not is_saving(fields) and fields.get("aof_rewrite_scheduled") != "1":
             return fields
         if deadline.progress(*save_progress(view, fields)):

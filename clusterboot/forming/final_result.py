@@ -33,7 +33,7 @@ from clusterboot.plan.contents import balanced
 from clusterboot.plan.open_slots import half_moved
 from clusterboot.results import BoostReport, NodeRow, UpResult
 from clusterboot.safety.absent_nodes import look_before_start
-from clusterboot.wire.ask import Asker, ask_or_raise, now, text
+from clusterboot.wire.ask import Asker, ask_or_raise, now
 
 # Max seconds for the last look, before the reasons are investigated.
 _LOOK_SECONDS = 0.5
@@ -96,7 +96,7 @@ async def _with_current_numbers(fleet: Asker, row: NodeRow, view: View | None, u
             [reply] = await ask_or_raise(fleet, row.name, ("INFO",))
     except (NodeFailed, TimeoutError):
         return row._replace(keys=None, memory=None, maxmemory=None)
-    info, databases = parse_info(text(reply))
+    info, databases = parse_info(reply)
     view = replace(view, info=info, databases=databases)
     used, limit = memory(view)
     return row._replace(keys=view.keys, memory=used, maxmemory=limit)

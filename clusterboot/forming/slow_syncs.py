@@ -11,7 +11,7 @@ from clusterboot.nodes.saves import save_progress
 from clusterboot.nodes.views import number
 from clusterboot.nodes.waiting_replicas import waiting_replicas
 from clusterboot.observe.watch import Watch
-from clusterboot.wire.ask import PERSISTENCE, text
+from clusterboot.wire.ask import PERSISTENCE
 
 # The nodes are asked only once the run has used up this share of its time without any other progress.
 _IDLE_SHARE = 0.25
@@ -33,7 +33,7 @@ class SlowSyncs:
             started = any(replica.info.get("master_sync_in_progress") == "1" for replica in replicas)
             for view in (watch.views[primary], *replicas):
                 with suppress(NodeFailed):  # the next look reports it
-                    fields = parse_fields(text((await run.fleet.ask(view.name, PERSISTENCE))[0]))
+                    fields = parse_fields(*await run.fleet.ask(view.name, PERSISTENCE))
                     loaded = number(fields.get("loading_loaded_bytes", ""))
                     deadline.progress(*save_progress(view, fields), loaded, of=("sync", view.id, started))
         return False

@@ -13,8 +13,7 @@ from dataclasses import replace
 from clusterboot.base.slots import Slots
 from clusterboot.errors import Cause, NodeFailed
 from clusterboot.keys.compare_values import alike, same_value
-from clusterboot.keys.key_copies import key_counts
-from clusterboot.keys.node_keys import ask_each, by_database, keys_in
+from clusterboot.keys.node_keys import ask_each, by_database, key_counts, keys_in
 from clusterboot.nodes.history import bytes_ahead_of_replica
 from clusterboot.nodes.views import Difference, View, Views
 from clusterboot.nodes.waiting_replicas import is_held, may_be_newer, newest, waiting_replicas

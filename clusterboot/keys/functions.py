@@ -16,7 +16,7 @@ from clusterboot.errors import Cause, NodeFailed, Problem, refusal
 from clusterboot.nodes.views import View
 from clusterboot.wire.ask import Asker, text
 from clusterboot.wire.permissions import missing_permissions
-from clusterboot.wire.replies import Command, Rejected, Reply, explain, items, words
+from clusterboot.wire.replies import Command, Rejected, Reply, explain, items, raise_errors, words
 
 _LIST: Command = ("FUNCTION", "LIST", "WITHCODE")
 
@@ -57,16 +57,21 @@ def _fields(reply: Reply) -> dict[str, Reply]:
     return dict(zip(words(reply)[::2], items(reply)[1::2], strict=False))
 
 
+def taken_functions(name: str, library: Library, present: Libraries) -> dict[str, str]:
+    """Return the functions of `library` that a `present` library not called `name` has, with its name."""
+    others = (other for other in present if other != name)
+    return {function: other for other in others for function in present[other].functions & library.functions}
+
+
 def conflicts(source: View, incoming: Libraries, target: View, present: Libraries) -> Iterable[Problem]:
     """Yield a refusal for each library that differs on `target`, or whose function names are taken there."""
-    libraries_by_function = {function: name for name, has in present.items() for function in has.functions}
     for name, library in sorted(incoming.items()):
         what, hint = "", f"load the same code on both, with 'FUNCTION LOAD REPLACE' on {target.name}"
         if name in present:
             if present[name].script != library.script:
                 what = f"a version of the library {name} that differs from the one on {target.name}"
-        elif both := sorted(library.functions & libraries_by_function.keys()):
-            other = libraries_by_function[both[0]]
+        elif both := sorted(taken := taken_functions(name, library, present)):
+            other = taken[both[0]]
             what = f"{join_words(both)} in the library {name}, but {target.name} has {it_or_them(both)} in "
             what += f"the library {other}"
             hint = f"if the code is the same, run 'FUNCTION DELETE {other}' on {target.name}, which "
@@ -87,10 +92,8 @@ async def copy_functions(fleet: Asker, source: View, target: View) -> int:
     if not missing:
         return 0
     load: list[Command] = [("FUNCTION", "LOAD", incoming[name].script) for name in missing]
-    for reply in await fleet.ask(target.name, *load):
-        # Another client may have loaded the library at the same moment. The check below compares the code.
-        if isinstance(reply, Rejected) and "already exists" not in reply:
-            raise NodeFailed(explain(reply, target.name))
+    # Another client may have loaded the library at the same moment. The check below compares the code.
+    raise_errors(target.name, *await fleet.ask(target.name, *load), ignore="already exists")
     present = await libraries(fleet, target)
     for name in missing:
         if name not in present or present[name].script != incoming[name].script:

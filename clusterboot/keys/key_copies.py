@@ -9,13 +9,14 @@ from dataclasses import replace
 from itertools import starmap
 
 from clusterboot.errors import NodeFailed
+from clusterboot.keys.node_keys import count_commands, key_counts, listings
 from clusterboot.nodes.failovers import had_data, was_elected
 from clusterboot.nodes.history import shares_history
 from clusterboot.nodes.ports import dials
 from clusterboot.nodes.views import Peer, View, Views, number
 from clusterboot.nodes.waiting_replicas import ran_on, superseded
 from clusterboot.wire.ask import Asker, ask_or_raise
-from clusterboot.wire.replies import Command, words
+from clusterboot.wire.replies import words
 
 # Max replicas compared concurrently. After a large cluster restarts, many are out of sync.
 _COMPARED_AT_ONCE = 64
@@ -93,21 +94,6 @@ async def _compared(fleet: Asker, view: View, source: View, slots: list[int], to
     return replace(view, shard_keys=missing)
 
 
-async def key_counts(fleet: Asker, view: View, slots: Iterable[int]) -> list[int]:
-    """Return the number of keys in each of `slots`. Raises NodeFailed if the node does not provide them."""
-    counts = [*map(_count, slots)]
-    keys = [0] * len(counts)
-    for database in (database for database, size in view.databases.items() if size):
-        replies = await ask_or_raise(fleet, view.name, *in_database(database, *counts))
-        keys = list(map(sum, zip(keys, (reply for reply in replies if isinstance(reply, int)), strict=True)))
-    return keys
-
-
-def in_database(database: int, *commands: Command) -> tuple[Command, ...]:
-    """Wrap `commands` so that they run in `database` and leave the connection in database 0."""
-    return (("SELECT", str(database)), *commands, ("SELECT", "0")) if database else commands
-
-
 async def with_copies(fleet: Asker, views: Views) -> Views:
     """Return the views with `copy_of` set for isolated nodes that have the same keys as another node.
 
@@ -152,7 +138,7 @@ async def _share(fleet: Asker, view: View, other: View, slots: list[int]) -> flo
     Raises NodeFailed if either node does not answer or rejects a command.
     """
     counted = slots[:: max(1, len(slots) // _MAX_SLOTS)]
-    counts = zip(counted, await ask_or_raise(fleet, view.name, *map(_count, counted)), strict=True)
+    counts = zip(counted, await ask_or_raise(fleet, view.name, *count_commands(counted)), strict=True)
     sample = sorted((keys, slot) for slot, keys in counts if isinstance(keys, int) and keys)[:_SAMPLE]
     listed = [await _keys(fleet, node, [slot for _, slot in sample]) for node in (view, other)]
     total, same = 0, 0.0
@@ -167,14 +153,10 @@ async def _keys(fleet: Asker, view: View, slots: Iterable[int]) -> list[tuple[in
     """Return a node's key count and up to _MAX_KEYS keys for each of `slots`."""
     listed = []
     for slot in slots:  # one at a time, because the replies count toward the node's maxmemory
-        listing = ("CLUSTER", "GETKEYSINSLOT", str(slot), str(_MAX_KEYS))
-        size, keys = await ask_or_raise(fleet, view.name, _count(slot), listing)
+        commands = count_commands([slot]) + listings([slot], _MAX_KEYS)
+        size, keys = await ask_or_raise(fleet, view.name, *commands)
         listed.append((number(str(size)), set(words(keys))))
     return listed
-
-
-def _count(slot: int) -> Command:
-    return ("CLUSTER", "COUNTKEYSINSLOT", str(slot))
 
 
 async def home_shards(fleet: Asker, views: Views) -> dict[str, str]:

@@ -62,7 +62,7 @@ async def _module_type(fleet: Asker, view: View, slots: Slots) -> str:
     """Return the type of a module key in `slots`, or "" if there is none."""
     [sizes] = await fleet.ask(view.name, _SIZES)
     counted = [number(size.partition("=")[2]) for size in ",".join(_COUNTED.findall(text(sizes))).split(",")]
-    if sum(counted) >= sum(parse_info(text(sizes))[1].values()) > 0:
+    if sum(counted) >= sum(parse_info(sizes)[1].values()) > 0:
         return ""
     moving, checked = frozenset(slots), work_counter("types", view.name, slots)
     for database in used_databases(view):

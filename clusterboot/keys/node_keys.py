@@ -14,15 +14,14 @@ from typing import TypeVar
 from clusterboot.base.deadline import work_counter
 from clusterboot.base.slots import NONE, Slots, slot_of
 from clusterboot.errors import NodeFailed
-from clusterboot.keys.key_copies import in_database
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import View
 from clusterboot.plan.copy_pace import first_with
-from clusterboot.wire.ask import Asker, text, together
-from clusterboot.wire.replies import Command, Rejected, Reply, explain, words
+from clusterboot.wire.ask import Asker, ask_or_raise, text, together
+from clusterboot.wire.replies import Command, Rejected, Reply, explain, raise_errors, words
 
 ASKING: Command = ("ASKING",)
-_KEYSPACE: Command = ("INFO", "keyspace")
+KEYSPACE: Command = ("INFO", "keyspace")
 _SECONDS = 5.0
 # This is short, so that a silent node does not hold up a run that is stopping.
 _UNWATCH_SECONDS = 1.0
@@ -31,8 +30,8 @@ _Item = TypeVar("_Item")
 
 async def databases(fleet: Asker, view: View) -> dict[int, int]:
     """Return a node's current key count by database, or the counts in `view` if the node rejects INFO."""
-    [reply] = await fleet.ask(view.name, _KEYSPACE)
-    return dict(view.databases) if isinstance(reply, Rejected) else parse_info(text(reply))[1]
+    [reply] = await fleet.ask(view.name, KEYSPACE)
+    return dict(view.databases) if isinstance(reply, Rejected) else parse_info(reply)[1]
 
 
 async def ask_in(
@@ -112,7 +111,7 @@ async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
     hidden = slots - view.accessible if view.hides_keys else NONE
     for database in used_databases(view):
         for batch in batches([*(slots - hidden)], _MAX_COUNTED):
-            add(batch, await ask_in(fleet, view.name, database, *counts(batch)))
+            add(batch, await ask_in(fleet, view.name, database, *count_commands(batch)))
     # A node that knows no other primary has nothing to import from, and no other node owns these slots.
     others = [peer.id for peer in view.peers if not (peer.myself or peer.replica)]
     if view.keys and others:
@@ -129,6 +128,30 @@ async def by_database(fleet: Asker, view: View, slots: Slots) -> dict[int, dict[
     }
 
 
+def in_database(database: int, *commands: Command) -> tuple[Command, ...]:
+    """Wrap `commands` so that they run in `database` and leave the connection in database 0."""
+    return (("SELECT", str(database)), *commands, ("SELECT", "0")) if database else commands
+
+
+async def key_counts(fleet: Asker, view: View, slots: Iterable[int]) -> list[int]:
+    """Return the number of keys in each of `slots`. Raises NodeFailed if the node does not provide them.
+
+    Unlike `count_keys`, this never changes the node, so it does not count hidden keys.
+    """
+    commands = count_commands(slots)
+    keys = [0] * len(commands)
+    for database in used_databases(view):
+        replies = await ask_or_raise(fleet, view.name, *in_database(database, *commands))
+        keys = list(map(sum, zip(keys, (reply for reply in replies if isinstance(reply, int)), strict=True)))
+    return keys
+
+
+async def cannot_select(fleet: Asker, name: str, database: int) -> Rejected | None:
+    """Return the error with which a node rejects SELECT of a database other than 0, or None."""
+    reply, _ = await fleet.ask(name, *in_database(database))
+    return reply if isinstance(reply, Rejected) else None
+
+
 def used_databases(view: View) -> list[int]:
     """Return the databases in which a node has keys."""
     return sorted(database for database, keys in view.databases.items() if keys)
@@ -139,7 +162,7 @@ def batches(items: Sequence[_Item], size: int) -> Iterator[Sequence[_Item]]:
     return (items[start : start + size] for start in range(0, len(items), size))
 
 
-def counts(slots: Iterable[int]) -> list[Command]:
+def count_commands(slots: Iterable[int]) -> list[Command]:
     """Return the commands that count the keys in each of `slots`."""
     return [("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot in slots]
 
@@ -161,11 +184,9 @@ async def _count_hidden(fleet: Asker, name: str, slots: Iterable[int], other: st
     would reject all its clients as soon as the slot's owner failed over.
     """
     marks, clears = setslot(slots, "IMPORTING", other), setslot(slots, "STABLE")
-    replies = await together(fleet, name, *marks, *counts(slots), *clears)
-    for reply in replies:
-        # Keys that an atomic move has delivered so far do not count, because they are deleted if it fails.
-        if isinstance(reply, Rejected) and "atomic slot migration" not in reply:
-            raise NodeFailed(explain(reply, name))
+    replies = await together(fleet, name, *marks, *count_commands(slots), *clears)
+    # Keys that an atomic move has delivered so far do not count, because they are deleted if it fails.
+    raise_errors(name, *replies, ignore="atomic slot migration")
     return replies[len(marks) : -len(clears)]
 
 
@@ -219,7 +240,5 @@ async def restored(
         if dump is not None  # otherwise the key has expired
     ]
     replies = await ask_in(fleet, name, database, *restoring)
-    for reply in replies:
-        if isinstance(reply, Rejected) and not reply.startswith("BUSYKEY"):
-            raise NodeFailed(explain(reply, name))
+    raise_errors(name, *replies, ignore="^BUSYKEY")
     return frozenset(sent[1] for sent, reply in zip(restoring, replies, strict=True) if reply == "OK")

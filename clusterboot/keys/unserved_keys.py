@@ -14,16 +14,22 @@ from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.slots import ALL
 from clusterboot.base.wording import count
 from clusterboot.errors import NodeFailed, Problem, refusal, warning
-from clusterboot.keys.key_copies import in_database, key_counts
+from clusterboot.keys.node_keys import (
+    KEYSPACE,
+    batches,
+    count_commands,
+    in_database,
+    key_counts,
+    used_databases,
+)
 from clusterboot.nodes.memory import memory
 from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.plan.steps import AddSlots, Step
 from clusterboot.safety.held_copies import KEYS_COME_BACK
-from clusterboot.wire.ask import CLUSTER_INFO, DBSIZE, Asker, text, together
-from clusterboot.wire.replies import Command, Rejected, explain, raise_errors
+from clusterboot.wire.ask import CLUSTER_INFO, DBSIZE, Asker, together
+from clusterboot.wire.replies import Rejected, explain, raise_errors
 
-KEYSPACE: Command = ("INFO", "keyspace")
 # Count twice and use the lower number. A single count can be too high, because slots may move and replies may
 # be delayed.
 _LOOKS = 2
@@ -55,17 +61,17 @@ async def _unserved(fleet: Asker, view: View) -> int:
 
 
 async def _count(fleet: Asker, view: View) -> int:
-    counts: list[Command] = [("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot in view.accessible]
+    counts = count_commands(view.accessible)
     hidden = 0
-    for database in (database for database, keys in view.databases.items() if keys):
+    for database in used_databases(view):
         # Only Valkey has several databases in a cluster.
         counting = in_database(database, DBSIZE if view.hides_info else KEYSPACE, *counts)
         state, *replies = await together(fleet, view.name, CLUSTER_INFO, *counting)
         raise_errors(view.name, state, *replies)
-        if _moves(parse_fields(text(state))):
+        if _moves(parse_fields(state)):
             return 0
         size, *counted = replies[1:] if database else replies
-        keys = size if isinstance(size, int) else parse_info(text(size))[1].get(database, 0)
+        keys = size if isinstance(size, int) else parse_info(size)[1].get(database, 0)
         hidden += max(0, keys - sum(reply for reply in counted if isinstance(reply, int)))
     return hidden
 
@@ -110,10 +116,8 @@ async def keys_elsewhere(
 
     async def ask(node: str) -> list[Problem]:
         foreign_slots = [(slot, step.node) for step in additions if step.node != node for slot in step.slots]
-        for start in range(0, len(foreign_slots), _MAX_COUNTED):
-            batch = foreign_slots[start : start + _MAX_COUNTED]
-            counts = [("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot, _ in batch]
-            replies = await fleet.ask(node, *counts)
+        for batch in batches(foreign_slots, _MAX_COUNTED):
+            replies = await fleet.ask(node, *count_commands(slot for slot, _ in batch))
             for (slot, new_owner), reply in zip(batch, replies, strict=True):
                 if isinstance(reply, Rejected):
                     return [explain(reply, node)]

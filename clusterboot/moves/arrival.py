@@ -8,7 +8,6 @@ from clusterboot.base.slots import Slots
 from clusterboot.errors import Problem, node_problem
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, number
-from clusterboot.wire.ask import text
 from clusterboot.wire.replies import Command, Reply
 
 STATS: Command = ("INFO", "stats")
@@ -33,7 +32,7 @@ class Arrival:
 
     def count(self, info: Reply) -> None:
         """Update the counts from an INFO reply."""
-        fields = defaultdict(str, parse_fields(text(info)))
+        fields = defaultdict(str, parse_fields(info))
         now = {name: number(fields[name]) for name in (_ERRORS, _EVICTED)}
         before, self._last = self._last or now, now
         # CONFIG RESETSTAT resets the counters to 0.

@@ -16,7 +16,7 @@ from clusterboot.base.deadline import progress
 from clusterboot.base.slots import Slots
 from clusterboot.errors import NodeFailed, raise_problems
 from clusterboot.keys.functions import conflicts, libraries
-from clusterboot.keys.node_keys import count_keys, databases
+from clusterboot.keys.node_keys import batches, count_keys, databases
 from clusterboot.moves.conflicting_values import ConflictingValues
 from clusterboot.moves.copying import CopyMover, ReportArriving, WindowState
 from clusterboot.moves.job import Job, JobPace, Window
@@ -30,7 +30,7 @@ from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, Views, number
 from clusterboot.plan.copy_pace import Pace
 from clusterboot.results import Transfer
-from clusterboot.wire.ask import PERSISTENCE, Asker, now, poll_while, text
+from clusterboot.wire.ask import PERSISTENCE, Asker, now, poll_while
 
 # Max slots to copy at a time after their job has failed. Slots are open while they are copied.
 _MAX_COPIED = 50
@@ -98,7 +98,7 @@ class JobMover:
         async def keys() -> int:
             # A job cannot start until its source has finished a save, which may take minutes.
             [saving] = await self.fleet.ask(source.name, PERSISTENCE)
-            if saved := number(parse_fields(text(saving)).get("current_save_keys_processed", "")):
+            if saved := number(parse_fields(saving).get("current_save_keys_processed", "")):
                 progress(saved, of=("save", source.name, slots))
             # Keys that clients add on the target must not make a stuck job look alive forever.
             return min(sent.counted, await arrived())
@@ -113,8 +113,7 @@ class JobMover:
             return sum([await self._migrate(source, target, part, sent) for part in parts])
 
         if len(slots.ranges) > (most := max_ranges(source, target)):
-            starts = range(0, len(slots.ranges), most)
-            return await one_by_one(*(Slots(slots.ranges[at : at + most]) for at in starts))
+            return await one_by_one(*(Slots(tuple(ranges)) for ranges in batches(slots.ranges, most)))
         if source.kind == "redis":
             # A Redis job replaces the target's functions with the source's. The two were compared earlier,
             # but a client may have loaded other functions since.

@@ -21,7 +21,7 @@ from clusterboot.keys.node_keys import (
     ASKING,
     ask_each,
     ask_in,
-    counts,
+    count_commands,
     keys_in,
     unwatched_afterward,
 )
@@ -50,7 +50,7 @@ async def outdated_keys(
     """
     outdated: defaultdict[int, list[str]] = defaultdict(list)
     if await _unwritten(fleet, source):
-        counted = zip(slots, await ask_in(fleet, source, 0, *counts(slots)), strict=True)
+        counted = zip(slots, await ask_in(fleet, source, 0, *count_commands(slots)), strict=True)
         sizes = {slot: keys for slot, keys in counted if isinstance(keys, int)}
         async for keys in keys_in(fleet, source, 0, slots, sizes):
             at_target = await ask_each(fleet, target, 0, "EXISTS", keys)

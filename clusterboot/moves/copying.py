@@ -22,8 +22,8 @@ from clusterboot.keys.node_keys import (
     ASKING,
     ask_in,
     batches,
+    count_commands,
     count_keys,
-    counts,
     databases,
     listings,
     unwatched_afterward,
@@ -142,7 +142,7 @@ class Copy:
         """Return the slots in which the target has keys."""
         filled: set[int] = set()
         for database in {0: 1} | await databases(self.fleet, self.target):
-            replies = await ask_in(self.fleet, self.target.name, database, *counts(self.slots))
+            replies = await ask_in(self.fleet, self.target.name, database, *count_commands(self.slots))
             filled.update(slot for slot, keys in zip(self.slots, replies, strict=True) if keys)
         return filled
 

@@ -25,7 +25,7 @@ from clusterboot.errors import (
 from clusterboot.keys.big_keys import too_big
 from clusterboot.keys.functions import cannot_copy_functions
 from clusterboot.keys.modules import unreadable
-from clusterboot.keys.node_keys import count_keys
+from clusterboot.keys.node_keys import cannot_select, count_keys
 from clusterboot.moves.target_memory import too_little_memory
 from clusterboot.nodes.versions import Method, cannot_move, why_copied
 from clusterboot.nodes.views import View, Views
@@ -210,8 +210,7 @@ async def _too_few_databases(fleet: Asker, pairs: Sequence[tuple[View, View]], v
 async def _databases(fleet: Asker, source: View, target: View, needed: int) -> list[Problem]:
     """Return a refusal if `target` lacks `source`'s last database. The hint asks for `needed` databases."""
     database = source.last_database
-    reply, _ = await fleet.ask(target.name, ("SELECT", str(database)), ("SELECT", "0"))
-    if not isinstance(reply, Rejected):
+    if (reply := await cannot_select(fleet, target.name, database)) is None:
         return []
     if reply.refuses_permission:
         raise NodeFailed(explain(reply, target.name))

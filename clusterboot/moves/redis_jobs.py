@@ -34,7 +34,7 @@ from clusterboot.moves.job import (
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, number
 from clusterboot.plan.copy_pace import first_with
-from clusterboot.wire.ask import SHORT_PAUSE, Asker, now, poll_while, text
+from clusterboot.wire.ask import SHORT_PAUSE, Asker, now, poll_while
 from clusterboot.wire.replies import Command, Rejected, Reply, explain
 
 _MIGRATION: Command = ("CLUSTER", "MIGRATION")
@@ -172,7 +172,7 @@ class TaskWindow(Window):
         if view is self.target:
             self._arrival.count(info)
         elif task is not None:
-            fork = number(parse_fields(text(info)).get("latest_fork_usec", "")) / 1_000_000
+            fork = number(parse_fields(info).get("latest_fork_usec", "")) / 1_000_000
             task = task._replace(paused=max(fork, task.paused))
         return task
 

@@ -24,6 +24,7 @@ from clusterboot.nodes.views import TROUBLE, Peer, View, Views, number
 from clusterboot.wire.ask import (
     CLUSTER_INFO,
     CLUSTER_NODES,
+    COMMAND_STATS,
     REPLICATION,
     SHORT_PAUSE,
     Asker,
@@ -110,14 +111,12 @@ def _no_agreement(name: str, target: View, slots: Slots) -> Problem:
 
 async def replication(fleet: Asker, name: str) -> dict[str, str]:
     """Return a node's INFO replication fields, or none if it rejects the command."""
-    [reply] = await fleet.ask(name, REPLICATION)
-    return parse_fields(text(reply))
+    return parse_fields(*await fleet.ask(name, REPLICATION))
 
 
 async def times_run(fleet: Asker, name: str, command: str) -> str:
     """Return how often a node has run a command, in INFO's format ("calls=7"), or "" if not reported."""
-    [reply] = await fleet.ask(name, ("INFO", "commandstats"))
-    return parse_fields(text(reply)).get(f"cmdstat_{command}", "").partition(",")[0]
+    return parse_fields(*await fleet.ask(name, COMMAND_STATS)).get(f"cmdstat_{command}", "").partition(",")[0]
 
 
 async def wait_for_replicas(fleet: Asker, target: View, views: Views) -> float:
@@ -209,8 +208,7 @@ async def until_ok(fleet: Asker, view: View) -> bool:
     """Wait a few seconds for a node to serve clients, and return whether it does."""
 
     async def down() -> bool:
-        [reply] = await fleet.ask(view.name, CLUSTER_INFO)
-        return parse_fields(text(reply)).get("cluster_state") != "ok"
+        return parse_fields(*await fleet.ask(view.name, CLUSTER_INFO)).get("cluster_state") != "ok"
 
     # A node may report the cluster as down for up to twice its node timeout after a slot's owner is back.
     return not await poll_while(down, 2 * view.node_timeout + _OK_SECONDS)

@@ -25,7 +25,7 @@ from clusterboot.moves.slot_owners import Tell, agreed, changed, listed, set_slo
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, Views, grouped
 from clusterboot.observe.look import look_at
-from clusterboot.wire.ask import REPLICATION, SHORT_PAUSE, Asker, text
+from clusterboot.wire.ask import REPLICATION, SHORT_PAUSE, Asker
 from clusterboot.wire.replies import Command, Rejected
 
 # Pauses writes to a newly promoted replica until it has the marks. The timeout (in milliseconds) ends the
@@ -158,11 +158,10 @@ class Successors:
     async def _has_died(self, view: View) -> bool:
         """Return whether a primary is down, has restarted or has become a replica."""
         try:
-            server, roles = await self._fleet.ask(view.name, ("INFO", "server"), REPLICATION)
+            fields = parse_fields(*await self._fleet.ask(view.name, ("INFO", "server"), REPLICATION))
         except NodeFailed:
             return True
-        run_id = parse_fields(text(server)).get("run_id", view.run_id)
-        return run_id != view.run_id or parse_fields(text(roles)).get("role") != "master"
+        return fields.get("run_id", view.run_id) != view.run_id or fields.get("role") != "master"
 
     async def _successor(self, dead: View, *marks: Command, outdated: FindOutdated | None = None) -> View:
         """Wait until `dead` is back as a primary or one of its replicas is promoted, and return that view.
@@ -199,7 +198,7 @@ class Successors:
                 *paused, id_, reply = await self._fleet.ask(name, *pause, _MYID, REPLICATION)
                 if isinstance(id_, str) and not isinstance(id_, Rejected) and id_ != view.id:
                     break
-                if parse_fields(text(reply)).get("role") == "master":
+                if parse_fields(reply).get("role") == "master":
                     if marks:
                         await self._fleet.ask(name, *marks)
                         if outdated is not None and paused == ["OK"]:

@@ -168,22 +168,26 @@ def _open_slots(fields: list[str], arrow: str) -> tuple[tuple[int, str], ...]:
     return tuple((number(slot), other) for slot, sign, other in marks if sign)
 
 
-def parse_fields(text: str) -> dict[str, str]:
+def _lines(replies: Iterable[object]) -> list[str]:
+    return "\n".join(reply for reply in replies if isinstance(reply, str)).splitlines()
+
+
+def parse_fields(*replies: object) -> dict[str, str]:
     """Return the `name:value` lines of INFO or CLUSTER INFO, skipping headings and malformed lines."""
-    lines = (line.partition(":") for line in text.splitlines())
+    lines = (line.partition(":") for line in _lines(replies))
     return {name: value for name, colon, value in lines if colon}
 
 
-def parse_info(text: str) -> tuple[dict[str, str], dict[int, int]]:
+def parse_info(*replies: object) -> tuple[dict[str, str], dict[int, int]]:
     """Return the fields of INFO that clusterboot uses, and the number of keys by database.
 
     Key counts come from the keyspace section (`db0:keys=1,expires=0,…`), because DBSIZE counts only the
     selected database. Those lines are also among the fields. `module` is the only field that INFO repeats,
     once per module, so its value here contains all of those lines.
     """
-    fields = parse_fields(text)
+    fields = parse_fields(*replies)
     if "module" in fields:
-        fields["module"] = "\n".join(line for line in text.splitlines() if line.startswith("module:"))
+        fields["module"] = "\n".join(line for line in _lines(replies) if line.startswith("module:"))
     databases = {
         name: value
         for name, value in fields.items()

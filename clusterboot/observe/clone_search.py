@@ -103,7 +103,7 @@ class _Search:
         except (NodeFailed, ValueError):
             return False
         self._note(observer, lines)
-        linked = lasting_links(links, parse_fields(text(info))) if isinstance(links, list) else None
+        linked = lasting_links(links, parse_fields(info)) if isinstance(links, list) else None
         doubtful = [line.id for line in lines if self._doubtful(observer, line, linked)]
         for id_ in doubtful:
             for at in self._listed[observer, id_]:

@@ -34,6 +34,7 @@ from clusterboot.wire.ask import (
     CLUSTER_INFO,
     CLUSTER_LINKS,
     CLUSTER_NODES,
+    COMMAND_STATS,
     PERSISTENCE,
     REPLICATION,
     Asker,
@@ -41,7 +42,7 @@ from clusterboot.wire.ask import (
     poll_while,
     text,
 )
-from clusterboot.wire.replies import Rejected, Reply, explain, loading, settings, stopped
+from clusterboot.wire.replies import Rejected, explain, loading, settings, stopped
 from clusterboot.wire.resolve import probe
 
 T = TypeVar("T")
@@ -54,7 +55,7 @@ _MAX_SILENT = 500
 # A link is established within two ticks of the server's 100 ms cron, and a handshake within three.
 _LINK_SECONDS = 0.15
 # The INFO sections that count full syncs, rejected commands and errors since the server started.
-_COUNTERS = (("INFO", "stats"), ("INFO", "commandstats"), ("INFO", "errorstats"))
+_COUNTERS = (("INFO", "stats"), COMMAND_STATS, ("INFO", "errorstats"))
 # Extra seconds after a run's deadline to find out which nodes do not answer.
 LATE_SECONDS = 0.5
 # A replica tries to reach its primary once a second (replicationCron), or less often on a busy host.
@@ -118,7 +119,7 @@ async def find_away(fleet: Asker, names: Iterable[str], seconds: float = LATE_SE
             return failed.problems[0]
         except TimeoutError:
             return stopped(name)
-        if parse_fields(text(info)).get("loading") == "1":
+        if parse_fields(info).get("loading") == "1":
             return loading(name)
         return explain(state, name) if isinstance(state, Rejected) else None
 
@@ -129,7 +130,7 @@ async def find_away(fleet: Asker, names: Iterable[str], seconds: float = LATE_SE
 async def replica_buffer(fleet: Asker, primary: str) -> Buffer:
     """Return the current state of a primary's output buffers for replicas. Raises NodeFailed."""
     limit, stats = await fleet.ask(primary, ("CONFIG", "GET", LIMIT), ("INFO", "stats"))
-    return Buffer.of(primary, _fields([stats]), settings(limit).get(LIMIT, ""))
+    return Buffer.of(primary, parse_fields(stats), settings(limit).get(LIMIT, ""))
 
 
 class _Inquiry:
@@ -139,7 +140,7 @@ class _Inquiry:
         self._fleet = fleet
         self._bus = bus
         self._views = bus.views
-        self._names = {view.id: name for name, view in bus.views.items()}
+        self._names = bus.views.names
         self.seconds = seconds
         self.evidence = evidence
 
@@ -184,7 +185,7 @@ class _Inquiry:
             if isinstance(links, list):
                 lines = mark_unlinked(lines, links)
             elif self._views[name].restarted:
-                lines = mark_silent(lines, text(nodes), parse_fields(text(info)))
+                lines = mark_silent(lines, text(nodes), parse_fields(info))
             self.evidence.closed.update(
                 (name, self._names[line.id]) for line in lines if line.seen and line.id in self._names
             )
@@ -202,11 +203,11 @@ class _Inquiry:
 
         async def idle() -> bool:
             info, user = await self._fleet.ask(name, REPLICATION, ("CONFIG", "GET", "masteruser"))
-            replication[name] = parse_fields(text(info))
+            replication[name] = parse_fields(info)
             if isinstance(user, list) and len(user) == 2:
                 self.evidence.masteruser[name] = str(user[1])
             if primary is not None:
-                replication[primary] = parse_fields(text((await self._fleet.ask(primary, REPLICATION))[0]))
+                replication[primary] = parse_fields(*await self._fleet.ask(primary, REPLICATION))
             syncs = replication[name].get("master_sync_in_progress") == "1"
             waits = sync_state(self._views[name], replication.get(primary or "", {}), self._views)
             return not (syncs or waits or replication[name].get("master_link_status") == "up")
@@ -221,18 +222,18 @@ class _Inquiry:
             delay, saves, *counters = await self._fleet.ask(
                 name, ("CONFIG", "GET", "repl-diskless-sync-delay"), PERSISTENCE, *_COUNTERS
             )
-            persistence = parse_fields(text(saves))
+            persistence = parse_fields(saves)
             if persistence.get("rdb_last_bgsave_status") == "err":
                 self.evidence.unsaved[name] = persistence.get("rdb_bgsave_in_progress") == "1"
             if isinstance(delay, list) and len(delay) == 2:
                 self.evidence.sync_delay[name] = number(str(delay[1]))
-            before = _fields(counters)
+            before = parse_fields(*counters)
             await self._watch_syncs(name, until)
-            later = _fields(await self._fleet.ask(name, *_COUNTERS))
+            later = parse_fields(*await self._fleet.ask(name, *_COUNTERS))
             # The cause of earlier rejections may have been fixed, so wait for a new one.
             while now() < until and any(0 != of(before) == of(later) for of in (_refused, _rejected)):
                 await asyncio.sleep(0.1)
-                later = _fields(await self._fleet.ask(name, *_COUNTERS))
+                later = parse_fields(*await self._fleet.ask(name, *_COUNTERS))
             if _rejected(later) > _rejected(before):
                 self.evidence.rejecting.add(name)
             if _refused(later) > _refused(before):
@@ -273,9 +274,9 @@ class _Inquiry:
         if view.version.major == 6 and "cluster_stats_messages_meet_sent" in view.cluster:
             self.evidence.met.add(name)
         with suppress(NodeFailed):
-            (stats,) = await self._fleet.ask(name, ("INFO", "commandstats"))
+            (stats,) = await self._fleet.ask(name, COMMAND_STATS)
             for command, nodes in (("forget", self.evidence.forgot), ("meet", self.evidence.met)):
-                fields = parse_fields(text(stats)).get(f"cmdstat_cluster|{command}", "")
+                fields = parse_fields(stats).get(f"cmdstat_cluster|{command}", "")
                 counts = dict(field.split("=", 1) for field in fields.split(",") if "=" in field)
                 if number(counts.get("calls", "")) > number(counts.get("failed_calls", "")):
                     nodes.add(name)
@@ -293,11 +294,6 @@ class _Inquiry:
 
 def _first(values: Iterable[T]) -> list[T]:
     return list(dict.fromkeys(values))[:MAX_ASKED]
-
-
-def _fields(replies: Iterable[Reply]) -> dict[str, str]:
-    """Return the fields of several INFO sections."""
-    return parse_fields("\n".join(map(text, replies)))
 
 
 def _rejected(counters: Mapping[str, str]) -> int:

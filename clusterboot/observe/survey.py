@@ -73,7 +73,7 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
     if isinstance(replies[0], Rejected):
         info, keys = _without_info(name, replies[0], *await fleet.ask(name, ROLE, DBSIZE))
     else:
-        info, keys = parsing.parse_info(text(replies[0]))
+        info, keys = parsing.parse_info(replies[0])
     if info.get("loading") == "1":
         raise NodeFailed(loading(name))
     view = View(name, fleet.ip(name), (), info, databases=keys)
@@ -101,7 +101,7 @@ async def _with_history(fleet: Asker, view: View) -> View:
 async def _no_cluster(fleet: Asker, name: str, info: Reply, refused: Rejected) -> Problem:
     """Return why a node rejects CLUSTER INFO. For a standalone server with keys, explain how to keep them."""
     problem = explain(refused, name)
-    fields, databases = parsing.parse_info(text(info))
+    fields, databases = parsing.parse_info(info)
     if problem.cause is not Cause.NO_CLUSTER_NODE:
         return problem
     if not databases:
@@ -169,7 +169,7 @@ def with_peers(fleet: Asker, view: View, cluster: Reply, nodes: Reply) -> View:
         message = f"{view.name} sent a reply that is not valid for a Redis or Valkey node: {odd}."
         hint = "check that the address points to the node itself, not to a proxy"
         raise NodeFailed.of("odd-reply", message, node=view.name, hint=hint) from odd
-    return replace(view, peers=peers, cluster=parsing.parse_fields(text(cluster)))
+    return replace(view, peers=peers, cluster=parsing.parse_fields(cluster))
 
 
 async def with_links(fleet: Asker, view: View, nodes: Reply) -> View:

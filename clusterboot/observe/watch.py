@@ -29,7 +29,6 @@ from clusterboot.wire.ask import (
     ROLE,
     Asker,
     now,
-    text,
 )
 from clusterboot.wire.replies import Command, Reply, raise_errors
 
@@ -143,7 +142,7 @@ class Watch:
         cluster, *link = await self._fleet.ask(name, CLUSTER_INFO, *more, timeout=self.timeout)
         self._answered[name] = now()
         raise_errors(name, cluster)
-        view = replace(view, cluster=parse_fields(text(cluster)))
+        view = replace(view, cluster=parse_fields(cluster))
         return _with_link(view, *link) if link else view
 
     async def _read(self, names: Iterable[str]) -> Look:
@@ -175,5 +174,5 @@ def _link_command(view: View) -> Command:
 
 def _with_link(view: View, reply: Reply) -> View:
     """Return the view updated from a reply to INFO replication or ROLE. An error reply changes nothing."""
-    fields = role_fields(reply) if isinstance(reply, list) else parse_info(text(reply))[0]
+    fields = role_fields(reply) if isinstance(reply, list) else parse_info(reply)[0]
     return replace(view, info={**view.info, **fields})

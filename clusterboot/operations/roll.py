@@ -48,7 +48,7 @@ from clusterboot.rebalance.role_changes import fail_over, until_resynced
 from clusterboot.results import Keep, ListAdded, RollResult, UpResult
 from clusterboot.safety.absent_nodes import READ_LOG
 from clusterboot.topology import Node, Topology
-from clusterboot.wire.ask import PERSISTENCE, Asker, now, text
+from clusterboot.wire.ask import PERSISTENCE, Asker, now
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import loading
 
@@ -333,13 +333,12 @@ async def _why_away(fleet: Asker, before: View) -> tuple[Problem, int] | None:
     """Return why a server is not back yet and how many bytes it has loaded, or None once it is back."""
     name = before.name
     try:
-        server, data = await fleet.ask(name, ("INFO", "server"), PERSISTENCE)
+        fields = parse_fields(*await fleet.ask(name, ("INFO", "server"), PERSISTENCE))
     except NodeFailed as failed:
         [problem] = failed.problems
         if problem.cause in _SERVER_STEPS:
             problem = problem.with_hint(unless=_SERVER_STEPS[problem.cause])
         return problem.with_remarks(_needed_to_start(before, problem)), 0
-    fields = parse_fields(text(server)) | parse_fields(text(data))
     if fields.get("run_id", before.run_id) == before.run_id:
         message = f"{name} has not restarted: it is still the same process."
         hint = "check the command's output"

@@ -130,7 +130,7 @@ async def _until_unused(fleet: Asker, names: Iterable[str]) -> bool:
 
     async def redirections() -> list[str]:
         replies = await asyncio.gather(*(_ask(fleet, name, _ERRORS) for name in names))
-        return [parse_fields(text(reply)).get("errorstat_MOVED", "") for reply in replies]
+        return [parse_fields(reply).get("errorstat_MOVED", "") for reply in replies]
 
     counts = await redirections()
     asked = any(map(_shows_clients, await asyncio.gather(*(_ask(fleet, name, _CLIENTS) for name in names))))

@@ -117,7 +117,7 @@ async def _until_electable(fleet: Asker, view: View) -> float:
         return 0.0
     state, link = await fleet.ask(view.name, CLUSTER_INFO, ("CLIENT", "LIST", "TYPE", "master"))
     age = re.search(r" age=(\d+) ", text(link))
-    if age is None or "cluster_stats_messages_auth-req_sent" not in parse_fields(text(state)):
+    if age is None or "cluster_stats_messages_auth-req_sent" not in parse_fields(state):
         return 0.0
     return max(0.0, _between_elections(view) + 1 - int(age[1]))
 
@@ -268,12 +268,12 @@ async def _sync(fleet: Asker, step: Replicate, primary: View) -> tuple[str | Non
         [saving] = await fleet.ask(step.primary, PERSISTENCE)
     except NodeFailed as failed:
         return failed.problems[0].message.removesuffix("."), "no answer", [0]
-    fields = parse_fields(text(replica)) | parse_fields(text(loading))
+    fields = parse_fields(replica, loading)
     own_lines = (line.split(" ") for line in text(nodes).splitlines() if "myself" in line)
     if fields.get("master_link_status") == "up" and any(line[3:4] == [primary.id] for line in own_lines):
         return None, "done", []
     # A replica gets no data while its primary saves, so the save counts as progress too. Until the sync has
     # started, that is another save, which the sync has to wait for.
     stage = "started" if fields.get("master_sync_in_progress") == "1" else "waiting"
-    saved = save_progress(primary, parse_fields(text(saving)))
+    saved = save_progress(primary, parse_fields(saving))
     return "the replication link is not up", stage, [*saved, *(number(fields.get(key, "")) for key in _GROWS)]

@@ -176,7 +176,7 @@ async def _sample(fleet: Asker, view: View) -> _Node:
     for database, counts in keys.items():
         sizes.update(await _sampled(fleet, view.name, database, counts))
     [info] = await fleet.ask(view.name, _MEMORY)
-    return _Node(view, keys, sizes, data_size(parse_info(text(info))[0]) if sizes else 0)
+    return _Node(view, keys, sizes, data_size(parse_info(info)[0]) if sizes else 0)
 
 
 async def _read_all(fleet: Asker, node: _Node) -> None:

@@ -18,7 +18,7 @@ from clusterboot.transfer.inventory import Inventory
 from clusterboot.transfer.router import Router
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.source import Source
-from clusterboot.wire.ask import ask_all, ask_or_raise, now, text
+from clusterboot.wire.ask import ask_all, ask_or_raise, now
 from clusterboot.wire.raw import headers, packed
 from clusterboot.wire.replies import Rejected, explain
 
@@ -140,7 +140,7 @@ class KeyWriter:
         async def check(name: str) -> None:
             replies = await ask_or_raise(self._session.fleet, name, ("INFO", "memory"), ("INFO", "stats"))
             before = self._views[name]
-            view = replace(before, info=parse_info("".join(map(text, replies)))[0])
+            view = replace(before, info=parse_info(*replies)[0])
             evicted = number(view.info.get("evicted_keys", "")) - number(before.info.get("evicted_keys", ""))
             used, limit = memory(view)
             if evicted > 0 or (incoming[name] and used and limit and used + incoming[name] > limit):

@@ -6,7 +6,7 @@ from shlex import quote
 
 from clusterboot.base.command_lines import call
 from clusterboot.errors import Problem, raise_problems, refusal, warning
-from clusterboot.keys.functions import Libraries, Library, libraries
+from clusterboot.keys.functions import Libraries, Library, libraries, taken_functions
 from clusterboot.nodes.views import Views
 from clusterboot.results import Existing
 from clusterboot.transfer.session import Session
@@ -19,7 +19,7 @@ def obstacle(name: str, library: Library, present: Libraries) -> str | None:
 
     That is either another library that shares a function name, or a library `name` with different code.
     """
-    sharing = (other for other in present if other != name and present[other].functions & library.functions)
+    sharing = iter(taken_functions(name, library, present).values())
     return next(sharing, name if present.get(name, library) != library else None)
 
 

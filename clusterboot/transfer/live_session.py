@@ -25,7 +25,7 @@ from clusterboot.safety.absent_nodes import look_before_start
 from clusterboot.topology import Topology
 from clusterboot.transfer.batches import Origin, Scan, Work, another_process
 from clusterboot.transfer.session import Session
-from clusterboot.wire.ask import Asker, ask_or_raise, text
+from clusterboot.wire.ask import Asker, ask_or_raise
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import loading
 
@@ -107,8 +107,7 @@ class LiveSession(Session):
 
     async def with_info(self, view: View) -> View:
         """Return the view with fresh INFO. Raises if the server has restarted since the first query."""
-        [reply] = await ask_or_raise(self.fleet, view.name, ("INFO",))
-        info, databases = parse_info(text(reply))
+        info, databases = parse_info(*await ask_or_raise(self.fleet, view.name, ("INFO",)))
         view = replace(view, info=info, databases=databases)
         raise_problems([loading(view.name)] if info.get("loading") == "1" else [])
         if self._run_ids.setdefault(view.name, view.run_id) != view.run_id:

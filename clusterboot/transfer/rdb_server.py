@@ -33,7 +33,7 @@ from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.views import View, number
 from clusterboot.topology import Node, Topology
 from clusterboot.transfer.rdb_files import RdbFile, damaged
-from clusterboot.wire.ask import PERSISTENCE, Asker, poll_while, text
+from clusterboot.wire.ask import PERSISTENCE, Asker, poll_while
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.traffic import OnExchange
 
@@ -102,9 +102,9 @@ class RdbServer:
             if not await self._runs():
                 raise self.failure()
             with suppress(NodeFailed):  # it is not listening yet, or is busy with a big key
-                fields = parse_fields(text((await fleet.ask(self.name, PERSISTENCE))[0]))
+                fields = parse_fields(*await fleet.ask(self.name, PERSISTENCE))
                 progress(number(fields.get("loading_loaded_bytes", "")))
-        info, databases = parse_info(text((await fleet.ask(self.name, ("INFO",)))[0]))
+        info, databases = parse_info(*await fleet.ask(self.name, ("INFO",)))
         view = View(self.name, "", (), info, databases=databases)
         log = self._log()
         if not file.unchanged:

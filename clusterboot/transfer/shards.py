@@ -18,7 +18,7 @@ from clusterboot.observe.members import find_members
 from clusterboot.safety.preflight import ids_of_away
 from clusterboot.safety.rescue import urgent_problems
 from clusterboot.transfer.session import Session
-from clusterboot.wire.ask import PAUSE, REPLICATION, Asker, poll_while, text
+from clusterboot.wire.ask import PAUSE, REPLICATION, Asker, poll_while
 from clusterboot.wire.pauses import timeout_without_pauses
 from clusterboot.wire.permissions import missing_permissions
 
@@ -137,7 +137,7 @@ async def catches_up(fleet: Asker, primary: View, replica: View, seconds: float)
 
     async def behind() -> bool:
         [reply] = await fleet.ask(replica.name, REPLICATION)
-        now = replace(replica, info=parse_info(text(reply))[0])
+        now = replace(replica, info=parse_info(reply)[0])
         same_history = now.info.get("master_replid") == primary.info.get("master_replid")
         return not (
             now.in_sync and same_history and now.received >= number(primary.info["master_repl_offset"])

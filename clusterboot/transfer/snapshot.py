@@ -23,7 +23,7 @@ from clusterboot.nodes.waiting_replicas import LONG_DELAY
 from clusterboot.transfer.new_backup import PartialFile
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.shards import catches_up
-from clusterboot.wire.ask import PERSISTENCE, now, poll_while, text
+from clusterboot.wire.ask import PERSISTENCE, now, poll_while
 from clusterboot.wire.raw import RawConnection, packed
 from clusterboot.wire.replies import Rejected, no_permission
 
@@ -106,8 +106,7 @@ class Snapshot:
         return (await self._persistence()).get("rdb_bgsave_in_progress") == "1"
 
     async def _persistence(self) -> dict[str, str]:
-        [reply] = await self._session.fleet.ask(self.sender.name, PERSISTENCE)
-        return parse_fields(text(reply))
+        return parse_fields(*await self._session.fleet.ask(self.sender.name, PERSISTENCE))
 
     async def _save(self, connection: RawConnection) -> None:
         self.forked.set()

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.wording import count, join_words
 from clusterboot.errors import Problem, UsageError, node_problem, refusal
+from clusterboot.keys.node_keys import cannot_select
 from clusterboot.local.binary import Binary
 from clusterboot.nodes.versions import format_of, missing_modules, reads, server_title
 from clusterboot.nodes.views import View, Views, number
@@ -18,7 +19,7 @@ from clusterboot.transfer.shards import owners, replicas_of
 from clusterboot.transfer.source import Source
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.permissions import missing_permissions
-from clusterboot.wire.replies import Rejected, settings
+from clusterboot.wire.replies import settings
 
 # The settings that limit a command's size, with their defaults.
 SIZE_LIMITS = {"proto-max-bulk-len": 2**29, "client-query-buffer-limit": 2**30}
@@ -119,8 +120,7 @@ async def lacks_databases(
     if lacking := await missing_permissions(fleet, [(view.name, ("SELECT",)) for view in receivers(views)]):
         return lacking
     for view in receivers(views):
-        reply, _ = await fleet.ask(view.name, ("SELECT", str(last)), ("SELECT", "0"))
-        if isinstance(reply, Rejected):
+        if await cannot_select(fleet, view.name, last) is not None:
             keys = count(sum(origin.view.databases.get(last, 0) for origin in origins), "key")
             message = f"{origins[0].source} has {keys} in database {last}, which {view.name} does not have."
             others = [origin for source in later for origin in await source.origins()]

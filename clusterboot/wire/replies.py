@@ -249,10 +249,10 @@ def explain(reply: Rejected, node: str) -> Problem:
     return node_problem("refused", message, node, hint=hint, kind=kind, lasting=lasting)
 
 
-def raise_errors(node: str, *replies: object) -> None:
-    """Raise NodeFailed for the first error among `replies` from `node`, if there is one."""
+def raise_errors(node: str, *replies: object, ignore: str = "") -> None:
+    """Raise NodeFailed for the first error among `replies` that does not match the pattern `ignore`."""
     for reply in replies:
-        if isinstance(reply, Rejected):
+        if isinstance(reply, Rejected) and not (ignore and re.search(ignore, reply)):
             raise NodeFailed(explain(reply, node))
 
 
