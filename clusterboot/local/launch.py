@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import IO, NamedTuple
 
 from clusterboot.base.addresses import BUS_MODE, Endpoint
+from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import beginning, system_reason
 from clusterboot.errors import Exit, NodeFailed, OutOfTime, Problem
 from clusterboot.local import process
@@ -129,7 +130,7 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
     """
     check_able(binary, servers)
     check_ports(servers)
-    end = time.monotonic() + timeout
+    deadline = Deadline(timeout)
     created = [server.folder for server in servers if not server.folder.exists()]
     started: dict[Endpoint, _Started] = {}
 
@@ -141,13 +142,21 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
                 started[server.endpoint] = _launch(binary, server)
             record([child.process for child in started.values()])
             for server in batch:
-                # If the child has already died, `_wait` reports why.
+                # If the child has already died, `check` reports why.
                 with suppress(BrokenPipeError), started[server.endpoint].gate as gate:
                     gate.write(b"\n")
 
+    def check(server: Server) -> Server | Problem | None:
+        _, child, _, _, offset = started[server.endpoint]
+        if (status := child.poll()) is None:
+            return None if answers(server) else server
+        if changed := with_open_bus(server, offset):
+            launch([changed])
+        return changed or exited(server, status, offset)
+
     try:
         launch(servers)
-        _wait(started, end, timeout, launch)
+        wait_for_servers(servers, check, deadline)
     except BaseException:
         with process.uninterrupted():
             process.end([child.process for child in started.values() if child.process])
@@ -186,25 +195,21 @@ def _launch(binary: Binary, server: Server) -> _Started:
     return _Started(server, child, child.stdin, process.identify(child.pid, server.folder), offset)
 
 
-def _wait(
-    started: dict[Endpoint, _Started], end: float, timeout: float, launch: Callable[[Sequence[Server]], None]
+def wait_for_servers(
+    silent: Sequence[Server], check: Callable[[Server], Server | Problem | None], deadline: Deadline
 ) -> None:
-    """Wait until all servers answer. If a server needs `BUS_MODE`, call `launch` to restart it with that."""
-    silent = list(started)
-    while silent:
-        dead: list[Problem] = []
-        for place in silent[:]:
-            server, child, _, _, offset = started[place]
-            status = child.poll()
-            if status is not None and (changed := with_open_bus(server, offset)):
-                launch([changed])
-            elif status is not None:
-                dead.append(exited(server, status, offset))
-            elif answers(server):
-                silent.remove(place)
-        if dead:
+    """Wait until all servers answer. Raises NodeFailed if any has died, and OutOfTime at the deadline.
+
+    `check` returns None if a server answers, a problem if it has died, and otherwise the server to wait for,
+    which `check` may have started in its place.
+    """
+    while True:
+        states = [*map(check, silent)]
+        if dead := [state for state in states if isinstance(state, Problem)]:
             raise NodeFailed(*dead)
-        if silent and time.monotonic() > end:
-            raise OutOfTime(*(not_answering(started[place].server, timeout) for place in silent))
-        if silent:
-            time.sleep(_POLL)
+        silent = [state for state in states if isinstance(state, Server)]
+        if not silent:
+            return
+        if deadline.over:
+            raise OutOfTime(*(not_answering(server, deadline.seconds) for server in silent))
+        time.sleep(_POLL)

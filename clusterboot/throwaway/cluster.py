@@ -17,7 +17,6 @@ are dropped.
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
@@ -27,9 +26,9 @@ from clusterboot.base.addresses import BUS_OFFSET
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.passwords import LOGIN_SETTINGS, masked
 from clusterboot.base.wording import count
-from clusterboot.errors import Kind, NodeFailed, OutOfTime, Problem, UsageError, usage_error
+from clusterboot.errors import Kind, NodeFailed, Problem, UsageError, usage_error
 from clusterboot.local.guardian_client import Keeper
-from clusterboot.local.launch import exited, not_answering, read_log, with_open_bus
+from clusterboot.local.launch import exited, read_log, wait_for_servers, with_open_bus
 from clusterboot.local.server import LOG, Server, answers, bind_error, check_able, folder_name, prepare
 from clusterboot.topology import MAX_NODES, OWN_SETTINGS, Node, Topology
 
@@ -47,7 +46,6 @@ PORTS = range(10000, 22001)
 _NEED_LOGIN = (*LOGIN_SETTINGS, "masteruser", "user", "aclfile")
 # Retries per server, because a port can be taken between our check and the server's bind.
 _MAX_RETRIES = 5
-_POLL = 0.01
 
 
 def new_topology(primaries: int, replicas: int) -> Topology:
@@ -186,22 +184,23 @@ class Throwaway:
         Raises NodeFailed if a server dies, and OutOfTime `timeout` seconds after the servers were started.
         """
         retries = _MAX_RETRIES * len(self._servers)
-        silent = list(range(len(self._servers)))
-        while silent:
+
+        def check(server: Server) -> Server | None:
+            nonlocal retries
             self.keeper.listen()
-            for index in silent[:]:
-                try:
-                    if self._answers(index):
-                        silent.remove(index)
-                except NodeFailed as failed:
-                    retries -= 1
-                    if failed.problems[0].kind is not Kind.PORT_TAKEN or retries < 0:
-                        raise
-                    self._start_on_another_port(index)
-            if silent and self._deadline.spent > timeout:
-                raise OutOfTime(*(not_answering(self._servers[index], timeout) for index in silent))
-            if silent:
-                time.sleep(_POLL)
+            index = self._servers.index(server)
+            try:
+                if self._answers(index):
+                    return None
+            except NodeFailed as failed:
+                retries -= 1
+                if failed.problems[0].kind is not Kind.PORT_TAKEN or retries < 0:
+                    raise
+                self._start_on_another_port(index)
+            return self._servers[index]
+
+        self._deadline.seconds = timeout
+        wait_for_servers(self._servers, check, self._deadline)
 
     def _answers(self, index: int) -> bool:
         """Return whether a server answers. If it exited because it needs `BUS_MODE`, restart it with that."""
