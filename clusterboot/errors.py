@@ -102,6 +102,8 @@ class Kind(Enum):
     FAILOVER = auto()
     # Only `up --rebalance` fixes this problem.
     FOR_REBALANCE = auto()
+    # Clients cannot reach some keys. Both `up --rebalance` and `roll` save them.
+    KEYS_UNSERVED = auto()
     # The hint of a backup or restore leaves the next step to `status`.
     FOR_STATUS = auto()
     # The nodes of a backup or restore are all fresh.

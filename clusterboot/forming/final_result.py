@@ -61,7 +61,7 @@ def preview(run: Run, goal: Goal) -> UpResult:
         target=goal.target._replace(spots=spots),
         verdict=verdict._replace(served=served_slots(goal.views, verdict.nodes, {})),
         boost=BoostReport(lowers, {}, reason=reason) if lowers or reason else None,
-        half_moved=len(half_moved(goal.views)) if run.request.rebalance else 0,
+        half_moved=len(half_moved(goal.views)) if run.rebalance.has_stages else 0,
         balanced=balanced(owned, goal.everything.steps, contents) if contents and contents.keys else None,
     )
 

@@ -62,7 +62,7 @@ async def _examine_all(run: Run) -> Goal:
     own, asked, fleet = run.members.own, run.request, run.fleet
     # While waiting, reconnect the nodes that answer, unless this is a dry run or extra MEETs are turned off.
     meanwhile = partial(_rejoin, run) if own.extra_meets and not run.dry_run else None
-    names = [node.name for node in own.nodes]
+    names = own.names
     look = await look_at(fleet, names, until=until, wait=asked.wait, report=run.report, meanwhile=meanwhile)
     _check_away(run, look)
     if look.away:
@@ -106,7 +106,7 @@ async def _rejoin(run: Run, views: Views) -> None:
     """
     own = run.members.own
     there = own._replace(nodes=tuple(node for node in own.nodes if node.name in views))
-    ids = ids_of_away(own, views, {node.name for node in own.nodes} - views.keys(), run.fleet.ip)
+    ids = ids_of_away(own, views, {*own.names} - views.keys(), run.fleet.ip)
     nodes = {node.name: node for node in there.nodes}
     if not know_only_members(views, ids) or preflight.node_refusals(there, views, views.outside):
         return

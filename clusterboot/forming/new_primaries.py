@@ -32,7 +32,7 @@ class Newcomers:
             if spot.role == "primary" and not (spot.slots or views[name].state_ok or views[name].keys)
         ]
         serving = sum(view.state_ok and bool(view.me.slots) for view in views.values())
-        allowed = run.request.rebalance and run.request.boost and run.topology.boost
+        allowed = run.rebalance.has_stages and run.request.boost and run.topology.boost
         self._boost = run.boost
         self._new = primaries if allowed and serving >= _MIN_SERVING else []
         self._since: dict[str, float] = {}

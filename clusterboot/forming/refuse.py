@@ -8,11 +8,7 @@ from clusterboot.control.act import command
 from clusterboot.errors import Exit, NodeFailed, Problem, raise_problems
 from clusterboot.forming.run import Run
 from clusterboot.goal.examine import Goal
-from clusterboot.keys.unserved_keys import (
-    keys_elsewhere,
-    unchecked_warnings,
-    unserved_warnings,
-)
+from clusterboot.keys.unserved_keys import keys_elsewhere, unchecked_warnings, unserved_warnings
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.wire.permissions import missing_permissions
 
@@ -26,9 +22,9 @@ async def refuse(run: Run, goal: Goal) -> None:
         lost = await run.rebalance.unserved(goal)
     except NodeFailed as failed:
         unknown = unchecked_warnings(failed)
-    holders = [view for view in views.primaries if view.keys]
-    if run.request.rebalance:  # it first gives unassigned slots to the nodes known to have their keys
-        holders = [view for view in holders if view.name not in lost and not view.me.importing]
+    holders = [
+        view for view in views.primaries if view.keys and not run.rebalance.gets_slots_back(view, lost)
+    ]
     problems = await keys_elsewhere(run.fleet, steps, [view.name for view in holders], lost)
     problems += await run.rebalance.others_at_work(goal)
     single = [(step.node, command(step, views)) for step in steps if not isinstance(step, MoveSlots)]
@@ -43,5 +39,4 @@ async def refuse(run: Run, goal: Goal) -> None:
         problems += lacking
     raise_problems(problems)
     run.warn(unknown)
-    if run.dry_run or not run.request.rebalance:
-        run.warn(unserved_warnings(views, lost))
+    run.warn(run.rebalance.unfixed(unserved_warnings(views, lost)))

@@ -13,7 +13,7 @@ from clusterboot.control.act import Actor
 from clusterboot.control.boost import Boost
 from clusterboot.control.lock import find_other_run, hold
 from clusterboot.diagnosis.verdict import Verdict
-from clusterboot.errors import Kind, NodeFailed, Problem, raise_problems
+from clusterboot.errors import NodeFailed, Problem, raise_problems
 from clusterboot.events import Event
 from clusterboot.forming.extra_meets import one_sided_meets
 from clusterboot.forming.meets import SentMeets
@@ -23,7 +23,7 @@ from clusterboot.keys.unserved_keys import unserved
 from clusterboot.nodes.borrowed import lowered_nodes
 from clusterboot.nodes.leftover_settings import changed_by_users
 from clusterboot.nodes.memory import uneven_memory
-from clusterboot.nodes.views import Views, number
+from clusterboot.nodes.views import View, Views, number
 from clusterboot.observe.look import look_at
 from clusterboot.observe.members import Members, find_members
 from clusterboot.plan.contents import Contents
@@ -46,6 +46,7 @@ Work = Callable[[Goal], Awaitable[Goal]]
 class NoRebalance:
     """The rebalancing hooks of a run without --rebalance. Most do nothing, and `Rebalance` overrides them.
 
+    `has_stages`: the goal includes the stages, which move slots.
     `gone`: the IDs of the nodes that the user declared permanently lost.
     `taken_over`: the state of the cluster after replicas have replaced those nodes.
     `contents`: what each slot contains, once that is known.
@@ -54,6 +55,8 @@ class NoRebalance:
     `all_moved`: all slots have moved, and the members only have to agree on the new owners.
     `new_ids`: the nodes that get a new ID because this run resets them and joins them again.
     """
+
+    has_stages = False
 
     def __init__(self, run: Run) -> None:
         """Start with nothing done."""
@@ -68,6 +71,18 @@ class NoRebalance:
         self.unfinished: Problem | None = None
         self.all_moved = False
         self.new_ids: set[str] = set()
+
+    def suggest(self, warnings: Iterable[Problem]) -> None:
+        """Report warnings whose only purpose is to suggest --rebalance."""
+        self._run.warn(warnings)
+
+    def unfixed(self, warnings: Iterable[Problem]) -> Iterable[Problem]:
+        """Return the warnings about anything that this run is not going to fix."""
+        return warnings
+
+    def gets_slots_back(self, view: View, lost: Mapping[str, int]) -> bool:
+        """Return whether a node is first given the unassigned slots of its keys. `lost`: see `unserved`."""
+        return False
 
     async def take_over_goal(self) -> Goal | None:
         """Return the goal of replacing lost nodes with their replicas, if that is needed."""
@@ -144,7 +159,7 @@ class Run:
     @property
     def names(self) -> tuple[str, ...]:
         """The names of all nodes in the topology."""
-        return tuple(node.name for node in self.topology.nodes)
+        return self.topology.names
 
     @property
     def mesh_only(self) -> bool:
@@ -170,7 +185,7 @@ class Run:
         """Lock the cluster, unless it is already locked; return whether this had to wait for another run."""
         if self.lock is not None:
             return False
-        leaving = views.keys() - {node.name for node in self.members.own.nodes}
+        leaving = views.keys() - {*self.members.own.names}
         self.lock = await self.at_end.enter_async_context(hold(self.fleet, views, self.warn, leaving))
         return self.lock.waited
 
@@ -190,7 +205,7 @@ async def look_again(run: Run) -> Views:
     assert run.goal is not None, "there was a first look"
     while True:
         own = run.members.own
-        look = await look_at(run.fleet, [node.name for node in own.nodes])
+        look = await look_at(run.fleet, own.names)
         if not look.away:
             away = run.members.away
             members, views = await find_members(
@@ -214,7 +229,7 @@ async def next_goal(run: Run, *, stuck: bool = False) -> Goal:
 
 def examined(run: Run, views: Views, before: Collection[Problem] = ()) -> Goal:
     """Return this run's goal for `views`. `before` has the previous look's unconfirmed refusals."""
-    rebalance, mesh_only = run.request.rebalance, run.mesh_only
+    rebalance, mesh_only = run.rebalance.has_stages, run.mesh_only
     topology, leaving = run.topology, run.members.leaving
     known = run.rebalance.contents
     return examine(topology, views, leaving, known, rebalance=rebalance, mesh_only=mesh_only, before=before)
@@ -229,15 +244,14 @@ def assess(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
     views, leaving, first = goal.views, run.members.leaving, run.goal is None
     if first:
         run.warn((*changed_by_users(views), *leaving.warnings))
-        # Warn only once, because memory use fluctuates. Skip it if --rebalance is about to change memory use.
-        run.warn(() if run.request.rebalance else uneven_memory(run.topology, views))
+        # Warn only once, because memory use fluctuates.
+        run.rebalance.suggest(uneven_memory(run.topology, views))
     ids = run.goal.judge.ids if run.goal is not None else {}
     ids = {name: node_id for name, node_id in ids.items() if name not in run.rebalance.new_ids}
     raise_problems(during_run(ids, views, goal.refusals, acted=bool(run.actor.done)))
-    does_all = run.request.rebalance and not run.dry_run
-    run.warn(warning for warning in goal.warnings if not (does_all and warning.kind is Kind.FOR_REBALANCE))
-    if leaving.leavers and not run.request.rebalance:
-        run.warn(leaving.pending())
+    run.warn(run.rebalance.unfixed(goal.warnings))
+    if leaving.leavers:
+        run.rebalance.suggest(leaving.pending())
     if stuck and goal.plan.groups == 1:
         # All nodes are already connected, directly or indirectly, so the minimal plan has no MEETs. Add MEETs
         # for the pairs in which only one node knows the other.

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.slots import ALL
 from clusterboot.base.wording import count
-from clusterboot.errors import NodeFailed, Problem, refusal, warning
+from clusterboot.errors import Kind, NodeFailed, Problem, refusal, warning
 from clusterboot.keys.node_keys import (
     KEYSPACE,
     batches,
@@ -89,7 +89,8 @@ def unserved_warnings(views: Views, unserved_keys: Mapping[str, int]) -> Iterato
         keys = f"{count(total, 'key')} that clients cannot reach, in slots that it does not own"
         lost = ". It may delete such keys the next time it starts" if views[name].deletes_keys else ""
         merged = "" if views[name].me.slots else f". {KEYS_COME_BACK}"
-        yield warning("keys-unserved", f"{name} has {keys}{lost}.", name, hint=f"{hint}{merged}")
+        message = f"{name} has {keys}{lost}."
+        yield warning("keys-unserved", message, name, hint=f"{hint}{merged}", kind=Kind.KEYS_UNSERVED)
 
 
 def unchecked_warnings(failed: NodeFailed) -> Iterator[Problem]:

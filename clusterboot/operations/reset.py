@@ -64,7 +64,7 @@ async def reset(
     if a node has keys and `flush` is false. In these cases nothing is changed. Raises OutOfTime after
     `timeout` seconds.
     """
-    names = tuple(node.name for node in topology.nodes)
+    names = topology.names
     boost = Boost(fleet, names, helper)
     deadline, warnings = Deadline(timeout), Warnings(report)
 

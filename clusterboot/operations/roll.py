@@ -109,7 +109,7 @@ async def roll(request: Request) -> RollResult:
         result = _after(result, await _ready(request))
         views = await _views_now(request)
         finished = restart_order.restarted_nodes(views, request.since, request.time(), request.nodes)
-        names = [node.name for node in request.topology.nodes]
+        names = request.topology.names
         skipped = finished | {*names}.difference(request.nodes or names)
         result = result._replace(left=tuple(name for name in names if name in skipped))
         steps = restart_order.plan(request.topology, views, skipped)
@@ -265,7 +265,7 @@ async def _up(
 
 
 async def _views_now(request: Request) -> Views:
-    return (await look_at(request.fleet, [node.name for node in request.topology.nodes])).all
+    return (await look_at(request.fleet, request.topology.names)).all
 
 
 async def _restart(request: Request, name: str, views: Views, finished: Iterable[str]) -> None:

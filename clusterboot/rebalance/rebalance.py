@@ -29,7 +29,7 @@ from clusterboot.moves.move import Mover
 from clusterboot.moves.running_jobs import foreign_job_refusals, running_jobs
 from clusterboot.moves.slot_owners import agreed
 from clusterboot.nodes.memory import without_keys
-from clusterboot.nodes.views import Views, grouped
+from clusterboot.nodes.views import View, Views, grouped
 from clusterboot.plan.contents import Contents
 from clusterboot.plan.open_slots import half_moved, keys_without_slots, lone_nodes_with_keys, needs_settling
 from clusterboot.plan.steps import (
@@ -61,11 +61,14 @@ from clusterboot.wire.replies import Command
 _MEETING = 0.35
 # Max stages that may fail because a node was lost partway through.
 _MAX_FAILED = 5
+_FIXED = {Kind.FOR_REBALANCE, Kind.KEYS_UNSERVED}
 _SETSLOTS = {Kind.SETSLOT_REFUSED, Kind.SETSLOT_AT_REPLICA}
 
 
 class Rebalance(NoRebalance):
     """The stages of one run on a live cluster."""
+
+    has_stages = True
 
     def __init__(self, run: Run) -> None:
         """Start with no stages done."""
@@ -88,6 +91,17 @@ class Rebalance(NoRebalance):
             return
         self.moved = self._mover.moved
         self._run.report(event)
+
+    def suggest(self, warnings: Iterable[Problem]) -> None:
+        """Report nothing, because the user has already asked for --rebalance."""
+
+    def unfixed(self, warnings: Iterable[Problem]) -> Iterable[Problem]:
+        """Return the warnings that no stage fixes. A dry run fixes none."""
+        return (problem for problem in warnings if self._run.dry_run or problem.kind not in _FIXED)
+
+    def gets_slots_back(self, view: View, lost: Mapping[str, int]) -> bool:
+        """Return whether a node is known to have keys in slots that it does not own."""
+        return view.name in lost or bool(view.me.importing)
 
     async def take_over_goal(self) -> Goal | None:
         """Return the goal in which replicas replace lost nodes, or None if no takeover is needed."""
@@ -179,7 +193,7 @@ class Rebalance(NoRebalance):
         run, views, own = self._run, self._run.views, self._run.members.own
         if run.dry_run:
             return
-        away = {node.name for node in own.nodes} - views.keys()
+        away = {*own.names} - views.keys()
         present = own._replace(nodes=tuple(node for node in own.nodes if node.name in views))
         ids = ids_of_away(own, views, away, run.fleet.ip)
         one_cluster = len(connected_groups(views, connected=False)) == 1 and know_only_members(views, ids)
@@ -302,7 +316,7 @@ class Rebalance(NoRebalance):
         elif isinstance(first, MoveSlots):
             await self._move(_moves(stage), views)
         else:
-            staying = [node.name for node in run.members.own.nodes]
+            staying = run.members.own.names
             names = await retire(run.fleet, run.actor, staying, run.members.leaving.leavers, run.warn)
             self.retired += tuple(name for name in names if name not in self.retired)
 

@@ -99,7 +99,7 @@ class TakingOver:
     def _leave_out(self) -> None:
         """Continue without the lost nodes. Raises NodeFailed if the topology still requires any of them."""
         run = self._run
-        listed = {node.name for node in self._own.nodes} & {*self._gone.values()}
+        listed = {*self._own.names} & {*self._gone.values()}
         if away := {name: problem for name, problem in self._latest.away.items() if name in listed}:
             ids = ids_of_away(self._own, self._latest.views, away, run.fleet.ip)
             advised = with_way_out(away, ids, self._members(), retiring=bool(self._own.retire))
@@ -337,7 +337,7 @@ class TakingOver:
             else:
                 spots[node.name] = Spot("replica", successors.get(primary_name, primary_name))
         target = Placement(spots)
-        own_views = views.only({node.name for node in self._own.nodes})
+        own_views = views.only({*self._own.names})
         away = {name: problem for name, problem in self._latest.away.items() if name in spots}
         ids = own_views.ids | ids_of_away(self._own, views, away, run.fleet.ip)
         judge = Judge(target, ids, mesh_only=True)

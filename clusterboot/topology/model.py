@@ -148,6 +148,11 @@ class Topology(NamedTuple):
     warnings: tuple[Problem, ...] = ()
 
     @property
+    def names(self) -> tuple[str, ...]:
+        """The names of `nodes`."""
+        return tuple(node.name for node in self.nodes)
+
+    @property
     def staying(self) -> Topology:
         """The same topology without the retiring nodes."""
         if not self.leaving:

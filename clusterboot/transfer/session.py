@@ -53,7 +53,7 @@ class Session:
 
     async def away(self) -> list[Problem]:
         """Return the problems of the nodes that do not answer."""
-        problems = await find_away(self.fleet, [node.name for node in self.topology.nodes])
+        problems = await find_away(self.fleet, self.topology.names)
         return [*map(self.explain, problems)]
 
     @asynccontextmanager

@@ -72,7 +72,7 @@ async def look_at_shards(session: Session, look: _Look | None = None) -> Views:
 async def look_at_nodes(session: Session) -> tuple[Views, dict[str, Problem]]:
     """Return the views of the members that answer, and the other members' problems by ID."""
     topology, fleet = session.topology, session.fleet
-    look = await look_at(fleet, [node.name for node in topology.nodes])
+    look = await look_at(fleet, topology.names)
     if not look.views:
         # After an outage, the order in which servers start decides whether keys survive.
         hint = f"check its host and port; if all servers are down, run '{STATUS}' before starting any of them"
