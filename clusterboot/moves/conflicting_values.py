@@ -17,14 +17,7 @@ from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import Cause, ClusterbootError, Kind, NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.keys.big_keys import max_dumped
 from clusterboot.keys.compare_values import same_value
-from clusterboot.keys.node_keys import (
-    ASKING,
-    ask_each,
-    ask_in,
-    count_commands,
-    keys_in,
-    unwatched_afterward,
-)
+from clusterboot.keys.node_keys import ASKING, ask_each, ask_in, count_commands, keys_in, unwatched_afterward
 from clusterboot.moves.slot_owners import replication
 from clusterboot.nodes.ports import port
 from clusterboot.nodes.views import View, number

@@ -18,15 +18,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppres
 from functools import partial
 
 from clusterboot.base.slots import Slots, union
-from clusterboot.errors import (
-    Cause,
-    ClusterbootError,
-    Exit,
-    Kind,
-    NodeFailed,
-    Problem,
-    raise_problems,
-)
+from clusterboot.errors import Cause, ClusterbootError, Exit, Kind, NodeFailed, Problem, raise_problems
 from clusterboot.events import Done, Moved, Note, Reporter, Warned
 from clusterboot.moves.atomic import JobMover
 from clusterboot.moves.claims import hear_claims, may_lose_slots

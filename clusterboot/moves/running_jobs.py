@@ -91,11 +91,10 @@ def _warnings(jobs: Iterable[Job], views: Views, message: str, hint: str) -> lis
 
 def _described(jobs: Iterable[Job], views: Views) -> Iterator[tuple[str, str, str]]:
     """Yield each job's target, what it moves and, on Redis, how to cancel it (on the target first)."""
-    names = {view.id: name for name, view in views.items()}
     by_target = sorted(jobs, key=lambda job: job.exports)
     for job_id, ends in grouped((job.id, job) for job in by_target).items():
         job = ends[0]
-        source, target = names.get(job.source, job.source), names.get(job.target, job.target)
+        source, target = views.names.get(job.source, job.source), views.names.get(job.target, job.target)
         kind = "task" if views[job.node].kind == "redis" else "job"
         why = f": {job.message}" if job.message and not job.ended else ""
         what = f"slots {shown(job.slots)} from {source} in {kind} {job_id} ({job.state}{why})"

@@ -17,15 +17,7 @@ from clusterboot.control.boost import Boost, Helper
 from clusterboot.control.grace import borrowing
 from clusterboot.control.lock import find_other_run
 from clusterboot.control.write_disks import FLUSH_FUNCTIONS, read_disk, write_disk
-from clusterboot.errors import (
-    Exit,
-    Kind,
-    NodeFailed,
-    OutOfTime,
-    Problem,
-    not_ready,
-    raise_problems,
-)
+from clusterboot.errors import Exit, Kind, NodeFailed, OutOfTime, Problem, not_ready, raise_problems
 from clusterboot.events import Phase, Reporter, Warnings
 from clusterboot.nodes.borrowed import handshake_seconds
 from clusterboot.nodes.disks import SAVE, Disk, not_written
