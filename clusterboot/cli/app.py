@@ -4,13 +4,14 @@
 from __future__ import annotations
 
 import os
-import re
+from collections import UserDict
 from collections.abc import Callable
-from contextlib import redirect_stderr, redirect_stdout, suppress
-from functools import partial, wraps
+from contextlib import redirect_stderr, redirect_stdout
+from copy import copy
+from functools import partial
 from io import StringIO
 from pathlib import Path
-from typing import Any, Literal, NoReturn, get_args
+from typing import Any, Literal, NoReturn, get_args, get_origin, get_type_hints
 
 import typer
 from typer.completion import get_completion_inspect_parameters, shell_complete
@@ -18,8 +19,14 @@ from typer.core import TyperCommand, TyperGroup
 from typer.main import get_command
 
 from clusterboot import __version__
+from clusterboot.base.passwords import masked
 from clusterboot.commands.process import write
 from clusterboot.commands.shell import Shell, leave
+from clusterboot.errors import usage_error
+
+_BOOLEANS = dict.fromkeys(("1", "true", "t", "yes", "y", "on"), True)
+_BOOLEANS |= dict.fromkeys(("0", "false", "f", "no", "n", "off", ""), False)
+_NOT_OF_KIND = {bool: "neither true nor false", int: "not a whole number", float: "not a number"}
 
 
 def option(
@@ -47,48 +54,86 @@ def variable(
     )
 
 
-def _quickly(params: list[Any]) -> list[Any]:
-    """Return a command's parameters, patched so that typer validates only values that may be wrong.
+class ConvertingCommand(TyperCommand):
+    """A command, or the group of commands, that converts the values from typer's parser itself.
 
-    typer validates every value with pydantic, and importing pydantic takes longer than planning a cluster.
+    typer would convert them with pydantic, and importing pydantic takes longer than planning a cluster.
     """
-    for param in params:
-        if "process_value" not in vars(param):
-            with suppress(AttributeError):  # if typer renames these attributes, only the speedup is lost
-                kind = param.type_descriptor.annotation
-                param.process_value = partial(_value, kind, param.min, param.required, param.process_value)
-    return params
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Fill `ctx.params`, and return the words that are left. Raises BadParameter for a wrong value."""
+        given, rest, _ = self.make_parser(ctx).parse_args(args)
+        # The group and the command share `meta`, so the command also sees the options before its name.
+        ctx.meta.update(given)
+        ctx._opt_prefixes.add("-")  # completion recognizes options by this
+        kinds = get_type_hints(ctx.find_root().command.callback) | get_type_hints(self.callback)
+        for param in sorted(ctx.command.get_params(ctx), key=lambda param: not param.is_eager):
+            if param.is_eager:  # --help and --version
+                param.callback(ctx, param, param.name in given and not ctx.resilient_parsing)
+                continue
+            value, source = param.consume_value(ctx, ctx.meta)
+            ctx.set_parameter_source(param.name, source)
+            try:
+                ctx.params[param.name] = _convert(value, kinds[param.name], param.min)
+            except ValueError as error:
+                ctx.params[param.name] = None
+                # Only the command rejects a value, because it may override one that the group saw.
+                if ctx.parent and not ctx.resilient_parsing:
+                    name = param.get_error_hint()
+                    name = name if source.name == "ENVIRONMENT" else name.partition(" (env var")[0]
+                    raise typer.BadParameter(str(error), param_hint=name) from error
+        return rest
 
 
-def _value(kind: Any, least: float | None, required: bool, check: Any, context: Any, given: Any) -> Any:
-    """Convert the `given` value to the type `kind`. If in doubt, fall back on `check`, typer's validator."""
-    if given in (None, ()):
-        return check(context, given) if required else given
-    many = isinstance(given, list | tuple)
-    kind = get_args(kind)[0] if many else kind
-    values = [_plain(kind, least, text) for text in (given if many else [given])]
-    if None in values:
-        return check(context, given)
-    return values if many else values[0]
+def _convert(value: Any, kind: Any, least: float | None) -> Any:
+    """Return `value` as the type `kind`. Raises ValueError with the reason."""
+    if isinstance(value, list | tuple):
+        return [_convert(text, kind, least) for text in value]
+    if not isinstance(value, str):  # a flag or a default
+        return value
+    if get_origin(kind) is Literal:
+        if value not in get_args(kind):
+            raise ValueError(f"{masked(value)!r} is not one of {', '.join(map(repr, get_args(kind)))}")
+        return value
+    if get_args(kind):  # list[X] or X | None
+        return _convert(value, get_args(kind)[0], least)
+    if kind is Path and os.access(value, os.F_OK) and not os.access(value, os.R_OK):
+        raise ValueError(f"Path {masked(value)!r} is not readable")
+    value = value.removesuffix(".0") if kind is int else value
+    try:
+        converted = _BOOLEANS[value.strip().lower()] if kind is bool else kind(value)
+    except (KeyError, ValueError):
+        raise ValueError(f"it is {_NOT_OF_KIND[kind]}") from None
+    if least is not None and not converted >= least:  # unlike `<`, this also rejects nan
+        raise ValueError(f"it must be at least {least:g}")
+    return converted
 
 
-def _plain(kind: Any, least: float | None, text: Any) -> Any:
-    """Return the value of `text` if it is obviously valid, otherwise None."""
-    if kind is Path:
-        return Path(text) if os.access(text, os.R_OK) or not os.path.exists(text) else None  # noqa: PTH110
-    if kind is str or isinstance(text, float) or text in get_args(kind):  # a default, or a Literal's choice
-        return text
-    if kind in (int, float) and re.fullmatch("[0-9]{1,9}", text) and int(text) >= (least or 0):
-        return kind(text)
-    return None
+class _Commands(UserDict[str, Any]):
+    """The commands, each built when it is looked up. Building all takes longer than reading a topology."""
+
+    def __getitem__(self, name: str) -> Any:
+        return get_command(self.data[name])
 
 
-class Group(TyperGroup):
+COMMANDS = _Commands()
+
+
+class Group(TyperGroup, ConvertingCommand):
     """The top-level group that holds all commands."""
 
-    def get_params(self, ctx: Any) -> list[Any]:
-        """Return the global options."""
-        return _quickly(super().get_params(ctx))
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        self.commands = COMMANDS
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Find the command; `help [COMMAND]` and `version` stand for the equivalent options."""
+        name, *rest = args
+        if name == "help":
+            name, *_ = ConvertingCommand.parse_args(self, ctx, rest) or ["help"]
+            name, rest = "--help" if name in ("help", "version") else name, ["--help"]
+        ctx.invoked_subcommand = "--version" if name == "version" else masked(name)  # an error repeats it
+        return super().resolve_command(ctx, [ctx.invoked_subcommand, *rest])
 
 
 app = typer.Typer(
@@ -108,18 +153,45 @@ shell = Shell()
 WITH_COMMAND = ("run", "roll", "call")
 # A shell's completion script sets this variable to ask for completions. typer chooses the name.
 COMPLETE_VARIABLE = "_CLUSTERBOOT_COMPLETE"
+# The hint for each command that has required arguments.
+_REQUIRED = {
+    "backup": "give both paths, as in: clusterboot backup topology.yaml backups/monday",
+    "restore": "give both paths, as in: clusterboot restore backups/monday topology.yaml",
+    "completion": "name the shell: bash, zsh or fish",
+}
 _GLOBAL = (
     "Global options, before or after the command: {}-q/--quiet, -v/--verbose, --log FILE, --no-color, "
     "--debug.\n\n\b\nExamples:\n{}"
 )
 
 
-class Command(TyperCommand):
-    """A command whose help looks like that of other command-line tools."""
+class Command(ConvertingCommand):
+    """A command that also accepts the global options, and whose help looks like that of other tools."""
 
     def get_params(self, ctx: Any) -> list[Any]:
-        """Return arguments and options."""
-        return _quickly(super().get_params(ctx))
+        """Return the command's arguments and options, and the global options, which its epilog lists."""
+        inherited = [copy(param) for param in ctx.parent.command.params if not param.is_eager]
+        for param in inherited:
+            param.hidden = True
+        return [*inherited, *super().get_params(ctx)]
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the command's own words, and store the user's command, unchanged, in `ctx.obj`."""
+        cut = args.index("--") if self.name in WITH_COMMAND and "--" in args else len(args)
+        ctx.obj, ctx.args = args[cut + 1 :], super().parse_args(ctx, args[:cut])
+        return []
+
+    def invoke(self, ctx: Any) -> NoReturn:
+        """Check the number of arguments, run the command, and exit with its status."""
+        if missing := [param for param in self.params if param.required and not ctx.params[param.name]]:
+            raise usage_error(f"Missing argument '{missing[0].metavar}'.", _REQUIRED[ctx.info_name])
+        if ctx.args:
+            # Show only the first word. The rest may contain a password, as in CONFIG SET requirepass x.
+            ctx.fail(f"unexpected argument: {''.join(masked(ctx.args[0]).split()[:1])}.")
+        apply_global_options(ctx)
+        work = partial(super().invoke, ctx)
+        # For 'run', stdout and the exit status belong to the user's command.
+        leave(work() if self.name == "run" else shell.guard(ctx.info_name, work))
 
     def get_help(self, ctx: Any) -> str:
         """Return the help without Python type names."""
@@ -131,20 +203,14 @@ class Command(TyperCommand):
         return [*pieces, "-- COMMAND [ARGS]..."] if self.name in WITH_COMMAND else pieces
 
 
-def command(*examples: str) -> Callable[[Callable[..., int]], Callable[..., None]]:
+def command(*examples: str) -> Callable[[Callable[..., int]], Callable[..., int]]:
     """Register a function that runs a command and returns its exit status; `examples` must work as shown."""
     shown = "\n".join(f"  {example}" for example in examples)
 
-    def register(work: Callable[..., int]) -> Callable[..., None]:
-        # For 'run', stdout and the exit status belong to the user's command.
-        is_run = work.__name__ == "run"
-
-        @wraps(work)
-        def run(**options: Any) -> NoReturn:
-            leave(work(**options) if is_run else shell.guard(work.__name__, partial(work, **options)))
-
-        epilog = _GLOBAL.format("" if is_run else "-o/--output text|json, ", shown)
-        return app.command(cls=Command, epilog=epilog)(run)
+    def register(work: Callable[..., int]) -> Callable[..., int]:
+        epilog = _GLOBAL.format("" if work.__name__ == "run" else "-o/--output text|json, ", shown)
+        COMMANDS[work.__name__] = own_app = typer.Typer(add_completion=False, rich_markup_mode=None)
+        return own_app.command(cls=Command, epilog=epilog)(work)
 
     return register
 
@@ -157,7 +223,6 @@ def _version(asked: bool) -> None:
 
 @app.callback()
 def _globals(
-    context: typer.Context,
     output: Literal["text", "json"] = variable("output", "Output format.", "-o", default="text"),
     quiet: bool = variable("quiet", "Print only errors.", "-q", default=False),
     verbose: bool = variable(
@@ -172,19 +237,17 @@ def _globals(
         False, "--version", "-V", callback=_version, is_eager=True, help="Show the version."
     ),
 ) -> None:
+    """Declare the global options. They are applied later, because more can follow the command."""
+
+
+def apply_global_options(context: Any) -> None:
+    """Move the global options from the context's parameters to the shell."""
     given = {name: context.get_parameter_source(name) for name in ("output", "quiet")}
     # An environment variable applies to every command, so commands that do not support it ignore it.
     shell.defaults = frozenset(name for name, how in given.items() if how and how.name == "ENVIRONMENT")
-    shell.json = output == "json"
-    shell.quiet, shell.verbose, shell.log = quiet, verbose, log
-    shell.debug, shell.color = debug, not no_color
-
-
-def complete() -> None:
-    """Prepare the app to answer a shell's completion script, if such a script started this process."""
-    if os.environ.get(COMPLETE_VARIABLE):
-        # This registers the shells that typer supports. typer makes the same call if `add_completion` is set.
-        get_completion_inspect_parameters()
+    take = context.params.pop
+    shell.json, shell.color = take("output") == "json", not take("no_color")
+    shell.quiet, shell.verbose, shell.log, shell.debug = map(take, ("quiet", "verbose", "log", "debug"))
 
 
 def shell_script(name: str) -> int:

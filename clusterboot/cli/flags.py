@@ -29,6 +29,9 @@ from clusterboot.commands.connect import ConnectOptions, default_file
 from clusterboot.commands.explain import codes
 from clusterboot.errors import usage_error
 
+# Importing the app from here makes sure that its commands are registered.
+__all__ = ["app"]
+
 
 @command("clusterboot init", "clusterboot init orders.yaml 10.0.0.{1..6}:6379")
 def init(
@@ -381,6 +384,3 @@ def run(
         keep_logs=keep_logs,
         timeout=timeout,
     )
-
-
-COMMANDS = {info.callback.__name__: info for info in app.registered_commands if info.callback}

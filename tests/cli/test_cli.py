@@ -361,8 +361,8 @@ def test_the_examples_of_the_help_are_command_lines(monkeypatch: pytest.MonkeyPa
         assert 1 <= len(examples) <= 2
         for example in examples:
             assert len(example) < 78, "with the margin it fits into 80 columns"
-            words, _, own = re.findall(r"clusterboot ([^>)]+)", example)[0].partition(" -- ")
-            every.main(words.split(), standalone_mode=False, obj=own.split())
+            words = re.findall(r"clusterboot ([^>)]+)", example)[0]
+            every.main(words.split(), standalone_mode=False)
             assert begun.pop() == name
 
 
@@ -492,7 +492,7 @@ def test_a_code_is_explained_with_the_entry_of_the_docs() -> None:
         ("explain ghost -o json", "pydantic rich yaml asyncio redis"),
         ("schema", "pydantic rich yaml asyncio redis"),
         ("ls -o json", "pydantic rich yaml asyncio redis"),
-        ("plan FILE -o json --strategy chain", "rich asyncio redis concurrent.futures"),
+        ("plan FILE -o json --strategy chain", "pydantic rich asyncio redis concurrent.futures"),
     ],
 )
 def test_a_command_loads_only_what_it_needs(file: Path, words: str, unneeded: str) -> None:

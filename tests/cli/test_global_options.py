@@ -1,0 +1,84 @@
+"""Global options work in every usual form and position, even if the rest of the command line is invalid."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from clusterboot.cli import app as cli
+from clusterboot.cli.flags import app
+from clusterboot.commands import call
+from clusterboot.commands.shell import Shell
+from tests.harness.cli import clusterboot
+
+
+@pytest.mark.parametrize("line", ["{} call t.yaml", "call {} t.yaml", "call t.yaml {}"])
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ("-ojson", Shell(json=True)),
+        ("-o json", Shell(json=True)),
+        ("--output=json", Shell(json=True)),
+        ("--output json -otext", Shell()),
+        ("-qv", Shell(quiet=True, verbose=True)),
+        ("-qojson", Shell(quiet=True, json=True)),
+        ("-vo json", Shell(verbose=True, json=True)),
+        ("--debug --no-color", Shell(debug=True, color=False)),
+        ("--log status", Shell(log=Path("status"))),
+        ("--log=run", Shell(log=Path("run"))),
+        ("--log -q", Shell(log=Path("-q"))),
+    ],
+)
+def test_every_form_works_in_every_position(
+    monkeypatch: pytest.MonkeyPatch, line: str, options: str, expected: Shell
+) -> None:
+    calls, shell = [], Shell()
+    monkeypatch.setattr(cli, "shell", shell)
+    monkeypatch.setattr(cli, "leave", calls.append)
+    monkeypatch.setattr(Shell, "guard", lambda _, name, work: (name, *work()))
+    monkeypatch.setattr(call, "call", lambda _, file, words, __, nodes, **___: (file, nodes, words))
+    app(f"{line.format(options)} --node --debug -- ECHO -v -- x".split(), standalone_mode=False)
+    assert calls == [("call", Path("t.yaml"), ["--debug"], ["ECHO", "-v", "--", "x"])]
+    assert shell == expected
+
+
+@pytest.mark.parametrize(
+    ("words", "command", "message"),
+    [
+        ("up --nope -ojson", "up", "No such option: --nope."),
+        ("--nope up --output=json", "up", "No such option: --nope."),
+        ("-qojson up -xo", "up", "No such option: -x."),
+        ("status --nope -wojson", "status", "No such option: --nope."),
+        ("--log run call -x -ojson -- -otext", "call", "No such option: -x."),
+        ("up --ask-pass=hunter2 -ojson", "up", "Option '--ask-pass' does not take a value."),
+        ("up t.yaml --ask-pass hunter2 -ojson", "up", "--ask-pass takes no value."),
+        ("ls -ojson --log", "ls", "Option '--log' requires an argument."),
+        ("plan --format=ops:hunter2@a -ojson", "plan", "'*****@a' is not one of"),
+        ("ls ops:hunter2@a -ojson", "ls", "unexpected argument: *****@a."),
+        ("ops:hunter2@a -ojson", "clusterboot", "No such command '*****@a'."),
+        ("stauts -ojson", "clusterboot", "Did you mean 'status'?"),
+        ("-ojson", "clusterboot", "Missing command."),
+        ("restore t.yaml -ojson", "restore", "Missing argument 'SOURCE'."),
+        ("completion -ojson", "completion", "Missing argument 'SHELL'."),
+    ],
+)
+def test_a_usage_error_is_a_document_of_the_right_command(words: str, command: str, message: str) -> None:
+    outcome = clusterboot(*words.split())
+    assert (outcome.exit, outcome.json()["command"], outcome.codes()) == (2, command, ["usage"])
+    assert message in outcome.json()["errors"][0]["message"]
+    assert "hunter2" not in outcome.out + outcome.err
+
+
+@pytest.mark.parametrize("words", ["--log up run -ojson --nope", "--nope run -qv", "run -oops:hunter2@a"])
+def test_a_usage_error_of_run_leaves_stdout_empty_and_exits_with_125(words: str) -> None:
+    outcome = clusterboot(*words.split(), "--", "true")
+    assert (outcome.exit, outcome.out) == (125, "")
+    assert "hunter2" not in outcome.err
+
+
+def test_the_last_option_wins_and_two_dashes_end_the_options(tmp_path: Path) -> None:
+    (tmp_path / "-q").write_text("version: 1\nnodes: [127.0.0.1:1-3]\n")
+    env = {"CLUSTERBOOT_OUTPUT": "xml", "CLUSTERBOOT_QUIET": "Off"}
+    outcome = clusterboot("-ojson", "validate", "-otext", "--", "-q", cwd=tmp_path, env=env)
+    assert outcome.out.startswith("-q is valid: 3 nodes"), outcome
