@@ -12,7 +12,8 @@ def main() -> None:
         # Let Ctrl-C during the imports exit without a traceback. Commands set their own handlers.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
     # Nearly all objects created by imports stay alive, and scanning them for garbage is 10% of startup time.
-    gc.set_threshold(50_000)
+    # `status` creates about 90,000 of them.
+    gc.set_threshold(150_000)
     from clusterboot.cli.main import main as run
 
     run()

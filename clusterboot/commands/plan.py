@@ -81,7 +81,9 @@ def _validate(shell: Shell, file: Path, *, named: bool = False) -> None:
     result, name = plan_fresh(file), label(file)
     located = [problem._replace(location=problem.location or Location(name)) for problem in result.warnings]
     shell.warn(located if named else result.warnings)
-    shell.result(lambda: render.json.validated(result), lambda to: render.text.validated(to, result, name))
+    shell.result(
+        lambda: render.json.validated(result), lambda to: render.plan_text.validated(to, result, name)
+    )
 
 
 def _document(file: Path) -> render.json.Document:

@@ -17,7 +17,6 @@ from clusterboot.diagnosis.slow_nodes import slow_nodes
 from clusterboot.diagnosis.verdict import DEAF, Judge, lost_slots, served_slots
 from clusterboot.errors import Cause, ClusterbootError, Exit, Kind, NodeFailed, Problem, Urgency
 from clusterboot.events import Note, Phase, Reporter
-from clusterboot.forming.run import RETRY_SECONDS
 from clusterboot.goal.examine import Goal, examine
 from clusterboot.keys.compare_replicas import with_differences
 from clusterboot.keys.unserved_keys import keys_elsewhere, unchecked_warnings, unserved, unserved_warnings
@@ -26,7 +25,6 @@ from clusterboot.nodes.leftover_settings import changed_by_users, lowered_by_oth
 from clusterboot.nodes.memory import uneven_memory
 from clusterboot.nodes.views import Views, number
 from clusterboot.observe.closer_look import RECHECK_SECONDS, examine_closely, find_urgent
-from clusterboot.observe.investigate import why
 from clusterboot.observe.look import Look, end_of_waiting, look_at
 from clusterboot.observe.members import find_members
 from clusterboot.observe.response_times import time_nodes
@@ -41,6 +39,9 @@ from clusterboot.safety.held_copies import release_first
 from clusterboot.safety.preflight import ids_of_away
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker, now
+
+# The time between two looks with `wait`.
+_POLL_SECONDS = 0.2
 
 
 async def status(
@@ -77,10 +78,10 @@ async def status(
             deadline.progress()
         unusable = (reason for reason in verdict.reasons if reason.exit is Exit.NODE)
         stays = any(reason.cause not in Cause.MAY_PASS for reason in unusable) or deadline.idle >= certain
-        if verdict.ready or stays or now() + RETRY_SECONDS >= end:
+        if verdict.ready or stays or now() + _POLL_SECONDS >= end:
             return await _with_activity(result, fleet, look._replace(views=views), until) if timed else result
         report(Note(f"waiting: {verdict.reasons[0].message.removesuffix('.')}"))
-        await asyncio.sleep(RETRY_SECONDS)
+        await asyncio.sleep(_POLL_SECONDS)
 
 
 async def _result_of_look(
@@ -113,7 +114,7 @@ async def _result_of_look(
         *(() if look.away or urgent or verdict.ready else release_first(views)),
         *await _stranded_keys(fleet, goal),
         *_without_attached(goal.refusals, views),
-        *(await why(fleet, topology, findings) if goal.clones or not verdict.ready else ()),
+        *(await _diagnose(fleet, topology, findings) if goal.clones or not verdict.ready else ()),
         *memory_full(judge, views),
         *(_slots_down(views) if away_ids else ()),
         *goal.warnings,
@@ -127,6 +128,13 @@ async def _result_of_look(
         *changed_by_users(views),
     )
     return _result(topology, findings, problems), views
+
+
+async def _diagnose(fleet: Asker, topology: Topology, findings: Findings) -> Iterable[Problem]:
+    # Imported late, because a Ready cluster needs none of the many modules that diagnose faults.
+    from clusterboot.observe.investigate import why
+
+    return await why(fleet, topology, findings)
 
 
 def _result(topology: Topology, findings: Findings, problems: Iterable[Problem]) -> StatusResult:

@@ -15,7 +15,7 @@ from clusterboot.nodes.views import grouped
 from clusterboot.plan import steps as kinds
 from clusterboot.plan.steps import Forget, Meet, MoveSlots, Plan, Step
 from clusterboot.render import tables, words
-from clusterboot.render.page import DIM, HEAD, OPTIONAL, Column, Page, Part
+from clusterboot.render.page import DIM, GOOD, HEAD, OPTIONAL, Column, Page, Part
 from clusterboot.render.words import clean
 from clusterboot.results import Transfer, Validated
 
@@ -55,6 +55,11 @@ def _shares(sizes: Sequence[int]) -> str:
     ends = (min(owned), max(owned))
     slots = "1 slot" if ends == (1, 1) else f"{' to '.join(dict.fromkeys(f'{end:,}' for end in ends))} slots"
     return f"{slots} ({' to '.join(dict.fromkeys(map(words.percent, ends)))}%) per primary"
+
+
+def validated(page: Page, result: Validated, file: str) -> None:
+    """Add a line saying that a topology file is valid, with its plan for fresh nodes."""
+    page.line((clean(file), HEAD), (" is valid", GOOD), f": {in_short(result)}")
 
 
 def in_short(result: Validated) -> str:

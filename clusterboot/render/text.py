@@ -30,11 +30,6 @@ def init(page: Page, result: results.InitResult) -> None:
     page.line(("  → ", DIM), clean(result.next, MAX_MESSAGE), hang=4)
 
 
-def validated(page: Page, result: results.Validated, file: str) -> None:
-    """Add a line saying that a topology file is valid, with its plan for fresh nodes."""
-    page.line((clean(file), HEAD), (" is valid", GOOD), f": {plan_text.in_short(result)}")
-
-
 def _verdict(*, ready: bool, mesh_only: bool, already: bool = False) -> Part:
     goal = "a full mesh" if mesh_only else "Ready"
     if not ready:

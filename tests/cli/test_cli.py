@@ -490,6 +490,7 @@ def test_a_code_is_explained_with_the_entry_of_the_docs() -> None:
     ("words", "unneeded"),
     [
         ("explain ghost -o json", "pydantic rich yaml asyncio redis"),
+        ("validate FILE", "pydantic asyncio redis clusterboot.diagnosis"),
         ("schema", "pydantic rich yaml asyncio redis"),
         ("ls -o json", "pydantic rich yaml asyncio redis"),
         ("plan FILE -o json --strategy chain", "pydantic rich asyncio redis concurrent.futures"),
@@ -503,6 +504,12 @@ def test_a_command_loads_only_what_it_needs(file: Path, words: str, unneeded: st
     assert done.returncode == 0, done
     assert "clusterboot.cli.main" in loaded
     assert not loaded & {*unneeded.split()}
+
+
+def test_status_starts_without_the_engine_of_up_and_the_diagnosis_of_faults() -> None:
+    program = "import sys, clusterboot.commands.status; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", program], text=True, cwd=ROOT, timeout=60).split()
+    assert not {"clusterboot.forming", "clusterboot.diagnosis.diagnose"} & {*loaded}
 
 
 def test_variables_stand_for_options_and_options_win(file: Path) -> None:

@@ -91,7 +91,7 @@ def hostile_screens(evil: str) -> dict[str, Callable[[Page], None]]:
     )
 
     return {
-        "validated": lambda to: text.validated(to, valid(topology), evil),
+        "validated": lambda to: plan_text.validated(to, valid(topology), evil),
         "plan": lambda to: plan_text.plan(to, valid(topology._replace(strategy="chain"))),
         "up": lambda to: text.up(to, up),
         "dry-run": lambda to: text.up(to, up._replace(dry_run=True)),

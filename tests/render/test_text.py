@@ -219,7 +219,7 @@ SCREENS: dict[str, Callable[[Page], None]] = {
     "init": lambda to: text.init(
         to, InitResult("t.yaml", "", local(6), valid(local(6, replicas=1)).placement, "clusterboot up t.yaml")
     ),
-    "validate": lambda to: text.validated(to, valid(local(6, replicas=1)), "topologies/local.yaml"),
+    "validate": lambda to: plan_text.validated(to, valid(local(6, replicas=1)), "topologies/local.yaml"),
     "plan-star": lambda to: plan_text.plan(to, valid(local(6, replicas=1))),
     "plan-chain": lambda to: plan_text.plan(to, valid(local(6, replicas=1, strategy="chain"))),
     "plan-zones": lambda to: plan_text.plan(to, valid(named())),
