@@ -285,8 +285,8 @@ def test_a_run_continues_while_something_has_changed_a_moment_ago(
         await asyncio.sleep(1)
         return [not_in_sync(code)]
 
-    for module in ("standstill", "status"):
-        monkeypatch.setattr(f"clusterboot.forming.{module}.why", why)
+    for module in ("forming.standstill", "operations.status"):
+        monkeypatch.setattr(f"clusterboot.{module}.why", why)
     fleet = Late({})
     if command == "status":
         assert up(fleet).result

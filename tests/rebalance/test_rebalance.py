@@ -39,7 +39,7 @@ def do(monkeypatch: pytest.MonkeyPatch) -> Do:
     async def nothing(*args: object) -> bool:
         return False
 
-    for name in ("loop.lock.Lock.acquire", "loop.lock.Lock.beat", "rebalance.rebalance.settle"):
+    for name in ("control.lock.Lock.acquire", "control.lock.Lock.beat", "rebalance.rebalance.settle"):
         monkeypatch.setattr(f"clusterboot.{name}", nothing)
 
     async def unmeasured(stages: object, goal: object) -> object:
