@@ -25,6 +25,7 @@ from clusterboot.nodes.leftover_settings import changed_by_users, lowered_by_oth
 from clusterboot.nodes.memory import uneven_memory
 from clusterboot.nodes.views import Views, number
 from clusterboot.observe.closer_look import RECHECK_SECONDS, examine_closely, find_urgent
+from clusterboot.observe.investigate import why
 from clusterboot.observe.look import Look, end_of_waiting, look_at
 from clusterboot.observe.members import find_members
 from clusterboot.observe.response_times import time_nodes
@@ -114,7 +115,7 @@ async def _result_of_look(
         *(() if look.away or urgent or verdict.ready else release_first(views)),
         *await _stranded_keys(fleet, goal),
         *_without_attached(goal.refusals, views),
-        *(await _diagnose(fleet, topology, findings) if goal.clones or not verdict.ready else ()),
+        *(await why(fleet, topology, findings) if goal.clones or not verdict.ready else ()),
         *memory_full(judge, views),
         *(_slots_down(views) if away_ids else ()),
         *goal.warnings,
@@ -128,13 +129,6 @@ async def _result_of_look(
         *changed_by_users(views),
     )
     return _result(topology, findings, problems), views
-
-
-async def _diagnose(fleet: Asker, topology: Topology, findings: Findings) -> Iterable[Problem]:
-    # Imported late, because a Ready cluster needs none of the many modules that diagnose faults.
-    from clusterboot.observe.investigate import why
-
-    return await why(fleet, topology, findings)
 
 
 def _result(topology: Topology, findings: Findings, problems: Iterable[Problem]) -> StatusResult:

@@ -506,10 +506,10 @@ def test_a_command_loads_only_what_it_needs(file: Path, words: str, unneeded: st
     assert not loaded & {*unneeded.split()}
 
 
-def test_status_starts_without_the_engine_of_up_and_the_diagnosis_of_faults() -> None:
+def test_status_starts_without_the_engine_of_up() -> None:
     program = "import sys, clusterboot.commands.status; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True, cwd=ROOT, timeout=60).split()
-    assert not {"clusterboot.forming", "clusterboot.diagnosis.diagnose"} & {*loaded}
+    assert "clusterboot.forming" not in loaded
 
 
 def test_variables_stand_for_options_and_options_win(file: Path) -> None:
