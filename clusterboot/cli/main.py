@@ -88,6 +88,8 @@ def _recover_command_and_options(given: list[str]) -> str | None:
         rest = ConvertingCommand.parse_args(context.command, context, words)
         if rest and not context.parent and (name := words.pop(0)) in COMMANDS:
             context = COMMANDS[name].make_context(name, [], context, resilient_parsing=True)
+            # Keep only its flags, so that `--timeout $UNSET -o json` does not take -o for a value again.
+            context.command.params = [param for param in context.command.params if param.default is False]
     apply_global_options(context)
     return context.command.name if context.parent else None
 

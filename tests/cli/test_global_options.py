@@ -53,6 +53,7 @@ def test_every_form_works_in_every_position(
         ("--log run call -x -ojson -- -otext", "call", "No such option: -x."),
         ("up --ask-pass=hunter2 -ojson", "up", "Option '--ask-pass' does not take a value."),
         ("up t.yaml --ask-pass hunter2 -ojson", "up", "--ask-pass takes no value."),
+        ("up --timeout -o json", "up", "'--timeout': it is not a number."),
         ("ls -ojson --log", "ls", "Option '--log' requires an argument."),
         ("plan --format=ops:hunter2@a -ojson", "plan", "'*****@a' is not one of"),
         ("ls ops:hunter2@a -ojson", "ls", "unexpected argument: *****@a."),
