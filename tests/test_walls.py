@@ -39,7 +39,7 @@ ROOMS: dict[str, str] = {
     "keys": f"{PURE_ROOMS} wire",
     "observe": f"{PURE_ROOMS} wire keys",
     "control": f"{PURE_ROOMS} wire",
-    "moves": f"{PURE_ROOMS} wire keys observe",
+    "moves": f"{PURE_ROOMS} wire keys observe control",
     "forming": f"{PURE_ROOMS} wire keys observe control",
     "rebalance": f"{PURE_ROOMS} wire keys observe control moves forming",
     "transfer": f"{PURE_ROOMS} wire disk local keys observe moves",
