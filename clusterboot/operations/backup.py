@@ -59,6 +59,9 @@ async def _confirm_slots(session: Session, snapshots: Sequence[Snapshot], before
         await snapshot.forked.wait()
     after = await look_at_shards(session)
     await refuse_moving_slots(session.fleet, after)
-    if [view.me.slots for view in owners(before)] != [view.me.slots for view in owners(after)]:
+    # Compare by shard: a failover moves no keys, but handing all slots to another primary does.
+    shard_of = {view.id: view.me.primary or view.id for view in before.values()}
+    slots_before = {view.id: view.me.slots for view in owners(before)}
+    if slots_before != {shard_of.get(view.id): view.me.slots for view in owners(after)}:
         hint = "rerun the same command once the move has finished"
         raise Refused.of("slots-open", "slots have moved since the backup began.", hint=hint)

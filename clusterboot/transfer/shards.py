@@ -64,6 +64,12 @@ async def look_at_shards(session: Session, look: _Look | None = None) -> Views:
     raise_problems(for_status(problem._replace(exit=Exit.REFUSED), as_command=True) for problem in urgent)
     hiding = [name for name, view in views.items() if view.hides_info]
     raise_problems(await missing_permissions(fleet, [(name, ("INFO",)) for name in hiding]))
+    # Without key counts, a primary that has lost its keys looks like one that never had any.
+    empty = {view.id for view in owners(views) if not view.keys}
+    for view in views.values():
+        if view.unchecked and view.me.primary in empty:
+            message = f"{view.name} has keys, but its primary has none and may have started without its data."
+            raise_problems([for_status(refusal("primary-emptied", message, view.name), as_command=True)])
     session.warn(for_status(problem._replace(exit=Exit.DONE)) for problem in away.values())
     session.views = session.views.updated(views)
     return views

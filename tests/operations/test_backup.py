@@ -164,3 +164,22 @@ async def test_a_backlog_that_would_cause_the_first_evictions_is_refused(world: 
     assert await code_of(world.back_up(BACKUP)) == "backlog-too-big"
     world["b"].info.update(evicted_keys="1")
     assert warning_codes(await world.back_up(BACKUP)) == ["backlog-too-big"]
+
+
+async def test_an_emptied_primary_is_refused_even_if_keys_cannot_be_counted(world: KeyWorld) -> None:
+    restart_primary_empty(world)
+    world["c"].errors["CLUSTER COUNTKEYSINSLOT"] = DENIED
+    assert await code_of(world.back_up(BACKUP)) == "primary-emptied"
+
+
+async def test_a_shard_that_moves_whole_before_its_fork_fails_the_backup(world: KeyWorld) -> None:
+    world.join("a", "b", "c", "old")
+    world["b"].before("PSYNC", lambda: world.move("b", "old", HIGH))
+    assert await code_of(world.back_up(BACKUP, "a b c old")) == "slots-open"
+
+
+async def test_a_failover_between_two_forks_is_not_a_move(world: KeyWorld) -> None:
+    world["b"].fork_seconds = 2
+    after(1, world.fail_over)
+    await world.back_up(BACKUP)
+    assert keys_in(BACKUP / "1.rdb") == LOW_KEYS
