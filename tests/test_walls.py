@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[1] / "clusterboot"
+from tests.harness.modules import ALL, ROOT
 
 # The foundation of all rooms, and the pure rooms on top of it, in order.
 GROUND = "errors base topology"
@@ -83,14 +83,6 @@ OTHER_CODES = {"commands/explain", "keys/functions"}
 SIDE_EFFECTS = {"open", "print", "input", "exec", "eval", "breakpoint"}
 
 
-def modules() -> Iterator[tuple[str, Path]]:
-    """Every module with its name: `plan/steps`, `errors`, `plan` for the `__init__` of a room."""
-    for path in sorted(ROOT.rglob("*.py")):
-        name = path.relative_to(ROOT).with_suffix("").as_posix()
-        if path != ROOT / "__init__.py":
-            yield name.removesuffix("/__init__"), path
-
-
 def room(module: str) -> str:
     return module.partition("/")[0]
 
@@ -135,9 +127,6 @@ def uses(path: Path, *, types: bool = False) -> set[str]:
                 parts = parts[:-1]
             used.add("/".join(parts))
     return used
-
-
-ALL = list(modules())
 
 
 def test_a_module_imports_only_what_it_may() -> None:

@@ -31,7 +31,7 @@ from clusterboot.operations import up as bootstrap
 from clusterboot.render import troubleshooting
 from clusterboot.results import UpResult
 from clusterboot.topology import Node
-from tests.docs.test_docs import ENTRIES
+from tests.docs.pages import ENTRIES
 from tests.harness.cli import ROOT, clusterboot, environment
 from tests.render.moving import rebalanced
 from tests.render.paper import formed, local

@@ -26,33 +26,16 @@ from clusterboot.nodes.borrowed import (
     own_to_hold,
     to_hold,
 )
-from clusterboot.nodes.views import Views
 from clusterboot.observe.look import look_at
 from clusterboot.results import BoostReport
 from clusterboot.wire.ask import CLUSTER_INFO, finish, now
 from clusterboot.wire.replies import Command, Reply
+from tests.control.boosts import boosted, new_boost, timeouts
 from tests.forming.model import Fleet, Helper, settings_in
 from tests.models.scripted import DEFAULT_SETTINGS, Act
 
 AWAY = [Act("silence")] * 999
 BY_HAND = {NO_FAILOVER: "no", TIMEOUT: "1500"}
-
-
-async def new_boost(fleet: Fleet, helper: Helper | None = None) -> tuple[Boost, Views]:
-    """A boost of all nodes, and a look at them."""
-    return Boost(fleet, fleet.nodes, helper), (await look_at(fleet, fleet.nodes)).views
-
-
-async def boosted(fleet: Fleet, helper: Helper | None = None) -> Boost:
-    """A boost that has lowered all nodes."""
-    boost, views = await new_boost(fleet, helper)
-    await boost.lower(views)
-    return boost
-
-
-def timeouts(fleet: Fleet, name: str) -> list[str]:
-    """The timeouts that a node was given, in order."""
-    return [value for _, node, key, value in fleet.settings if (node, key) == (name, TIMEOUT)]
 
 
 def set_by_hand(fleet: Fleet, by_hand: Mapping[str, str]) -> None:

@@ -13,8 +13,20 @@ import pytest
 
 from clusterboot.base.addresses import Endpoint
 from clusterboot.diagnosis.bus import BusView, Evidence
-from clusterboot.nodes.views import Peer, View, Views
-from tests.diagnosis.test_diagnose import NAMES, NO_LINK, A, B, C, D, compare, diagnosed, missing_all, views
+from clusterboot.nodes.views import Peer, Views
+from tests.diagnosis.broken_meshes import (
+    NAMES,
+    NO_LINK,
+    A,
+    B,
+    C,
+    D,
+    compare,
+    diagnosed,
+    missing_all,
+    relist,
+    views,
+)
 
 ALONE = dict.fromkeys("acd", "")
 
@@ -22,12 +34,6 @@ ALONE = dict.fromkeys("acd", "")
 def without_b(**lists: Mapping[str, str]) -> Views:
     """Node a is in a handshake with b, which c and d do not list."""
     return views(4, **{"a": {"b": "handshake"}, "b": ALONE, "c": {"b": ""}, "d": {"b": ""}, **lists})
-
-
-def relist(view: View, concerned: Callable[[Peer], bool], **changes: object) -> View:
-    """The view with `changes` applied to the matching lines."""
-    peers = (peer._replace(**changes) if concerned(peer) else peer for peer in view.peers)  # type: ignore[arg-type]
-    return replace(view, peers=tuple(peers))
 
 
 def relisted(nodes: Views, concerned: Callable[[Peer], bool], **changes: object) -> Views:

@@ -12,8 +12,7 @@ from clusterboot.diagnosis.bus import BusView, Evidence
 from clusterboot.diagnosis.gaps import explain_gaps
 from clusterboot.errors import Lasting, Problem
 from clusterboot.nodes.views import Views
-from tests.diagnosis.test_blocked import relist
-from tests.diagnosis.test_diagnose import B, topology, views, with_own_line
+from tests.diagnosis.broken_meshes import B, relist, topology, views, with_own_line
 
 NEW = Endpoint("10.0.0.2", 16380)
 ON = {"tls-port": "6380", "tls-cluster": "yes", "tls-replication": "no"}

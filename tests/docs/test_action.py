@@ -10,13 +10,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
+from tests.docs.pages import ACTION, INSTALL, UP
 from tests.harness.cli import ROOT, clusterboot, environment, program
 from tests.harness.servers import any_kind, binary, ports_in_a_row
-
-ACTION: dict[str, Any] = yaml.safe_load((ROOT / "action.yml").read_text())
-INSTALL, UP = ACTION["runs"]["steps"]
 
 
 def run_step(step: dict[str, Any], folder: Path, **inputs: str) -> subprocess.CompletedProcess[str]:

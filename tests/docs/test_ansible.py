@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from redis.cluster import ClusterNode, RedisCluster
 
-from tests.docs.test_docs import PAGES, blocks
+from tests.docs.pages import PAGES, blocks
 from tests.harness.cli import ROOT, environment, program, run, runs
 from tests.harness.resp import Connection
 from tests.harness.servers import binary, free_ports

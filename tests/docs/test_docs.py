@@ -23,34 +23,14 @@ from benchmarks import importing, millions
 from clusterboot.cli.flags import app
 from clusterboot.pytest_plugin import _OPTIONS
 from clusterboot.topology import load
+from tests.docs.pages import ENTRIES, PAGES, README, TEXTS, blocks
 from tests.harness.cli import ROOT, environment, program
 from tests.harness.messages import messages
 from tests.harness.servers import Servers, binary
-from tests.throwaway.test_pytest_plugin import LOAD
+from tests.throwaway.plugin import LOAD
 
-README = (ROOT / "README.md").read_text()
-PAGES = {page.stem: page.read_text() for page in sorted((ROOT / "docs").glob("*.md"))}
 EVERY = {"README": README, **PAGES}
-_READ = ("*.md", "docs/*.md", "examples/**/*", "topologies/*", "*.toml", "*.yml", "clusterboot/**/*.py")
-# Every documentation file, by its path from the root.
-TEXTS = {
-    str(file.relative_to(ROOT)): file.read_text()
-    for place in _READ
-    for file in ROOT.glob(place)
-    # Skip the environment and caches that running the example leaves behind.
-    if file.is_file() and not re.search(r"/(\.|__pycache__)", str(file.relative_to(ROOT)))
-}
-_MESSAGES = PAGES["troubleshooting"]
-# Short entries are rows of a table: code, message, next step. The others have a heading.
-ENTRIES = [
-    *re.findall(r"^\| `([a-z-]+)` \| (.+) \| (.+) \|$", _MESSAGES, re.MULTILINE),
-    *re.findall(r"^### `([a-z-]+)`\n((?:>.*\n)+)(?:(?!#).*\n)*?\*\*Do:\*\* (.+)", _MESSAGES, re.MULTILINE),
-]
 COMMANDS = get_command(app).commands  # type: ignore[attr-defined]
-
-
-def blocks(text: str, kind: str) -> list[str]:
-    return re.findall(rf"```{kind}\n(.*?)```", text, re.DOTALL)
 
 
 def headings(text: str) -> set[str]:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.test_docs import PAGES, TEXTS
+from tests.docs.pages import PAGES, TEXTS
 from tests.harness.cli import ROOT
 
 # A phrase to avoid, and what to write instead.

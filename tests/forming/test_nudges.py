@@ -13,7 +13,7 @@ from clusterboot.errors import NodeFailed
 from clusterboot.forming.nudges import Nudges
 from clusterboot.nodes.borrowed import TIMEOUT, decode_mark
 from clusterboot.nodes.timeouts import NUDGE_SECONDS
-from tests.control.test_boost import boosted, new_boost, timeouts
+from tests.control.boosts import boosted, new_boost, timeouts
 from tests.forming.model import Fleet, topology_of, up
 from tests.models.scripted import Act
 

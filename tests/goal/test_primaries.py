@@ -15,7 +15,7 @@ from clusterboot.nodes.views import Views
 from clusterboot.plan.placement import place, spelled_role
 from clusterboot.plan.restart_order import with_emptied_primary
 from clusterboot.plan.steps import Detach, Failover, MoveSlots, detaching
-from tests.goal.test_stages import (
+from tests.goal.live_clusters import (
     REFUSALS,
     P,
     R,

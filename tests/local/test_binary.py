@@ -14,12 +14,7 @@ from clusterboot.errors import Exit, UsageError
 from clusterboot.local.binary import Binary, find_server
 from tests.harness.cli import environment
 from tests.harness.servers import binary, parts
-
-
-def fake(path: Path, text: str = "") -> Path:
-    path.write_text(f"#!/bin/sh\n{text}\n")
-    path.chmod(0o755)
-    return path
+from tests.local.processes import fake
 
 
 @pytest.mark.about("starting")

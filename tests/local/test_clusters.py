@@ -45,8 +45,7 @@ from tests.harness.cli import clusterboot, environment, run
 from tests.harness.marked import wait_until
 from tests.harness.resp import call
 from tests.harness.servers import Servers, free_ports
-from tests.local.test_binary import fake
-from tests.local.test_servers import left_running
+from tests.local.processes import fake, left_running
 
 Make = Callable[..., Topology]
 

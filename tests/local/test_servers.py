@@ -25,7 +25,7 @@ from tests.harness import servers as harness
 from tests.harness.marked import wait_until
 from tests.harness.resp import call
 from tests.harness.servers import Servers, free_ports
-from tests.local.test_binary import fake
+from tests.local.processes import fake, left_running
 
 Begin = Callable[..., list[Process]]
 NewServers = Callable[..., list[Server]]
@@ -55,18 +55,6 @@ def new_servers(tmp_path: Path) -> NewServers:
     return lambda count: [
         Server(f"n{port}", "127.0.0.1", port, tmp_path / str(port)) for port in free_ports(count)
     ]
-
-
-def left_running(folder: Path) -> list[str]:
-    """Return the processes whose working directory is in `folder`."""
-    pids = []
-    for entry in Path("/proc").glob("[0-9]*"):
-        try:
-            if (entry / "cwd").readlink().is_relative_to(folder):
-                pids.append(entry.name)
-        except OSError:
-            continue
-    return pids
 
 
 @pytest.mark.about("starting")

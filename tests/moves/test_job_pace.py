@@ -11,17 +11,11 @@ from hypothesis import strategies as st
 from clusterboot.base.slots import NONE, Slots
 from clusterboot.moves import redis_jobs, valkey_jobs
 from clusterboot.moves.job import JobPace
-from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View
 from tests.models.world import examples
+from tests.moves.sources import source_with
 
 SOURCE = View("source", "127.0.0.1", ())
-
-
-def source_with(keys: int, size: int = 80) -> View:
-    """A node with all slots, and `keys` of `size` bytes."""
-    peers = parse_nodes(f"{'a' * 40} 127.0.0.1:1@2 myself,master - 0 0 1 connected 0-16383\n")
-    return View("source", "127.0.0.1", peers, {"used_memory_dataset": str(keys * size)}, databases={0: keys})
 
 
 def jobs_for(

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from tests.harness.modules import ALL
 from tests.mutants.__main__ import DECIDING, PLACING, RESTORING
 from tests.mutants.survivors import Survivor, accepted, explained, read, spelled
-from tests.test_walls import ALL
 
 _SHOWN = """# clusterboot.control.revert.xǁRestoringǁrun__mutmut_7: survived
 --- clusterboot/control/revert.py

@@ -8,7 +8,7 @@ import pytest
 
 from clusterboot.nodes.disputes import Dispute, disputes
 from clusterboot.plan.steps import MoveSlots
-from tests.goal.test_stages import running
+from tests.goal.live_clusters import running
 from tests.models.world import slots
 
 

@@ -20,7 +20,7 @@ from clusterboot.plan.placement import Spot, place
 from clusterboot.safety.preflight import warnings
 from clusterboot.topology import Topology
 from tests.models.world import examples, node
-from tests.plan.test_placement import described, zoned
+from tests.plan.samples import described, zoned
 
 
 def running(server: str, name: str = "a") -> View:

@@ -16,8 +16,7 @@ from pathlib import Path
 import pytest
 
 from clusterboot import __version__
-from tests.docs.test_action import INSTALL
-from tests.docs.test_docs import PAGES, README, TEXTS, blocks
+from tests.docs.pages import INSTALL, PAGES, README, TEXTS, blocks
 from tests.harness.cli import ROOT, program
 
 PYTHON = Path(sys.base_prefix, "bin")

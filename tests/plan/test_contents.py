@@ -24,7 +24,7 @@ from clusterboot.plan.contents import (
 from clusterboot.plan.steps import Failover, MoveSlots, Replicate
 from clusterboot.topology.model import Balance
 from tests.models.world import examples, slots
-from tests.plan.test_shares import after
+from tests.plan.samples import after
 
 Owned = dict[str, Slots]
 Weights = dict[str, float]

@@ -6,37 +6,18 @@ import random
 from collections import Counter
 from collections.abc import Mapping
 from itertools import product
-from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from clusterboot.base.slots import ALL, COUNT, union
-from clusterboot.plan.placement import Placement, Spot, place, primary_count
+from clusterboot.plan.placement import Spot, place, primary_count
 from clusterboot.plan.spread import closeness, pair
 from clusterboot.topology import Topology
 from tests.harness.problem_cases import sections, shown
 from tests.models.world import examples, node, sketch, slots
-from tests.plan.test_steps import topologies
-
-
-def described(placement: Placement) -> list[str]:
-    """One line per node, as in "a 0-8191" or "c > a"."""
-    return [
-        f"{name} > {spot.primary}" if spot.role == "replica" else f"{name} {spot.slots}".strip()
-        for name, spot in placement.spots.items()
-    ]
-
-
-def zoned(text: str, **keys: Any) -> Topology:
-    """Nodes "a", "b"… in zones, as in "x y x" or with hosts "x/1 x/2"; "-" is no zone."""
-    nodes = []
-    for index, word in enumerate(text.split()):
-        zone, _, host = word.partition("/")
-        nodes.append(node(chr(97 + index), zone=None if zone == "-" else zone, host=host or f"h{index}"))
-    return Topology(tuple(nodes), **keys)
-
+from tests.plan.samples import described, topologies, zoned
 
 CASES = [
     # One node.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 import pytest
 from hypothesis import given
@@ -14,8 +14,7 @@ from clusterboot.plan.placement import place
 from clusterboot.plan.shares import TOLERANCE, Wanted, moves, shares, wants_of
 from clusterboot.plan.steps import MoveSlots
 from tests.models.world import examples, node, slots, topology
-
-Owned = dict[str, Slots]
+from tests.plan.samples import Owned, after
 
 
 @st.composite
@@ -46,17 +45,6 @@ def clusters(draw: st.DrawFn) -> tuple[Owned, Wanted]:
         else:
             wants[name] = draw(st.sampled_from([1, 1.0, 1.01, 0.5, 2, 3.7, 100]))
     return owned, wants
-
-
-def after(owned: Mapping[str, Slots], steps: Sequence[MoveSlots]) -> Owned:
-    """The slot owners after these moves. Each move must start at the slot's owner."""
-    owners = dict(owned)
-    for step in steps:
-        assert step.slots
-        assert step.slots - owners[step.node] == NONE
-        owners[step.node] -= step.slots
-        owners[step.peer] |= step.slots
-    return owners
 
 
 def explicit(wants: Wanted) -> Slots:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal
+from typing import Literal
 
 import pytest
 from hypothesis import given
@@ -14,7 +14,8 @@ from clusterboot.plan.placement import place
 from clusterboot.plan.steps import Plan, Replicate, SetEpoch, connected_groups, plan
 from clusterboot.safety.preflight import node_refusals
 from clusterboot.topology import Topology
-from tests.models.world import World, examples, fresh, judged, node, slots, stranger, topology
+from tests.models.world import World, examples, fresh, judged, slots, stranger, topology
+from tests.plan.samples import topologies
 
 
 def again(top: Topology, world: World) -> Plan:
@@ -30,45 +31,6 @@ def is_ready(top: Topology, world: World) -> bool:
     verdict = judged(Judge(adopt(top, views).target, views.ids, mesh_only=top.slots == "none"), views)
     assert verdict.ready == (verdict.reasons == ())
     return verdict.ready
-
-
-@st.composite
-def topologies(draw: st.DrawFn, most: int = 12) -> Topology:
-    """Valid topologies of up to `most` nodes with every way to spell roles, slots and places."""
-    count = draw(st.integers(1, most))
-    replicas = draw(st.integers(0, min(3, count - 1)))
-    primaries = count // (1 + replicas)
-    nodes = [
-        node(
-            f"n{index}",
-            host=f"10.0.0.{draw(st.integers(1, 4))}",
-            zone=draw(st.sampled_from([None, "x", "y", "z"])),
-            weight=draw(st.sampled_from([1.0, 1.0, 0.3, 2.0, 1e-6])),
-        )
-        for index in range(count)
-    ]
-    order = draw(st.permutations(range(count)))
-    heads, others = order[:primaries], order[primaries:]
-    spelled: dict[int, dict[str, Any]] = {}
-    named = heads[: draw(st.integers(0, primaries))]
-    cuts = sorted(draw(st.lists(st.integers(0, 16383), min_size=len(named), max_size=len(named))))
-    below = 0
-    for index, cut in zip(named, cuts, strict=True):
-        spelled[index] = {"role": "primary"}
-        if len(named) < primaries and draw(st.booleans()):
-            # Some primary without explicit slots is left to take the rest.
-            spelled[index] |= {"slots": slots(f"{below}-{cut}") if below <= cut else slots("")}
-            below = max(below, cut + 1)
-    for index in others[: draw(st.integers(0, len(others)))]:
-        head = draw(st.sampled_from([None, *named]))
-        spelled[index] = {"role": "replica"} if head is None else {"replica_of": f"n{head}"}
-    return Topology(
-        nodes=tuple(listed._replace(**spelled.get(index, {})) for index, listed in enumerate(nodes)),
-        replicas=replicas,
-        strategy=draw(st.sampled_from(["star", "chain"])),
-        hub=draw(st.sampled_from([None, *(listed.name for listed in nodes)])),
-        slots=draw(st.sampled_from(["auto", "auto", "auto", "none"])),
-    )
 
 
 @examples(30)

@@ -34,7 +34,7 @@ from clusterboot.nodes.parsing import parse_fields
 from tests.harness.cli import ROOT, Outcome, clusterboot, environment, run
 from tests.harness.messages import messages
 from tests.harness.servers import Servers, binary, ports_in_a_row
-from tests.throwaway.test_pytest_plugin import LOAD
+from tests.throwaway.plugin import LOAD
 
 HERE = Path(__file__).parent
 COMMITS = ("24958711", "526c3c5")

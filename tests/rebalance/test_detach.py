@@ -8,7 +8,7 @@ from clusterboot.control.act import Actor
 from clusterboot.errors import NodeFailed
 from clusterboot.plan.steps import Detach
 from clusterboot.rebalance.detach import detach, was_interrupted
-from tests.goal.test_stages import running
+from tests.goal.live_clusters import running
 from tests.models import virtual_clock
 
 STEP = Detach("p1-1", "p1", "RESET HARD")

@@ -15,7 +15,7 @@ from clusterboot.nodes.views import Views
 from clusterboot.nodes.waiting_replicas import superseded
 from clusterboot.safety.absent_nodes import with_way_out
 from clusterboot.safety.held_copies import copies_held
-from tests.safety.test_rescue import HOLD, held, ids, living, on, shards
+from tests.safety.disasters import HOLD, held, ids, living, on, shards
 
 DOWN = node_problem("connection-refused", "a cannot be reached: nothing is listening at 10.0.0.1:7001.")
 PROMOTED = {"role": "master", "second_repl_offset": "71", "master_replid": "new", "master_replid2": "old"}

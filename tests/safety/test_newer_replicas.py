@@ -13,7 +13,7 @@ from clusterboot.nodes.views import Difference
 from clusterboot.nodes.waiting_replicas import may_be_newer
 from clusterboot.safety.held_copies import copies_held, release_first
 from clusterboot.safety.newer_replicas import replicas_in_danger
-from tests.safety.test_rescue import HOLD, held, living, on, shards
+from tests.safety.disasters import HOLD, held, living, on, shards
 
 PROMOTE, RELEASE = (on("A", "CLUSTER FAILOVER TAKEOVER"),), "CONFIG SET repl-diskless-sync-delay 5"
 # What a primary reports after restarting from an RDB file that ends at offset 60.

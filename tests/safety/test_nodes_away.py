@@ -14,7 +14,7 @@ from clusterboot.safety.preflight import ids_of_away, know_only_members
 from clusterboot.safety.unlisted_nodes import Unlisted
 from clusterboot.topology import Announce
 from tests.models.world import World, fresh, stranger, topology
-from tests.safety.test_rescue import HOLD, held, ids, living, on, shards
+from tests.safety.disasters import HOLD, held, ids, living, on, shards
 
 FOUR = topology(*"abcd")
 _AWAY = Problem("name-not-resolved", "d cannot be reached.", node="d", hint="start it")

@@ -11,7 +11,6 @@ import subprocess
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from importlib.metadata import entry_points
 from pathlib import Path
 from queue import Queue
 from typing import Any
@@ -28,13 +27,11 @@ from tests.harness.certs import Pki
 from tests.harness.cli import ROOT, clusterboot
 from tests.harness.marked import wait_until
 from tests.harness.servers import Servers, any_kind, binary, free_ports
+from tests.throwaway.plugin import LOAD
 
 pytest_plugins = ["pytester"]
 pytestmark = pytest.mark.server
 
-# If clusterboot is installed, pytest finds the plugin automatically.
-NAME = "clusterboot.pytest_plugin"
-LOAD = () if any(plugin.value == NAME for plugin in entry_points(group="pytest11")) else ("-p", NAME)
 TWO = ("--dist=each", "--tx=2*popen")
 Run = Callable[..., pytest.RunResult]
 

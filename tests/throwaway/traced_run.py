@@ -12,7 +12,7 @@ from pathlib import Path
 
 from tests.harness.cli import ROOT
 from tests.harness.marked import marked_processes, new_mark, wait_gone, wait_until
-from tests.local.test_servers import left_running
+from tests.local.processes import left_running
 
 
 class Running:

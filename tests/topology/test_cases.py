@@ -14,7 +14,7 @@ import yaml
 
 from clusterboot.errors import Exit, Problem, TopologyError
 from clusterboot.topology import document, load
-from tests.topology.test_load import FULL
+from tests.topology.samples import FULL
 
 CASES = [
     pytest.param(*case.partition("\n")[2].split("---->\n"), id=f"{path.stem}: {case.partition(chr(10))[0]}")

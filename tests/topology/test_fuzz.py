@@ -12,7 +12,7 @@ import pytest
 
 from clusterboot.errors import Exit, Problem, TopologyError
 from clusterboot.topology import load
-from tests.topology.test_load import FULL
+from tests.topology.samples import FULL
 
 PASTED = [
     *("\u00a0\u200b\ufeff\u00ad\u2028\x85\r\n\t–−：，１“’с{}[]:,'\"- =<>|*&!@#`~\0\x07é😀\ufffe\ud800"),

@@ -12,9 +12,9 @@ from hypothesis import strategies as some
 from clusterboot.errors import NodeFailed
 from clusterboot.wire.replies import Command, Login, Rejected, Reply
 from clusterboot.wire.traffic import Exchange, shown_command, shown_reply
+from tests.harness.modules import ROOT
 from tests.models.fake_node import Fake
 from tests.models.world import examples
-from tests.test_walls import ROOT
 from tests.wire.echo import Echo, ask
 
 TARGET = "ERR Target instance replied with error:"

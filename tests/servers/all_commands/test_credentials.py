@@ -4,35 +4,17 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Sequence
 
 import pytest
 
-from tests.harness.cli import ROOT, Outcome, clusterboot
+from tests.harness.cli import Outcome, clusterboot
 from tests.harness.terminal import answered, connect
+from tests.servers.acl_users import OPS, SECRET, SECURITY, allow, documented, for_rebalance
 from tests.servers.conftest import Start, Take
 from tests.servers.pool import Nodes, problems, run
 from tests.servers.trio import fill
 
 pytestmark = [pytest.mark.about("clusterboot"), pytest.mark.server]
-
-SECRET = "a-secret-of-ops"
-OPS = {"username": "ops", "password": SECRET}
-SECURITY = (ROOT / "docs" / "security.md").read_text()
-
-
-def documented(kind: str) -> list[str]:
-    """The minimal set of rules from docs/security.md."""
-    sets = re.findall(r"^ACL SETUSER clusterboot on >PASSWORD -@all (.+)$", SECURITY, re.MULTILINE)
-    assert len(sets) == 2
-    return sets[kind == "redis62"].split()
-
-
-def for_rebalance(kind: str) -> list[str]:
-    """The documented rules for a user that also moves slots: for all servers, functions and atomic jobs."""
-    every, functions, jobs = re.findall(r"^ACL SETUSER clusterboot ([~+].+)$", SECURITY, re.MULTILINE)
-    optional = {"redis62": "", "valkey91": f" {functions} {jobs}"}.get(kind, f" {functions}")
-    return [*documented(kind), *f"{every}{optional}".split()]
 
 
 def quoted(pattern: str) -> list[str]:
@@ -41,13 +23,6 @@ def quoted(pattern: str) -> list[str]:
     assert match, pattern
     # Markdown tables need a backslash before a pipe character.
     return [rule for group in match.groups() for rule in group.replace("\\|", "|").split()]
-
-
-def allow(nodes: Nodes, rules: Sequence[str], *, without: str = "") -> None:
-    allowed = [rule for rule in rules if rule != without]
-    for index in range(nodes.count):
-        nodes.ok(index, "ACL", "SETUSER", "ops", "reset", "on", f">{SECRET}", "-@all", *allowed)
-    nodes.reset_slowlog()
 
 
 @pytest.mark.about("growing")

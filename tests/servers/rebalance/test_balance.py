@@ -17,7 +17,7 @@ from tests.harness.resp import Connection, Error, packed
 from tests.harness.servers import NEW_REDIS
 from tests.harness.shards import owners
 from tests.harness.threads import repeating
-from tests.servers.all_commands.test_credentials import OPS, allow, for_rebalance
+from tests.servers.acl_users import OPS, allow, for_rebalance
 from tests.servers.conftest import Take
 from tests.servers.grow_and_shrink import FilledCluster
 from tests.servers.pool import Nodes, problems, up_with_signal

@@ -10,7 +10,7 @@ import pytest
 from tests.harness.marked import wait_until
 from tests.harness.resp import Connection
 from tests.harness.servers import AOF
-from tests.servers.all_commands.test_credentials import OPS, allow, for_rebalance
+from tests.servers.acl_users import OPS, allow, for_rebalance
 from tests.servers.conftest import Start
 from tests.servers.pool import Nodes, problems, run, up_with_signal
 from tests.servers.roll.service_manager import Unit

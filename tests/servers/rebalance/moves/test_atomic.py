@@ -9,9 +9,9 @@ import pytest
 
 from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import NodeFailed, Refused
-from clusterboot.moves import job, redis_jobs, valkey_jobs
+from clusterboot.moves import job, valkey_jobs
 from clusterboot.moves.half_moved_slots import settle_jobs
-from clusterboot.moves.job import Job, JobPace
+from clusterboot.moves.job import JobPace
 from clusterboot.moves.move import Mover
 from clusterboot.nodes.versions import Method
 from clusterboot.nodes.views import Views
@@ -22,54 +22,12 @@ from tests.harness import by_jobs, shards
 from tests.harness.asking import with_views
 from tests.harness.cli import run
 from tests.harness.resp import Connection
-from tests.moves.test_job_pace import source_with
+from tests.moves.sources import source_with
 from tests.servers.pool import Nodes, problems
+from tests.servers.rebalance.moves.atomic_cluster import SOURCE, TARGET, THIRD, Cluster, on_both
 from tests.servers.trio import fill, keys_in
 
-on_both = pytest.mark.parametrize("server_kind", ["valkey91", "redis810"], indirect=True)
 on_valkey = pytest.mark.parametrize("server_kind", ["valkey91"], indirect=True)
-
-# The third node has no slots.
-SOURCE, TARGET, THIRD = range(3)
-
-
-class Cluster(Nodes):
-    """Three primaries whose jobs can be held just before they finish."""
-
-    @property
-    def valkey(self) -> bool:
-        return self.kind == "valkey91"
-
-    def jobs(self, index: int) -> list[Job]:
-        kind, command = (valkey_jobs, valkey_jobs.JOBS) if self.valkey else (redis_jobs, redis_jobs.TASKS)
-        return kind.parse("", self.ok(index, *command))
-
-    def running(self, index: int) -> list[Job]:
-        return [job for job in self.jobs(index) if not job.ended]
-
-    def hold(self, *, on: bool) -> None:
-        point = ("migrate-main-channel", "handoff-prep") if on else ("", "")
-        arguments = ("SLOTMIGRATION", "PREVENT-PAUSE", int(on)) if self.valkey else ("ASM-FAILPOINT", *point)
-        assert self.ok(SOURCE, "DEBUG", *arguments) == "OK"
-
-    def start(self, target: int, *ends: int) -> None:
-        """Start a job outside of clusterboot."""
-        if self.valkey:
-            self.ok(SOURCE, "CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", *ends, "NODE", self.id(target))
-            return
-        task = self.ok(target, "CLUSTER", "MIGRATION", "IMPORT", *ends)
-        if not self.running(SOURCE):  # a Redis node runs one task at a time
-            self.until(lambda: task in [job.id for job in self.jobs(SOURCE)], "the source has begun")
-
-    def cancel(self) -> None:
-        if self.valkey:
-            self.call(SOURCE, *valkey_jobs.CANCEL)
-            return
-        for index in (TARGET, THIRD, SOURCE):
-            self.call(index, "CLUSTER", "MIGRATION", "CANCEL", "ALL")
-
-    def owner(self, slot: int) -> int:
-        return self.addresses.index(shards.owners(self.addresses[SOURCE])[slot])
 
 
 @pytest.fixture

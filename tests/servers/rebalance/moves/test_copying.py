@@ -31,7 +31,7 @@ from clusterboot.wire.replies import Command, Rejected, Reply
 from tests.harness.asking import with_views
 from tests.harness.servers import NEW_REDIS
 from tests.models.world import Server, World, fresh, topology
-from tests.servers.all_commands.test_credentials import OPS, SECRET, allow, for_rebalance
+from tests.servers.acl_users import OPS, SECRET, allow, for_rebalance
 from tests.servers.pool import Nodes
 from tests.servers.trio import fill, keys_in, layout, marks, on, send_asking
 

@@ -19,7 +19,7 @@ from tests.harness.cli import run
 from tests.harness.resp import Connection
 from tests.servers.conftest import Take
 from tests.servers.pool import Nodes
-from tests.servers.rebalance.moves.test_leftover_keys import QUICK, left_over
+from tests.servers.rebalance.moves.leftovers import QUICK, left_over
 from tests.servers.trio import fill, keys_in, layout, on, send_asking
 
 pytestmark = pytest.mark.about("clusterboot copying")

@@ -18,27 +18,17 @@ from tests.harness.cli import clusterboot
 from tests.harness.resp import Error
 from tests.harness.servers import DELETES_KEYS, parts
 from tests.servers.pool import Nodes, problems
-from tests.servers.rebalance.moves.test_open_slots import Settle
-from tests.servers.rebalance.moves.test_open_slots import settled as settled
-from tests.servers.trio import begin_moves, fill, keys_in, layout, marks, migrate, on, send_asking
+from tests.servers.rebalance.moves.leftovers import QUICK, Settle, left_over
+from tests.servers.rebalance.moves.leftovers import settled as settled
+from tests.servers.trio import begin_moves, fill, keys_in, layout, marks, migrate, on
 
 pytestmark = pytest.mark.about("clusterboot copying")
 
-QUICK = "tests.servers.drivers.short_waits"
 
 _SLOTS = range(8000, 8010)
 # A slot that many tests move to another node.
 _SLOT = range(1584, 1585)
 _HALVES, _ELSEWHERE = ("0-8191", "8192-16383", "none"), ("0-1583,1585-8191", "1584,8192-16383", "none")
-
-
-def left_over(nodes: Nodes, holder: int, slots: range, *commands: tuple[object, ...]) -> None:
-    """Put keys on node `holder` in slots that node 0 owns, without leaving the slots open."""
-    for slot in slots:
-        nodes.ok(holder, "CLUSTER", "SETSLOT", slot, "IMPORTING", nodes.id(0))
-    send_asking(nodes, holder, *commands)
-    for slot in slots:
-        nodes.ok(holder, "CLUSTER", "SETSLOT", slot, "STABLE")
 
 
 def copies(keys: list[str]) -> list[tuple[object, ...]]:

@@ -38,8 +38,8 @@ from tests.harness.asking import fleet_of, views_of
 from tests.harness.resp import Connection
 from tests.servers.conftest import Start
 from tests.servers.pool import Nodes
-from tests.servers.rebalance.moves.test_atomic import SOURCE, Cluster, on_both
-from tests.servers.rebalance.moves.test_leftover_keys import left_over
+from tests.servers.rebalance.moves.atomic_cluster import SOURCE, Cluster, on_both
+from tests.servers.rebalance.moves.leftovers import left_over
 from tests.servers.trio import keys_in, layout, marks, send_asking
 
 pytestmark = pytest.mark.about("clusterboot copying")

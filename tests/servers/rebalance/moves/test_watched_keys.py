@@ -18,7 +18,7 @@ from clusterboot.wire.ask import PING, together
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.replies import Command, Reply
 from tests.harness.asking import with_views
-from tests.servers.all_commands.test_credentials import OPS, allow, for_rebalance
+from tests.servers.acl_users import OPS, allow, for_rebalance
 from tests.servers.pool import Nodes
 from tests.servers.trio import on, send_asking
 
