@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 from benchmarks.moving import cli, run_command, run_job
 from benchmarks.targets import SERVER_NAMES, Result, Target
-from clusterboot.base.slots import COUNT
+from clusterboot.base.slots import SLOT_COUNT
 from tests.clients.writer import writing
 from tests.harness import shards
 from tests.harness.ready import wait_ready
@@ -141,7 +141,7 @@ def _by_hand(servers: Servers, sources: int) -> None:
     owned = {shard.address: sorted(shard.slots) for shard in shards.shards(servers.addresses[0])}
     targets = range(sources, _NODES)
     for source in range(sources):
-        surplus = owned[servers.addresses[source]][COUNT // _NODES :]
+        surplus = owned[servers.addresses[source]][SLOT_COUNT // _NODES :]
         share = len(surplus) // len(targets)
         for place, target in enumerate(targets):
             run_job(servers, source, target, surplus[place * share : (place + 1) * share])

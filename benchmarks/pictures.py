@@ -21,10 +21,10 @@ from rich.terminal_theme import DEFAULT_TERMINAL_THEME, SVG_EXPORT_THEME
 from clusterboot.base.deadline import Deadline
 from clusterboot.events import Event
 from clusterboot.local.clusters import spawn, stop
-from clusterboot.local.spawned import key_of
+from clusterboot.local.spawned import record_key
 from clusterboot.operations import up as bootstrap
 from clusterboot.render import script, text
-from clusterboot.render.live import Screen
+from clusterboot.render.live import LiveReporter
 from clusterboot.render.page import Page
 from clusterboot.results import UpResult
 from clusterboot.topology import Topology, load
@@ -47,9 +47,9 @@ def main() -> None:
             time.sleep(_AWAKE)
             result = asyncio.run(_up(topology))
         finally:
-            stop(key_of(_FILE, topology.reached), wait=10)
+            stop(record_key(_FILE, topology.all_nodes), wait=10)
     console = _console()
-    command = script.connect("redis-cli", topology.nodes[0], None, password=False)
+    command = script.connect_command("redis-cli", topology.nodes[0], None, password=False)
     page = Page(console)
     text.up(page, result, connect=f"connect: {command}")
     page.print()
@@ -60,19 +60,19 @@ async def _up(topology: Topology) -> UpResult:
     """Join the nodes, and save what the terminal shows when half of them are ready."""
     fleet = Fleet(topology, lambda node: (None, None))
     saved = False
-    with Screen(_console(), time.monotonic) as screen:
+    with LiveReporter(_console(), time.monotonic) as screen:
 
         def report(event: Event) -> None:
             nonlocal saved
             screen(event)
-            if not saved and screen.live is not None and 2 * screen.most_ready >= screen.size > 0:
+            if not saved and screen.live is not None and 2 * screen.peak_ready_count >= screen.node_count > 0:
                 saved = True
                 console = _console()
                 console.print(screen.live.get_renderable(), "")
                 _save(console, "joining")
 
         try:
-            return await bootstrap.up(bootstrap.Request(topology, fleet, report, Deadline(60)))
+            return await bootstrap.up(bootstrap.UpRequest(topology, fleet, report, Deadline(60)))
         finally:
             await fleet.close()
 

@@ -33,7 +33,7 @@ class Exit(IntEnum):
 
 
 SIGNALS = (Exit.SIGINT, Exit.SIGTERM, Exit.SIGHUP, Exit.SIGQUIT, Exit.SIGUSR1)
-RESUME = "continue with:"
+RESUME_HINT = "continue with:"
 
 
 class Cause(Flag):
@@ -51,26 +51,26 @@ class Cause(Flag):
     TOO_MANY_CLIENTS = auto()
     BUSY = auto()
     LOADING = auto()
-    NO_CLUSTER_NODE = auto()
+    CLUSTER_DISABLED = auto()
     # Something other than Redis or Valkey is listening on the port.
-    NO_SERVER = auto()
+    NOT_REDIS = auto()
     WRONG_LOGIN = auto()
     NO_PERMISSION = auto()
-    NO_COMMAND = auto()
+    UNKNOWN_COMMAND = auto()
     OUT_OF_MEMORY = auto()
     CLUSTER_DOWN = auto()
     REFUSED = auto()
 
-    UNREACHED = NOT_LISTENING | HUNG_UP | UNRESOLVED | TIMED_OUT | NO_ROUTE
+    UNREACHABLE = NOT_LISTENING | HUNG_UP | UNRESOLVED | TIMED_OUT | NO_ROUTE
     # Every other cause means that the server is running.
-    MAYBE_DEAD = UNREACHED | SILENT
+    MAYBE_DEAD = UNREACHABLE | SILENT
     # These may clear on their own, so they are worth waiting for. But a permanent cause, such as a wrong
     # port, can look the same.
-    MAY_PASS = MAYBE_DEAD | NO_TLS | TOO_MANY_CLIENTS | BUSY | LOADING
-    FORBIDDEN = NO_PERMISSION | NO_COMMAND
+    MAY_CLEAR = MAYBE_DEAD | NO_TLS | TOO_MANY_CLIENTS | BUSY | LOADING
+    FORBIDDEN = NO_PERMISSION | UNKNOWN_COMMAND
 
 
-_CAUSES = {
+_CAUSE_BY_CODE = {
     "connection-refused": Cause.NOT_LISTENING,
     "connection-lost": Cause.HUNG_UP,
     "name-not-resolved": Cause.UNRESOLVED,
@@ -82,13 +82,13 @@ _CAUSES = {
     "max-clients": Cause.TOO_MANY_CLIENTS,
     "busy": Cause.BUSY,
     "loading": Cause.LOADING,
-    "cluster-disabled": Cause.NO_CLUSTER_NODE,
-    "not-redis": Cause.NO_SERVER,
+    "cluster-disabled": Cause.CLUSTER_DISABLED,
+    "not-redis": Cause.NOT_REDIS,
     "auth-required": Cause.WRONG_LOGIN,
     "wrong-password": Cause.WRONG_LOGIN,
     "password-not-set": Cause.WRONG_LOGIN,
     "no-permission": Cause.NO_PERMISSION,
-    "command-unavailable": Cause.NO_COMMAND,
+    "command-unavailable": Cause.UNKNOWN_COMMAND,
     "out-of-memory": Cause.OUT_OF_MEMORY,
     "cluster-down": Cause.CLUSTER_DOWN,
     "refused": Cause.REFUSED,
@@ -101,7 +101,7 @@ class Kind(Enum):
     OTHER = auto()
     FAILOVER = auto()
     # Only `up --rebalance` fixes this problem.
-    FOR_REBALANCE = auto()
+    NEEDS_REBALANCE = auto()
     # Clients cannot reach some keys. Both `up --rebalance` and `roll` save them.
     KEYS_UNSERVED = auto()
     # The hint of a backup or restore leaves the next step to `status`.
@@ -118,15 +118,15 @@ class Kind(Enum):
     # A primary has no slots. The warning is dropped if the run is about to give it some.
     NO_SLOTS = auto()
     # A replica's settings or version prevent it from starting to sync with its primary.
-    CANNOT_ATTACH = auto()
+    CANNOT_SYNC = auto()
     # A member that is not in the topology, whether it is running or lost.
-    STRANGER = auto()
+    UNLISTED_MEMBER = auto()
     # The problem's commands release full syncs that the user has put on hold.
-    ENDS_HOLD = auto()
+    RELEASES_HOLD = auto()
     SETSLOT_REFUSED = auto()
     SETSLOT_AT_REPLICA = auto()
-    NOT_RESTORED = auto()
-    SAME_PROCESS = auto()
+    NOT_REVERTED = auto()
+    NOT_RESTARTED = auto()
     PORT_TAKEN = auto()
 
 
@@ -149,17 +149,17 @@ class Lasting(Enum):
     """How long a problem lasts without intervention, which decides whether waiting makes sense."""
 
     # It is known to be temporary, like a sync or a failover that is in progress.
-    PASSES = auto()
+    TRANSIENT = auto()
     # It may clear on its own, when a sync finishes, gossip arrives or a node comes back.
-    MAY_PASS = auto()
+    MAY_CLEAR = auto()
     # Only `up` corrects it.
-    FOR_UP = auto()
+    UNTIL_UP = auto()
     # Network rules for new containers may take effect a few seconds after the containers start.
     NETWORK = auto()
     # Settings do not change on their own, and a full disk stays full.
-    SETTING = auto()
+    UNTIL_FIXED = auto()
     # Keys may be lost, so a run does not wait at all.
-    COSTS_KEYS = auto()
+    RISKS_KEYS = auto()
 
 
 class Location(NamedTuple):
@@ -177,7 +177,7 @@ class Remedy(TypedDict, total=False):
     """What to do about a problem, as fields of `Problem`."""
 
     hint: str | None
-    unless: str | None
+    server_steps: str | None
     extra_lines: tuple[str, ...]
     commands: tuple[str, ...]
     retire: tuple[str, ...]
@@ -194,7 +194,7 @@ class Problem(NamedTuple):
 
     What to do about it, in the order shown:
         unless       steps that the operator must first take on a server or verify, one per line (see
-                     `steps`). They are not part of the hint
+                     `join_steps`). They are not part of the hint
         hint         the next step. A caller that knows more never edits it, but either adds remarks
                      (`with_remarks`) or replaces it (`with_hint`)
         remarks      additions to the hint
@@ -222,32 +222,32 @@ class Problem(NamedTuple):
     exit: Exit = Exit.DEFECT
     location: Location | None = None
     commands: tuple[str, ...] = ()
-    unless: str | None = None
+    server_steps: str | None = None
     retire: tuple[str, ...] = ()
     extra_lines: tuple[str, ...] = ()
     remarks: tuple[str, ...] = ()
     kind: Kind = Kind.OTHER
     urgency: Urgency = Urgency.CAUSE
-    replaces: frozenset[str | Exit | tuple[str, str]] = frozenset({"state-fail"})
-    lasting: Lasting = Lasting.MAY_PASS
+    hides: frozenset[str | Exit | tuple[str, str]] = frozenset({"state-fail"})
+    lasting: Lasting = Lasting.MAY_CLEAR
     source: str | None = None
 
     @property
     def cause(self) -> Cause:
         """The cause of a node's failure, so that a run can react without reading the message."""
-        return _CAUSES.get(self.code, Cause.OTHER)
+        return _CAUSE_BY_CODE.get(self.code, Cause.OTHER)
 
     @property
-    def passes(self) -> bool:
+    def transient(self) -> bool:
         """Whether the problem is known to clear on its own."""
-        return self.lasting is Lasting.PASSES
+        return self.lasting is Lasting.TRANSIENT
 
     @property
     def remedy(self) -> Remedy:
         """The advice fields, for reuse in a problem that follows from this one."""
         return Remedy(
             hint=self.hint,
-            unless=self.unless,
+            server_steps=self.server_steps,
             extra_lines=self.extra_lines,
             commands=self.commands,
             retire=self.retire,
@@ -256,14 +256,14 @@ class Problem(NamedTuple):
     @property
     def advice(self) -> str:
         """The operator's next steps as text; `render` adds the commands and fills in the file name."""
-        todo = [step for step in (*re.split(r"\n(?! )", self.unless or ""), self.hint) if step]
-        todo[-1:] = filter(None, ["; ".join((*todo[-1:], *self.remarks))])
-        if len(todo) > 1:
-            todo = [f"{number}. {step}".replace("\n", "\n ") for number, step in enumerate(todo, 1)]
-        return "\n".join((*todo, *self.extra_lines))
+        steps = [step for step in (*re.split(r"\n(?! )", self.server_steps or ""), self.hint) if step]
+        steps[-1:] = filter(None, ["; ".join((*steps[-1:], *self.remarks))])
+        if len(steps) > 1:
+            steps = [f"{number}. {step}".replace("\n", "\n ") for number, step in enumerate(steps, 1)]
+        return "\n".join((*steps, *self.extra_lines))
 
     @property
-    def commands_below(self) -> tuple[str, ...]:
+    def unmentioned_commands(self) -> tuple[str, ...]:
         """The commands that the advice does not mention, which are shown below it."""
         return tuple(command for command in self.commands if command not in self.advice)
 
@@ -271,43 +271,48 @@ class Problem(NamedTuple):
         self,
         hint: str | None = None,
         *,
-        unless: str | None = None,
+        server_steps: str | None = None,
         commands: tuple[str, ...] = (),
         retire: tuple[str, ...] = (),
         extra_lines: tuple[str, ...] = (),
     ) -> Problem:
         """Return the problem with all of its advice replaced."""
         return self._replace(
-            hint=hint, unless=unless, commands=commands, retire=retire, extra_lines=extra_lines, remarks=()
+            hint=hint,
+            server_steps=server_steps,
+            commands=commands,
+            retire=retire,
+            extra_lines=extra_lines,
+            remarks=(),
         )
 
-    def with_other_case(self, unless: str, otherwise: str) -> Problem:
-        """Return the problem with the steps `unless` first, and then its hint as a conditional last step.
+    def with_hint_as_fallback(self, server_steps: str, condition: str) -> Problem:
+        """Return the problem with the steps `server_steps` first, and then its hint as a conditional last step.
 
-        `otherwise` is the condition for that last step, such as "if a node has no data".
+        `condition` is the condition for that last step, such as "if a node has no data".
         """
-        return self._replace(unless=steps(unless, f"{otherwise}, {self.hint}"), hint=None)
+        return self._replace(server_steps=join_steps(server_steps, f"{condition}, {self.hint}"), hint=None)
 
     def as_server_step(self) -> Problem:
-        """Return the problem with its hint moved to `unless`, where scripts expect steps on a server."""
-        return self._replace(unless=self.hint, hint=None)
+        """Return the problem with its hint moved to `server_steps`, where scripts expect steps on a server."""
+        return self._replace(server_steps=self.hint, hint=None)
 
-    def resumed_with(self, command: str) -> Problem:
+    def with_resume_command(self, command: str) -> Problem:
         """Return the problem with advice on resuming a run that stopped halfway, by running `command`."""
         if self.exit in SIGNALS or not self.advice:
-            return self.with_hint(RESUME, extra_lines=(command,))
+            return self.with_hint(RESUME_HINT, extra_lines=(command,))
         # The hint's own commands may save keys, so the resume command must not push them away from the hint.
-        if self.extra_lines or self.commands_below:
+        if self.extra_lines or self.unmentioned_commands:
             return self
-        return self.with_remarks(f"then {RESUME}")._replace(extra_lines=(command,))
+        return self.with_remarks(f"then {RESUME_HINT}")._replace(extra_lines=(command,))
 
     def with_remarks(self, *remarks: str) -> Problem:
         """Return the problem with `remarks` added after its hint."""
         return self._replace(remarks=(*self.remarks, *filter(None, remarks)))
 
 
-def steps(*lines: str) -> str:
-    """Join the non-empty lines into a value for `unless`. A step may end with an indented line to paste."""
+def join_steps(*lines: str) -> str:
+    """Join the non-empty lines into a value for `server_steps`. A step may end with an indented line to paste."""
     return "\n".join(filter(None, lines))
 
 
@@ -318,8 +323,8 @@ refusal = partial(
     Problem,
     exit=Exit.REFUSED,
     urgency=Urgency.REFUSAL,
-    lasting=Lasting.SETTING,
-    replaces=frozenset({"stranger"}),
+    lasting=Lasting.UNTIL_FIXED,
+    hides=frozenset({"stranger"}),
 )
 not_ready = partial(Problem, exit=Exit.NOT_READY)
 node_problem = partial(Problem, exit=Exit.NODE)
@@ -328,7 +333,7 @@ node_problem = partial(Problem, exit=Exit.NODE)
 class ClusterbootError(Exception):
     """Makes a command fail. It holds the problems that were found together, in order.
 
-    A run of `up` adds its `warnings`, and sets `outcome` to the `results.UpResult` so far.
+    A run of `up` adds its `warnings`, and sets `partial_result` to the `results.UpResult` so far.
     """
 
     exit_status: ClassVar[Exit] = Exit.DEFECT
@@ -342,12 +347,12 @@ class ClusterbootError(Exception):
         super().__init__("; ".join(problem.message for problem in problems))
         self.problems = problems
         self.warnings: tuple[Problem, ...] = ()
-        self.outcome: object = None
+        self.partial_result: object = None
 
     @property
     def exit(self) -> Exit:
         """The exit status of the worst problem."""
-        return worst(problem.exit for problem in self.problems)
+        return worst_exit(problem.exit for problem in self.problems)
 
 
 class UsageError(ClusterbootError):
@@ -386,24 +391,24 @@ class NodeFailed(ClusterbootError):
 class Interrupted(ClusterbootError):
     """Signal n stopped the run (exit status 128 + n).
 
-    The problems include any settings that could not be restored. `waiting` is what the run was doing at the
+    The problems include any settings that could not be restored. `activity` is what the run was doing at the
     time, such as "waiting for b: loading data".
     """
 
-    waiting = ""
+    activity = ""
 
 
-def worst(exits: Iterable[Exit]) -> Exit:
+def worst_exit(exits: Iterable[Exit]) -> Exit:
     """Return the worst of `exits`, in the order below, or DONE if there are none."""
     statuses = set(exits)
     order = (Exit.DEFECT, *SIGNALS, Exit.USAGE, Exit.NODE, Exit.REFUSED, Exit.NOT_READY)
     return next((status for status in order if status in statuses), Exit.DONE)
 
 
-def from_problems(problems: Iterable[Problem]) -> ClusterbootError:
+def error_from(problems: Iterable[Problem]) -> ClusterbootError:
     """Return an exception of the class that matches the worst of `problems`."""
     problems = tuple(problems)
-    status = worst(problem.exit for problem in problems)
+    status = worst_exit(problem.exit for problem in problems)
     if status in SIGNALS:
         return Interrupted(*problems)
     kinds = {kind.exit_status: kind for kind in (UsageError, Refused, OutOfTime, NodeFailed)}
@@ -413,4 +418,4 @@ def from_problems(problems: Iterable[Problem]) -> ClusterbootError:
 def raise_problems(problems: Iterable[Problem | None]) -> None:
     """Raise the problems, if there are any. None stands for a check that has passed."""
     if present := [problem for problem in problems if problem]:
-        raise from_problems(present)
+        raise error_from(present)

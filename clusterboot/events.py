@@ -47,11 +47,11 @@ class Planned(NamedTuple):
     plan: Plan
 
 
-class Done(NamedTuple):
-    """A node accepted a step. `again` is set if it was resent after being lost, `extra` if not planned."""
+class StepDone(NamedTuple):
+    """A node accepted a step. `resent` is set if it was resent after being lost, `extra` if not planned."""
 
     step: Step
-    again: bool = False
+    resent: bool = False
     extra: bool = False
 
 
@@ -62,24 +62,24 @@ class Looked(NamedTuple):
     away: tuple[str, ...] = ()
 
 
-class Moved(NamedTuple):
-    """The slots and keys moved in the first `seconds` of a move, and the totals (`all_keys` is estimated)."""
+class MoveProgress(NamedTuple):
+    """The slots and keys moved in the first `seconds` of a move, and the totals (`total_keys` is estimated)."""
 
     slots: int
-    all_slots: int
+    total_slots: int
     keys: int
-    all_keys: int
+    total_keys: int
     seconds: float
 
 
-class Copied(NamedTuple):
+class CopyProgress(NamedTuple):
     """The keys and bytes (`size`) copied in the first `seconds` of a backup or restore.
 
-    `all_keys` is the estimated total.
+    `total_keys` is the estimated total.
     """
 
     keys: int
-    all_keys: int
+    total_keys: int
     size: int
     seconds: float
 
@@ -96,7 +96,7 @@ class Note(NamedTuple):
     text: str
 
 
-Event = Phase | Planned | Done | Looked | Moved | Copied | Warned | Note
+Event = Phase | Planned | StepDone | Looked | MoveProgress | CopyProgress | Warned | Note
 
 
 Reporter = Callable[[Event], None]

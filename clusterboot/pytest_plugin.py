@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from redis.connection import ConnectionPool
 
     from clusterboot.errors import Problem
-    from clusterboot.throwaway.fixture import Turns
+    from clusterboot.throwaway.fixture import FixtureLock
 
 _OPTIONS = {
     "primaries": ("N", "number of primaries in the throwaway cluster (default: 3)"),
@@ -72,20 +72,20 @@ class RedisCluster:
     def _connect(self, options: Mapping[str, Any]) -> Client:
         from redis import cluster
 
-        make: Any = cluster.ClusterNode  # redis-py leaves it untyped
+        node_class: Any = cluster.ClusterNode  # redis-py leaves it untyped
         parts = (node.rpartition(":") for node in self.nodes)
-        nodes = [make(host.strip("[]"), int(port)) for host, _, port in parts]
-        given = {**self._options, **options}
-        tls, ssl_options = given.pop("tls", None), given.pop("ssl_options", None)
+        nodes = [node_class(host.strip("[]"), int(port)) for host, _, port in parts]
+        merged = {**self._options, **options}
+        tls, ssl_options = merged.pop("tls", None), merged.pop("ssl_options", None)
         if ssl_options is not None and any(name.startswith("ssl") for name in options):
-            given = {**ssl_options, **given}
+            merged = {**ssl_options, **merged}
         elif tls is not None:
             # redis-py uses the connection pool class only with a URL.
-            given |= {"url": self.url, "connection_pool_class": _pool(*tls)}
-        return cluster.RedisCluster(startup_nodes=nodes, **given)
+            merged |= {"url": self.url, "connection_pool_class": _tls_pool_class(*tls)}
+        return cluster.RedisCluster(startup_nodes=nodes, **merged)
 
 
-def _pool(context: SSLContext, server_name: str | None) -> type[ConnectionPool]:
+def _tls_pool_class(context: SSLContext, server_name: str | None) -> type[ConnectionPool]:
     """Return a connection pool class that uses this TLS context and expects this name in certificates."""
     from redis import connection
 
@@ -109,11 +109,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 class _Session(NamedTuple):
-    """The session's cluster, or the `reason` why there is none. `turns` is the lock on a shared cluster."""
+    """The session's cluster, or the `reason` why there is none. `lock` is the lock on a shared cluster."""
 
     cluster: RedisCluster | None
     reason: str
-    turns: Turns | None
+    lock: FixtureLock | None
     stack: ExitStack
 
 
@@ -127,27 +127,27 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     # A skipped test needs no cluster, and a missing cluster may be why it is skipped.
     skips = any(mark.name in ("skip", "skipif") for mark in item.iter_markers())
     if "redis_cluster" in names and not skips and _option(item.config, "topology"):
-        _open(item.config)
-    if turns := _turns(item.config):
-        alone = "clean_redis_cluster" in names
-        if alone or "redis_cluster" in names or "request" in names:  # `request` can fetch any fixture
+        _open_session(item.config)
+    if lock := _session_lock(item.config):
+        exclusive = "clean_redis_cluster" in names
+        if exclusive or "redis_cluster" in names or "request" in names:  # `request` can fetch any fixture
             # pytest-xdist workers have no terminal.
             screen = item.config.pluginmanager.get_plugin("terminalreporter")
-            turns.begin(alone=alone, tell=screen and screen.write_line)
+            lock.acquire(exclusive=exclusive, notify=screen and screen.write_line)
     yield
-    if turns := _turns(item.config):
-        turns.end()
+    if lock := _session_lock(item.config):
+        lock.release()
 
 
 @pytest.fixture(scope="session")
 def redis_cluster(request: pytest.FixtureRequest) -> Iterator[RedisCluster]:
     """A real, Ready cluster for the whole session: .nodes, .url, .client()."""
-    session = _open(request.config)
+    session = _open_session(request.config)
     with session.stack:
         if session.cluster is None:
             pytest.fail(f"no cluster is available for this test: {session.reason}", pytrace=False)
-        if session.turns:
-            session.turns.begin(alone=False)
+        if session.lock:
+            session.lock.acquire(exclusive=False)
         yield session.cluster
         del request.config.stash[_SESSION]
 
@@ -155,13 +155,13 @@ def redis_cluster(request: pytest.FixtureRequest) -> Iterator[RedisCluster]:
 @pytest.fixture
 def clean_redis_cluster(redis_cluster: RedisCluster, request: pytest.FixtureRequest) -> RedisCluster:
     """The same cluster, emptied with FLUSHALL before each test that uses it."""
-    if turns := _turns(request.config):
-        turns.begin(alone=True)
+    if lock := _session_lock(request.config):
+        lock.acquire(exclusive=True)
     redis_cluster.flush()
     return redis_cluster
 
 
-def _open(config: pytest.Config) -> _Session:
+def _open_session(config: pytest.Config) -> _Session:
     """Start or find the session's cluster. Later calls return the same one."""
     if _SESSION in config.stash:
         return config.stash[_SESSION]
@@ -169,28 +169,28 @@ def _open(config: pytest.Config) -> _Session:
     from clusterboot.throwaway import fixture
 
     chosen = {name: _option(config, name) for name in _OPTIONS}
-    chosen |= {name: _path(config, name) for name in ("server", "topology")}
+    chosen |= {name: _path_option(config, name) for name in ("server", "topology")}
     with ExitStack() as stack:
         try:
-            nodes, url, options, turns = stack.enter_context(fixture.cluster(**chosen))
+            nodes, url, options, lock = stack.enter_context(fixture.ready_cluster(**chosen))
             cluster = RedisCluster(nodes, url, options)
             stack.callback(cluster.close)
-            config.stash[_SESSION] = _Session(cluster, "", turns, stack.pop_all())
-        except ClusterbootError as failed:
-            reasons = map(_reason, failed.problems)
+            config.stash[_SESSION] = _Session(cluster, "", lock, stack.pop_all())
+        except ClusterbootError as error:
+            reasons = map(_format_problem, error.problems)
             config.stash[_SESSION] = _Session(None, "\n".join(reasons), None, stack)
     return config.stash[_SESSION]
 
 
-def _reason(problem: Problem) -> str:
+def _format_problem(problem: Problem) -> str:
     """Return a problem as text, with its file location and its hint."""
     message = f"{problem.location}: {problem.message}" if problem.location else problem.message
     return "\n  → ".join(filter(None, (message, problem.advice.replace("\n", "\n    "))))
 
 
-def _turns(config: pytest.Config) -> Turns | None:
+def _session_lock(config: pytest.Config) -> FixtureLock | None:
     session = config.stash.get(_SESSION, None)
-    return session.turns if session else None
+    return session.lock if session else None
 
 
 def _option(config: pytest.Config, name: str) -> str | None:
@@ -198,7 +198,7 @@ def _option(config: pytest.Config, name: str) -> str | None:
     return (config.getini(f"redis_cluster_{name}") if given is None else given) or None
 
 
-def _path(config: pytest.Config, name: str) -> str | None:
+def _path_option(config: pytest.Config, name: str) -> str | None:
     """Return an option's value as an absolute path, or as a bare name to look up on PATH.
 
     A relative path is resolved against the current directory, or against the ini file's directory if it comes
@@ -208,12 +208,12 @@ def _path(config: pytest.Config, name: str) -> str | None:
     text = _option(config, name)
     if text is None or (name == "server" and os.sep not in text):
         return text
-    user_folder, root = config.invocation_params.dir, config.rootpath
-    ini_folder = config.inipath.parent if config.inipath else root
+    current_dir, root = config.invocation_params.dir, config.rootpath
+    ini_dir = config.inipath.parent if config.inipath else root
     given = config.getoption(f"redis_cluster_{name}")
     in_ini = given is None or any(given in word for word in config.getini("addopts"))
-    folders = (ini_folder, root, user_folder) if in_ini else (user_folder, root, ini_folder)
+    directories = (ini_dir, root, current_dir) if in_ini else (current_dir, root, ini_dir)
     # Avoid Path.expanduser, which may raise.
-    paths = [folder / os.path.expanduser(text) for folder in folders]  # noqa: PTH111
+    paths = [directory / os.path.expanduser(text) for directory in directories]  # noqa: PTH111
     path = next((path for path in paths if os.access(path, os.F_OK)), paths[0])
     return str(path.parent.resolve() / path.name)

@@ -15,9 +15,9 @@ from clusterboot.errors import Exit, Kind, Problem
 if TYPE_CHECKING:
     from clusterboot.base.manifest import Shard
     from clusterboot.diagnosis.verdict import Verdict
-    from clusterboot.events import Done
+    from clusterboot.events import StepDone
     from clusterboot.nodes.views import Views
-    from clusterboot.plan.contents import Balanced
+    from clusterboot.plan.contents import BalanceTotals
     from clusterboot.plan.placement import Placement
     from clusterboot.plan.restart_order import Restart
     from clusterboot.plan.steps import Failover, MoveSlots, Plan
@@ -33,7 +33,7 @@ class NodeRow(NamedTuple):
 
     `state` is "ok", "fail", or "away" if the node did not answer. `unseen` names the nodes that this node
     does not see, and `unseen_by` the nodes that do not see it. Only `status` fills in `ops_per_second` and
-    `response`, the response time in seconds.
+    `response_seconds`, the response time in seconds.
     """
 
     name: str
@@ -51,7 +51,7 @@ class NodeRow(NamedTuple):
     memory: int | None = None
     maxmemory: int | None = None
     ops_per_second: int | None = None
-    response: float | None = None
+    response_seconds: float | None = None
 
 
 class BoostReport(NamedTuple):
@@ -77,7 +77,7 @@ class MoveReport(NamedTuple):
     seconds: float = 0.0
 
 
-class Transfer(NamedTuple):
+class PlannedMove(NamedTuple):
     """A planned move of slots, with the key count for each non-empty slot on the source, and the method.
 
     `why_copied` says why the slots cannot move atomically, and is empty if they can. `size` is the slots'
@@ -101,7 +101,7 @@ class UpResult(NamedTuple):
 
     `plan` is what was missing at the start, `steps` is what was done, and `started` counts the local servers
     that were started. `moved` and `retired` (node names) are the work of `--rebalance`. For a dry run,
-    `transfers` is what would move, and `half_moved` counts the open slots that would be finished first.
+    `planned_moves` is what would move, and `open_slots` counts the open slots that would be finished first.
     `balanced` is set if the slots' contents were measured, and `repaired` if the run finished open slots or
     restored settings.
     """
@@ -111,7 +111,7 @@ class UpResult(NamedTuple):
     plan: Plan
     verdict: Verdict
     nodes: tuple[NodeRow, ...]
-    steps: tuple[Done, ...] = ()
+    steps: tuple[StepDone, ...] = ()
     boost: BoostReport | None = None
     seconds: float = 0.0
     dry_run: bool = False
@@ -120,25 +120,25 @@ class UpResult(NamedTuple):
     started: int = 0
     moved: MoveReport = MoveReport()
     retired: tuple[str, ...] = ()
-    transfers: tuple[Transfer, ...] = ()
-    half_moved: int = 0
-    balanced: Balanced | None = None
+    planned_moves: tuple[PlannedMove, ...] = ()
+    open_slots: int = 0
+    balanced: BalanceTotals | None = None
     repaired: bool = False
 
     @property
     def changed(self) -> bool:
         """Whether anything was changed, or in a dry run would be."""
         done = self.steps or self.started or self.moved.slots or self.retired or self.repaired
-        return self.missing if self.dry_run else bool(done or (self.boost and self.boost.used))
+        return self.had_work if self.dry_run else bool(done or (self.boost and self.boost.used))
 
     @property
-    def missing(self) -> bool:
+    def had_work(self) -> bool:
         """Whether there was anything to do at the start, including settings that another run left lowered.
 
         This is also true if a dry run cannot tell whether slots would move, because their load is unknown.
         """
-        told = any(warning.kind in (Kind.SETTINGS_LOWERED, Kind.LOAD_UNKNOWN) for warning in self.warnings)
-        return bool(self.plan.steps or self.transfers or self.half_moved or told)
+        warned = any(warning.kind in (Kind.SETTINGS_LOWERED, Kind.LOAD_UNKNOWN) for warning in self.warnings)
+        return bool(self.plan.steps or self.planned_moves or self.open_slots or warned)
 
     @property
     def ready(self) -> bool:
@@ -181,24 +181,28 @@ class StandaloneResult(NamedTuple):
     warnings: tuple[Problem, ...] = ()
 
 
-def rows(topology: Topology, views: Views, verdict: Verdict, ids: Mapping[str, str]) -> tuple[NodeRow, ...]:
+def node_rows(
+    topology: Topology, views: Views, verdict: Verdict, ids: Mapping[str, str]
+) -> tuple[NodeRow, ...]:
     """Return a row for each node in the topology, based on what the nodes report about themselves."""
-    from clusterboot.nodes.memory import memory
-    from clusterboot.nodes.views import grouped
+    from clusterboot.nodes.memory import memory_and_limit
+    from clusterboot.nodes.views import group_pairs
 
     names = {node_id: name for name, node_id in ids.items()}
-    unseen_by = grouped((other, name) for name, health in verdict.nodes.items() for other in health.unseen)
+    unseen_by = group_pairs(
+        (other, name) for name, health in verdict.nodes.items() for other in health.unseen
+    )
 
     def row(node: Node) -> NodeRow:
         view = views.get(node.name)
         if view is None:
             return NodeRow(node.name, node.address, None, None, None, Slots(), state="away")
-        me, (used, limit) = view.me, memory(view)
+        me, (used, limit) = view.me, memory_and_limit(view)
         return NodeRow(
             name=node.name,
             address=node.address,
             id=view.id,
-            role="replica" if me.replica else "primary",
+            role="replica" if me.is_replica else "primary",
             primary=names.get(me.primary, me.primary) if me.primary else None,
             slots=me.slots,
             version=f"{view.kind} {view.version}",
@@ -214,7 +218,7 @@ def rows(topology: Topology, views: Views, verdict: Verdict, ids: Mapping[str, s
     return tuple(map(row, topology.nodes))
 
 
-class Validated(NamedTuple):
+class ValidateResult(NamedTuple):
     """A valid topology file, and the placement that it produces on fresh nodes."""
 
     topology: Topology
@@ -224,13 +228,13 @@ class Validated(NamedTuple):
 
 
 class InitResult(NamedTuple):
-    """A new topology. `text` was written to `file` (None means stdout), and `next` is the command to run."""
+    """A new topology. `text` was written to `file` (None means stdout), and `next_command` is the command to run."""
 
     file: str | None
     text: str
     topology: Topology
     placement: Placement
-    next: str
+    next_command: str
     warnings: tuple[Problem, ...] = ()
 
 
@@ -269,15 +273,15 @@ class CallResult(NamedTuple):
 
 
 class BackupResult(NamedTuple):
-    """A complete backup in `folder`."""
+    """A complete backup in `directory`."""
 
-    folder: str
+    directory: str
     shards: tuple[Shard, ...]
     seconds: float
     warnings: tuple[Problem, ...] = ()
 
 
-Existing = Literal["keep", "replace"]
+OnExisting = Literal["keep", "replace"]
 """What `restore` does with a key that already exists in the cluster."""
 
 
@@ -291,7 +295,7 @@ class RestoreResult(NamedTuple):
     existing key. A skipped key counts as `expired`, as `outdated` (the shard that held it did not own its
     slot), or as `kept` (the target kept its own key of that name).
 
-    `memory` is roughly how many more bytes the primaries need, and `fullest` is the highest percentage of
+    `memory` is roughly how many more bytes the primaries need, and `fullest_percent` is the highest percentage of
     maxmemory that any primary reaches.
     """
 
@@ -305,7 +309,7 @@ class RestoreResult(NamedTuple):
     replaced: int = 0
     libraries: int = 0
     memory: int = 0
-    fullest: int | None = None
+    fullest_percent: int | None = None
     seconds: float = 0.0
     live: bool = False
     dry_run: bool = False
@@ -357,7 +361,7 @@ class LsResult(NamedTuple):
     warnings: tuple[Problem, ...] = ()
 
 
-Keep = Callable[[Mapping[str, object]], str]
+SaveValue = Callable[[Mapping[str, object]], str]
 """Writes a value to a file and returns the path. Raises ClusterbootError on failure."""
-ListAdded = Callable[[str, Sequence[Mapping[str, object]]], str | None]
-"""Appends keys to the list for a node's ID, and returns its path if it exists. Raises like `Keep`."""
+RecordAddedKeys = Callable[[str, Sequence[Mapping[str, object]]], str | None]
+"""Appends keys to the list for a node's ID, and returns its path if it exists. Raises like `SaveValue`."""

@@ -8,7 +8,7 @@ from typing import NamedTuple
 BUS_OFFSET = 10000
 """By default, a server's bus port is its client port + 10000 (CLUSTER_PORT_INCR)."""
 
-BUS_MODE = "cluster-bus-port-protected-mode"
+BUS_PROTECTED_MODE = "cluster-bus-port-protected-mode"
 """If this setting is yes (the default), Redis 8.12+ will not start in cluster mode without tls-cluster."""
 
 _IPV4_LOOPBACK = re.compile(r"127(\.[0-9]{1,3}){3}")
@@ -24,7 +24,7 @@ class Endpoint(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-def is_numeric(host: str) -> bool:
+def is_ip_address(host: str) -> bool:
     """Return whether `host` is an IP address rather than a hostname."""
     from ipaddress import ip_address
 
@@ -45,6 +45,6 @@ def is_loopback(host: str) -> bool:
     return host.lower().removesuffix(".") == "localhost" or is_loopback_address(host)
 
 
-def is_socket(host: str) -> bool:
+def is_unix_socket(host: str) -> bool:
     """Return whether `host` is a Unix socket path, which only clusterboot's own servers use."""
     return host.startswith("/")

@@ -17,10 +17,10 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-_START = "import os; exec(os.environ.pop('START'))"
+_START_CODE = "import os; exec(os.environ.pop('START'))"
 # GitHub and Azure runners (JobExtension.cs) and Jenkins (ProcessTree.java) find the processes to kill by
 # these environment variables.
-_TRACKING = {
+_CI_TRACKING_VARIABLES = {
     *("RUNNER_TRACKING_ID", "VSTS_PROCESS_LOOKUP_ID"),
     *("JENKINS_NODE_COOKIE", "JENKINS_SERVER_COOKIE", "HUDSON_COOKIE"),
 }
@@ -37,11 +37,11 @@ def python_command(function: str, *arguments: object) -> tuple[list[str], dict[s
     code = f"import sys; sys.path.append({root!r}); from {module} import {name}; {name}({literals})"
     # Avoid the virtual environment's Python, because its path may contain "clusterboot".
     executable = getattr(sys, "_base_executable", sys.executable)
-    env = {name: value for name, value in os.environ.items() if name not in _TRACKING}
-    return [executable, "-I", "-S", "-c", _START], {**env, "START": code}
+    env = {name: value for name, value in os.environ.items() if name not in _CI_TRACKING_VARIABLES}
+    return [executable, "-I", "-S", "-c", _START_CODE], {**env, "START": code}
 
 
-def within(seconds: float | None, work: Callable[[], T]) -> T:
+def call_with_timeout(seconds: float | None, work: Callable[[], T]) -> T:
     """Return the result of `work`, or raise TimeoutError after `seconds` (None means no limit).
 
     `work` runs in a thread that is abandoned on timeout, because no signal interrupts a read from a pipe with
@@ -52,16 +52,16 @@ def within(seconds: float | None, work: Callable[[], T]) -> T:
     # Imported late: it imports logging, which commands that open no connections do not otherwise need.
     from concurrent.futures import Future
 
-    done: Future[T] = Future()
+    future: Future[T] = Future()
 
-    def deliver() -> None:
+    def run_work() -> None:
         try:
-            done.set_result(work())
-        except BaseException as failed:
-            done.set_exception(failed)
+            future.set_result(work())
+        except BaseException as error:
+            future.set_exception(error)
 
     try:
-        Thread(target=deliver, daemon=True).start()
+        Thread(target=run_work, daemon=True).start()
     except RuntimeError:  # the process limit is reached
         return work()
-    return done.result(min(seconds, TIMEOUT_MAX))
+    return future.result(min(seconds, TIMEOUT_MAX))

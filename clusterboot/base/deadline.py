@@ -1,6 +1,6 @@
 """Time limits for commands, runs and waits, with progress tracking.
 
-Code that runs in an `enforced` block reports to that deadline through `progress` and `work_counter`, so that
+Code that runs in an `enforced` block reports to that deadline through `note_progress` and `work_counter`, so that
 the deadline need not be passed to every function that handles keys.
 """
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 # The minimum that `left` returns. This gives connection and reply timeouts time to expire first, because
 # their error messages are more helpful.
-_LEAST_SECONDS = 0.1
+_MIN_SECONDS_LEFT = 0.1
 _enforced: ContextVar[Deadline | None] = ContextVar("enforced", default=None)
 
 
@@ -27,7 +27,7 @@ class Deadline:
 
     If `bounded` is true, it limits the total time. Otherwise it limits only the time without progress.
 
-    If more than `gap` seconds pass between two calls to `progress`, the second call always counts as
+    If more than `gap` seconds pass between two calls to `note_progress`, the second call always counts as
     progress, because such a pause means that a node has just come back or that this machine was suspended.
     """
 
@@ -35,7 +35,7 @@ class Deadline:
         self.seconds = seconds
         self.bounded = bounded
         self._gap = gap
-        self._records: dict[object, tuple[float, ...]] = {}
+        self._highest: dict[object, tuple[float, ...]] = {}
         self._furthest: dict[object, int] = {}
         self._timeout: Timeout | None = None
         self._extension = 0.0
@@ -51,67 +51,67 @@ class Deadline:
         return self._limited_from + self.seconds
 
     @property
-    def spent(self) -> float:
+    def elapsed(self) -> float:
         """The elapsed time in seconds."""
         return time.monotonic() - self._start
 
     @property
-    def idle(self) -> float:
+    def idle_seconds(self) -> float:
         """The seconds since the last progress."""
         return time.monotonic() - self._last_progress
 
     @property
-    def over(self) -> bool:
+    def expired(self) -> bool:
         """Whether no time is left."""
         return time.monotonic() >= self.end
 
-    def left(self) -> float:
-        """Return the remaining seconds, but never less than `_LEAST_SECONDS`."""
-        return max(_LEAST_SECONDS, self.end - time.monotonic())
+    def remaining(self) -> float:
+        """Return the remaining seconds, but never less than `_MIN_SECONDS_LEFT`."""
+        return max(_MIN_SECONDS_LEFT, self.end - time.monotonic())
 
-    def progress(self, *numbers: float, of: object = None) -> bool:
-        """Record progress counters, and return whether any of the `numbers` is higher than ever before.
+    def note_progress(self, *counters: float, key: object = None) -> bool:
+        """Record progress counters, and return whether any of the `counters` is higher than ever before.
 
-        A repeated step or a sync that starts over therefore does not count as progress. Each value of `of`
+        A repeated step or a sync that starts over therefore does not count as progress. Each value of `key`
         has its own set of counters. A call without numbers always counts as progress.
         """
-        now, record = time.monotonic(), self._records.get(of)
-        if numbers:
-            self._records[of] = tuple(map(max, numbers, record or numbers))
-        advanced = not numbers or self._records[of] != record or now - self._last_report > self._gap
+        now, highest = time.monotonic(), self._highest.get(key)
+        if counters:
+            self._highest[key] = tuple(map(max, counters, highest or counters))
+        advanced = not counters or self._highest[key] != highest or now - self._last_report > self._gap
         self._last_report = now
         if advanced:
             self._furthest.clear()
             self._advance()
         return advanced
 
-    def worked(self, amount: int, on: object) -> None:
+    def note_work(self, amount: int, key: object) -> None:
         """Record how far a pass over some work has come. Only going further than earlier passes counts.
 
-        Any `progress` clears these records, because a run that has advanced may have to repeat its checks.
+        Any `note_progress` clears these records, because a run that has advanced may have to repeat its checks.
         """
-        if amount > self._furthest.get(on, 0):
-            self._furthest[on] = amount
+        if amount > self._furthest.get(key, 0):
+            self._furthest[key] = amount
             self._advance()
 
     def _advance(self) -> None:
         self._last_progress = time.monotonic()
         if not self.bounded:
             self._limited_from = self._last_progress
-            self._set_limit()
+            self._reschedule()
 
-    def skip(self, seconds: float) -> None:
+    def exclude_pause(self, seconds: float) -> None:
         """Extend the limit by `seconds` for which this process was paused, unless the limit is `bounded`."""
         if not self.bounded:
             self._limited_from = min(self._limited_from + seconds, time.monotonic())
-            self._set_limit()
+            self._reschedule()
 
     @asynccontextmanager
     async def enforced(self) -> AsyncIterator[None]:
         """Raise TimeoutError in a block that runs past the remaining time."""
         import asyncio
 
-        self._limited_from = time.monotonic() + self.left() - self.seconds
+        self._limited_from = time.monotonic() + self.remaining() - self.seconds
         outer = _enforced.set(self)
         try:
             async with asyncio.timeout_at(self.end) as self._timeout:
@@ -124,29 +124,29 @@ class Deadline:
     def extended(self, seconds: float) -> Iterator[None]:
         """Allow extra seconds for one part of an `enforced` block."""
         self._extension = seconds
-        self._set_limit()
+        self._reschedule()
         try:
             yield
         finally:
             self._extension = 0.0
-            self._set_limit()
+            self._reschedule()
 
-    def _set_limit(self) -> None:
+    def _reschedule(self) -> None:
         if self._timeout is not None and not self._timeout.expired():
             self._timeout.reschedule(self.end + self._extension)
 
 
-def progress(*numbers: float, of: object = None) -> None:
-    """Call `Deadline.progress` on the enforced deadline, if there is one."""
+def note_progress(*counters: float, key: object = None) -> None:
+    """Call `Deadline.note_progress` on the enforced deadline, if there is one."""
     if deadline := _enforced.get():
-        deadline.progress(*numbers, of=of)
+        deadline.note_progress(*counters, key=key)
 
 
 def work_counter(*work: object) -> Callable[..., None]:
     """Start a pass over some finite work, such as checking keys. Return a function to call after each piece.
 
     Its argument is the size of the piece, 1 by default. The pieces count as progress for the enforced
-    deadline, unless they only repeat the same `work` (see `Deadline.worked`).
+    deadline, unless they only repeat the same `work` (see `Deadline.note_work`).
     """
     deadline, total = _enforced.get(), 0
 
@@ -154,6 +154,6 @@ def work_counter(*work: object) -> Callable[..., None]:
         nonlocal total
         total += size
         if deadline:
-            deadline.worked(total, work)
+            deadline.note_work(total, work)
 
     return count

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 
 from clusterboot.base.slots import Slots
 
-NAME, TOPOLOGY = "manifest.json", "topology.yaml"
+MANIFEST_FILE, TOPOLOGY_FILE = "manifest.json", "topology.yaml"
 VERSION = 1
 # The first bytes of an RDB file contain its format version.
-HEADER_BYTES = 9
-_HEADER = re.compile(rb"(?:REDIS|VALKEY)(\d{3,4})")
+RDB_HEADER_BYTES = 9
+_RDB_HEADER = re.compile(rb"(?:REDIS|VALKEY)(\d{3,4})")
 _FILE_NAME = re.compile(r"\w[\w.-]*")
 
 
@@ -41,7 +41,7 @@ class NewerVersion(ValueError):
 
 def rdb_format(header: bytes) -> int | None:
     """Return the format version of the RDB file that begins with `header`, or None if it is not RDB."""
-    match = _HEADER.fullmatch(header[:HEADER_BYTES])
+    match = _RDB_HEADER.fullmatch(header[:RDB_HEADER_BYTES])
     return int(match[1]) if match else None
 
 
@@ -57,20 +57,22 @@ def loads(text: bytes) -> list[Shard]:
         document = json.loads(text)
     except (ValueError, RecursionError):
         raise ValueError("it is not valid JSON") from None
-    if _field(document, "version", int) != VERSION:
+    if _required_field(document, "version", int) != VERSION:
         raise NewerVersion
-    return [_shard(entry) for entry in _field(document, "shards", list)]
+    return [_parse_shard(entry) for entry in _required_field(document, "shards", list)]
 
 
-def _shard(entry: Any) -> Shard:
-    file, slots, node, server = (_field(entry, name, str) for name in ("file", "slots", "node", "server"))
+def _parse_shard(entry: Any) -> Shard:
+    file, slots, node, server = (
+        _required_field(entry, name, str) for name in ("file", "slots", "node", "server")
+    )
     if not _FILE_NAME.fullmatch(file):
         raise ValueError("'file' does not name a file in the same directory")
-    rdb, size = (_field(entry, name, int) for name in ("rdb", "bytes"))
-    return Shard(file, Slots.parse(slots), node, server, rdb, size, _field(entry, "sha256", str))
+    rdb, size = (_required_field(entry, name, int) for name in ("rdb", "bytes"))
+    return Shard(file, Slots.parse(slots), node, server, rdb, size, _required_field(entry, "sha256", str))
 
 
-def _field(mapping: Any, name: str, kind: type) -> Any:
+def _required_field(mapping: Any, name: str, kind: type) -> Any:
     if not isinstance(mapping, dict) or type(mapping.get(name)) is not kind:
         raise ValueError(f"'{name}' is missing or has the wrong type")
     return mapping[name]

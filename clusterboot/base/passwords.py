@@ -9,7 +9,7 @@ LOGIN_SETTINGS = ("requirepass", "masterauth", "primaryauth")
 SECRET_SETTINGS = (*LOGIN_SETTINGS, "tls-key-file-pass", "tls-client-key-file-pass")
 
 # The upper bounds on the repetitions keep the search linear.
-AFTER_KEYWORD = re.compile(
+PASSWORD_AFTER_KEYWORD = re.compile(
     r"((?:pass\w{0,20}|(?:master|primary)auth)[\s=:]{1,20}|\s-a\s{1,20}|[?&]auth=)\S.*",
     re.IGNORECASE | re.DOTALL,
 )
@@ -21,11 +21,11 @@ def may_be_secret(setting: str) -> bool:
     return re.search("pass|auth(?!-clients)|^user$", setting.lower()) is not None
 
 
-def masked(argument: str) -> str:
+def mask_password(argument: str) -> str:
     """Return an argument with asterisks for any password, as in user:password@host or 'host -a password'."""
     if _PLAIN_ADDRESS.fullmatch(argument):
         return argument
     login, at, rest = argument.rpartition("@")
-    if AFTER_KEYWORD.search(login):  # the @ may be part of the password
+    if PASSWORD_AFTER_KEYWORD.search(login):  # the @ may be part of the password
         return "*****"
-    return ("*****@" if at else "") + AFTER_KEYWORD.sub(r"\1*****", rest)
+    return ("*****@" if at else "") + PASSWORD_AFTER_KEYWORD.sub(r"\1*****", rest)

@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
 
-COUNT = 16384
-_MAX_RANGES = 3  # the most ranges that a message lists in full
+SLOT_COUNT = 16384
+_MAX_RANGES_SHOWN = 3  # the most ranges that a message lists in full
 _RANGE = re.compile(r"(\d{1,5})(?:-(\d{1,5}))?", re.ASCII)
 
 
@@ -53,8 +53,8 @@ class Slots:
                 raise ValueError(f"{part!r} is not a slot or a range of slots such as 0-5460")
             low = int(match[1])
             high = int(match[2] or match[1])
-            if high >= COUNT:
-                raise ValueError(f"slot {high} does not exist; slots range from 0 to {COUNT - 1}")
+            if high >= SLOT_COUNT:
+                raise ValueError(f"slot {high} does not exist; slots range from 0 to {SLOT_COUNT - 1}")
             if low > high:
                 raise ValueError(f"the range {part} is reversed")
             ranges.append((low, high))
@@ -70,7 +70,7 @@ class Slots:
         return bool(self.ranges)
 
     def __contains__(self, slot: int) -> bool:
-        index = bisect_right(self.ranges, (slot, COUNT))
+        index = bisect_right(self.ranges, (slot, SLOT_COUNT))
         return index > 0 and slot <= self.ranges[index - 1][1]
 
     def __iter__(self) -> Iterator[int]:
@@ -81,16 +81,16 @@ class Slots:
         return ",".join(str(low) if low == high else f"{low}-{high}" for low, high in self.ranges)
 
     @property
-    def short(self) -> str:
+    def summary(self) -> str:
         """The ranges for display. If there are many, only the first few are shown, with the slot count."""
-        if len(self.ranges) <= _MAX_RANGES:
+        if len(self.ranges) <= _MAX_RANGES_SHOWN:
             return str(self)
-        return f"{Slots(self.ranges[: _MAX_RANGES - 1])},… ({len(self)} in {len(self.ranges)} ranges)"
+        return f"{Slots(self.ranges[: _MAX_RANGES_SHOWN - 1])},… ({len(self)} in {len(self.ranges)} ranges)"
 
     @property
-    def named(self) -> str:
-        """`short` with its noun, for use in a sentence: "slot 5", "slots 0-4,7"."""
-        return f"slot{'' if len(self) == 1 else 's'} {self.short}"
+    def phrase(self) -> str:
+        """`summary` with its noun, for use in a sentence: "slot 5", "slots 0-4,7"."""
+        return f"slot{'' if len(self) == 1 else 's'} {self.summary}"
 
     def __or__(self, other: Slots) -> Slots:
         return Slots.of((*self.ranges, *other.ranges))
@@ -109,7 +109,7 @@ class Slots:
 
     def complement(self) -> Slots:
         """Return every slot that is not in this set."""
-        edges = [-1, *(edge for pair in self.ranges for edge in pair), COUNT]
+        edges = [-1, *(edge for pair in self.ranges for edge in pair), SLOT_COUNT]
         gaps = ((after + 1, before - 1) for after, before in zip(edges[::2], edges[1::2], strict=True))
         return Slots(tuple((low, high) for low, high in gaps if low <= high))
 
@@ -125,8 +125,8 @@ class Slots:
         return self, Slots()
 
 
-ALL = Slots(((0, COUNT - 1),))
-NONE = Slots()
+ALL_SLOTS = Slots(((0, SLOT_COUNT - 1),))
+NO_SLOTS = Slots()
 
 
 def union(sets: Iterable[Slots]) -> Slots:
@@ -134,7 +134,7 @@ def union(sets: Iterable[Slots]) -> Slots:
     return Slots.of(pair for slots in sets for pair in slots.ranges)
 
 
-def split(slots: Slots, weights: Sequence[float]) -> list[Slots]:
+def split_by_weight(slots: Slots, weights: Sequence[float]) -> list[Slots]:
     """Split `slots` in order into one part per weight, matching the weights as closely as whole slots allow.
 
     Each cut is made at the running total of the weights, rounded to a whole slot, so parts of equal weight
@@ -151,11 +151,11 @@ def split(slots: Slots, weights: Sequence[float]) -> list[Slots]:
     return parts
 
 
-def divide(wants: Mapping[str, Slots | float]) -> dict[str, Slots]:
+def allot_slots(wants: Mapping[str, Slots | float]) -> dict[str, Slots]:
     """Return the slots for each name: either its explicit slots, or a weighted share of the rest."""
     explicit = {name: want for name, want in wants.items() if isinstance(want, Slots)}
     weights = {name: want for name, want in wants.items() if not isinstance(want, Slots)}
-    shares = split(union(explicit.values()).complement(), [*weights.values()])
+    shares = split_by_weight(union(explicit.values()).complement(), [*weights.values()])
     return explicit | dict(zip(weights, shares, strict=True))
 
 
@@ -168,7 +168,7 @@ def slots_of(keys: Sequence[bytes]) -> list[int]:
     """Return the slot of each key. A fast path, twice as quick, applies if no key has a hash tag."""
     if b"{" in b"".join(keys):
         return [*map(slot_of_bytes, keys)]
-    return [crc_hqx(key, 0) % COUNT for key in keys]
+    return [crc_hqx(key, 0) % SLOT_COUNT for key in keys]
 
 
 def slot_of_bytes(data: bytes) -> int:
@@ -176,4 +176,4 @@ def slot_of_bytes(data: bytes) -> int:
     start = data.find(b"{")
     if start >= 0 and (end := data.find(b"}", start + 1)) > start + 1:
         data = data[start + 1 : end]
-    return crc_hqx(data, 0) % COUNT
+    return crc_hqx(data, 0) % SLOT_COUNT

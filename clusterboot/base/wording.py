@@ -10,14 +10,14 @@ MAX_NAMES_SHOWN = 5
 _PLURALS = {"is": "are", "has": "have", "was": "were", "does": "do", "it": "they", "its": "their"}
 
 
-def count(number: int, singular: str, plural: str | None = None) -> str:
+def count_of(number: int, singular: str, plural: str | None = None) -> str:
     """Return `number` with its noun: "1 node", "6 nodes"."""
     return f"{number} {singular if number == 1 else plural or singular + 's'}"
 
 
-def duration(number: float) -> str:
-    """Return `number` seconds as text: "5 s", "0.25 s", never "5.00001 s"."""
-    return f"{round(number, 1 if number >= 1 else 2):g} s"
+def duration(seconds: float) -> str:
+    """Return `seconds` seconds as text: "5 s", "0.25 s", never "5.00001 s"."""
+    return f"{round(seconds, 1 if seconds >= 1 else 2):g} s"
 
 
 def milliseconds(seconds: float) -> str:
@@ -30,13 +30,13 @@ def megabytes(size: float) -> str:
     return f"{size / 1e6:,.0f} MB"
 
 
-def beginning(text: str, length: int) -> str:
+def truncate_with_note(text: str, length: int) -> str:
     """Return `text` cut to `length` characters, with a note on how many were left out, if any."""
     more = len(text) - length
     return f"{text[:length]}… ({more:,} more characters)" if more > 0 else text
 
 
-def defused(json: str) -> str:
+def escape_ci_commands(json: str) -> str:
     """Return equivalent JSON with "##[" and "##name[" escaped, because CI runners treat them as commands."""
     return re.sub(r"(##\w*)\[", r"\1\\u005b", json)
 
@@ -46,23 +46,23 @@ def join_words(words: Sequence[str]) -> str:
     return " and ".join(filter(None, (", ".join(words[:-1]), *words[-1:])))
 
 
-def shortened(words: Sequence[str]) -> str:
+def join_some(words: Sequence[str]) -> str:
     """Return `words` as "a, b and c" or, if there are many, the first few followed by "and 7 more"."""
     if len(words) > MAX_NAMES_SHOWN:
         return f"{', '.join(words[:MAX_NAMES_SHOWN])} and {len(words) - MAX_NAMES_SHOWN} more"
     return join_words(words)
 
 
-def agree(words: str, subjects: Sized) -> str:
+def inflect(words: str, subjects: Sized) -> str:
     """Make `words` (singular verbs, "it" and "its") agree with `subjects`: "it has" or "they have"."""
     if len(subjects) == 1:
         return words
     return " ".join(_PLURALS.get(word, word.removesuffix("s")) for word in words.split())
 
 
-def clause(subjects: Sequence[str], verb: str) -> str:
+def with_verb(subjects: Sequence[str], verb: str) -> str:
     """Return `subjects` with their verb: "a has", "a, b and c have"."""
-    return f"{shortened(subjects)} {agree(verb, subjects)}"
+    return f"{join_some(subjects)} {inflect(verb, subjects)}"
 
 
 def it_or_them(objects: Sized) -> str:
@@ -70,6 +70,6 @@ def it_or_them(objects: Sized) -> str:
     return "it" if len(objects) == 1 else "them"
 
 
-def system_reason(error: OSError | ValueError) -> str:
+def os_error_text(error: OSError | ValueError) -> str:
     """Return the operating system's error text for the end of a sentence, such as "permission denied"."""
     return (getattr(error, "strerror", None) or str(error)).lower()

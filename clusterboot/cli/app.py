@@ -19,9 +19,9 @@ from typer.core import TyperCommand, TyperGroup
 from typer.main import get_command
 
 from clusterboot import __version__
-from clusterboot.base.passwords import masked
-from clusterboot.commands.process import write
-from clusterboot.commands.shell import Shell, leave
+from clusterboot.base.passwords import mask_password
+from clusterboot.commands.process import write_stdout
+from clusterboot.commands.shell import Shell, flush_and_exit
 from clusterboot.errors import usage_error
 
 _BOOLEANS = dict.fromkeys(("1", "true", "t", "yes", "y", "on"), True)
@@ -93,12 +93,12 @@ def _convert(value: Any, kind: Any, least: float | None) -> Any:
         return value
     if get_origin(kind) is Literal:
         if value not in get_args(kind):
-            raise ValueError(f"{masked(value)!r} is not one of {', '.join(map(repr, get_args(kind)))}")
+            raise ValueError(f"{mask_password(value)!r} is not one of {', '.join(map(repr, get_args(kind)))}")
         return value
     if get_args(kind):  # list[X] or X | None
         return _convert(value, get_args(kind)[0], least)
     if kind is Path and os.access(value, os.F_OK) and not os.access(value, os.R_OK):
-        raise ValueError(f"Path {masked(value)!r} is not readable")
+        raise ValueError(f"Path {mask_password(value)!r} is not readable")
     value = value.removesuffix(".0") if kind is int else value
     try:
         converted = _BOOLEANS[value.strip().lower()] if kind is bool else kind(value)
@@ -132,7 +132,9 @@ class Group(TyperGroup, ConvertingCommand):
         if name == "help":
             name, *_ = ConvertingCommand.parse_args(self, ctx, rest) or ["help"]
             name, rest = "--help" if name in ("help", "version") else name, ["--help"]
-        ctx.invoked_subcommand = "--version" if name == "version" else masked(name)  # an error repeats it
+        ctx.invoked_subcommand = (
+            "--version" if name == "version" else mask_password(name)
+        )  # an error repeats it
         return super().resolve_command(ctx, [ctx.invoked_subcommand, *rest])
 
 
@@ -187,11 +189,11 @@ class Command(ConvertingCommand):
             raise usage_error(f"Missing argument '{missing[0].metavar}'.", _REQUIRED[ctx.info_name])
         if ctx.args:
             # Show only the first word. The rest may contain a password, as in CONFIG SET requirepass x.
-            ctx.fail(f"unexpected argument: {''.join(masked(ctx.args[0]).split()[:1])}.")
+            ctx.fail(f"unexpected argument: {''.join(mask_password(ctx.args[0]).split()[:1])}.")
         apply_global_options(ctx)
         work = partial(super().invoke, ctx)
         # For 'run', stdout and the exit status belong to the user's command.
-        leave(work() if self.name == "run" else shell.guard(ctx.info_name, work))
+        flush_and_exit(work() if self.name == "run" else shell.guard(ctx.info_name, work))
 
     def get_help(self, ctx: Any) -> str:
         """Return the help without Python type names."""
@@ -256,5 +258,5 @@ def shell_script(name: str) -> int:
     # typer complains on stderr about bash before 4.4, but its script works in bash 3.2, which macOS ships.
     with redirect_stdout(StringIO()) as script, redirect_stderr(StringIO()):
         status = shell_complete(get_command(app), {}, "clusterboot", COMPLETE_VARIABLE, f"source_{name}")
-    write(script.getvalue())
+    write_stdout(script.getvalue())
     return status

@@ -26,7 +26,7 @@ from clusterboot.cli.parameters import (
     time_limit,
 )
 from clusterboot.commands.connect import ConnectOptions, default_file
-from clusterboot.commands.explain import codes
+from clusterboot.commands.explain import complete_codes
 from clusterboot.errors import usage_error
 
 # Importing the app from here makes sure that its commands are registered.
@@ -263,7 +263,7 @@ def restore(
     """Copy keys from a backup or a live server into a cluster."""
     from clusterboot.commands import restore
 
-    arguments = restore.Arguments(sources, topology, existing, server, dry_run)
+    arguments = restore.RestoreArguments(sources, topology, existing, server, dry_run)
     return restore.restore(shell, arguments, ConnectOptions(timeout, ask_pass))
 
 
@@ -304,7 +304,7 @@ def ls() -> int:
 def explain(
     code: Annotated[
         str | None,
-        argument("The code in brackets after a message. Omit it to list all codes.", codes, "CODE"),
+        argument("The code in brackets after a message. Omit it to list all codes.", complete_codes, "CODE"),
     ] = None,
 ) -> int:
     """Explain what a message code means, and what to do about it."""

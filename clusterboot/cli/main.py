@@ -21,8 +21,8 @@ from clusterboot.cli.app import (
     shell,
 )
 from clusterboot.cli.flags import app
-from clusterboot.commands.process import open_streams, unwritable
-from clusterboot.commands.shell import leave
+from clusterboot.commands.process import open_streams, output_error
+from clusterboot.commands.shell import flush_and_exit
 from clusterboot.errors import Exit, UsageError, usage_error
 
 # Commands and options from redis-cli --cluster, docker compose, kubectl, terraform and systemctl, each with a
@@ -66,14 +66,14 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
         # `run` exits with 125, as env(1) and timeout(1) do, because 2 could come from the user's command.
         status = 125 if command == "run" else Exit.USAGE
     except (typer.Abort, KeyboardInterrupt):
-        leave(Exit.SIGINT)
+        flush_and_exit(Exit.SIGINT)
     except SystemExit as ended:
         if not isinstance(ended.__context__, BrokenPipeError):
             raise  # shell completion exits this way
         status = Exit.DONE  # the reader closed the pipe, which is not an error
     except OSError as error:  # from --help and --version; `Shell.guard` handles it for commands
-        leave(shell.fail("clusterboot", unwritable(error).problems))
-    leave((status or Exit.DONE) if given else Exit.USAGE)
+        flush_and_exit(shell.fail("clusterboot", output_error(error).problems))
+    flush_and_exit((status or Exit.DONE) if given else Exit.USAGE)
 
 
 def _recover_command_and_options(given: list[str]) -> str | None:

@@ -9,11 +9,11 @@ from typing import Annotated, Any, Literal
 import typer
 
 from clusterboot.cli.app import flag, option, variable
-from clusterboot.commands.down import files_and_clusters, topology_files
+from clusterboot.commands.down import complete_files, complete_files_and_clusters
 
 
 def argument(
-    text: str, complete: Callable[[str], list[str]] = topology_files, metavar: str = "TOPOLOGY"
+    text: str, complete: Callable[[str], list[str]] = complete_files, metavar: str = "TOPOLOGY"
 ) -> Any:
     """Return an argument with this help text; `complete` returns its shell completions."""
     return typer.Argument(metavar=metavar, help=text, show_default=False, autocompletion=complete)
@@ -46,7 +46,7 @@ FileOrName = Annotated[
     argument(
         "The topology file ('-' for stdin), or the name of a spawned cluster as shown by 'ls'. "
         "Default: topology.yaml, except with --reset.",
-        files_and_clusters,
+        complete_files_and_clusters,
     ),
 ]
 Strategy = Literal["star", "chain"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from clusterboot import render
-from clusterboot.commands.connect import ConnectOptions, connected, limit_only_standstill, read_access
+from clusterboot.commands.connect import ConnectOptions, limit_only_stalls, open_fleet, read_access
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import Exit, Interrupted, usage_error
@@ -15,29 +15,29 @@ from clusterboot.transfer.new_backup import NewBackup
 from clusterboot.transfer.session import Session
 
 
-def backup(shell: Shell, file: Path, folder: Path, options: ConnectOptions) -> Exit:
+def backup(shell: Shell, file: Path, directory: Path, options: ConnectOptions) -> Exit:
     """Back up a topology's cluster, and print what was written."""
-    if str(folder) == "-":
+    if str(directory) == "-":
         raise usage_error(
             "a backup has several files, so it cannot be written to stdout.", "name a directory"
         )
     access = read_access(file, options)
     if options.timeout is None:
-        limit_only_standstill(access.deadline)
+        limit_only_stalls(access.deadline)
 
     async def work(target: NewBackup) -> BackupResult:
         with render.live.reporter(shell.console(stderr=True), quiet=shell.quiet, groups=True) as report:
-            async with connected(access, None, tap=shell.tap) as fleet:
+            async with open_fleet(access, None, tap=shell.tap) as fleet:
                 session = Session(access.topology, fleet, report, access.deadline)
                 session.warn(access.warnings)
                 return await saving.backup(session, target)
 
     try:
-        with NewBackup(folder) as target:
+        with NewBackup(directory) as target:
             result = run_async(work(target))
-    except Interrupted as stopped:
+    except Interrupted as error:
         raise Interrupted(
-            stopped.problems[0].with_hint("no backup was written; rerun the same command")
+            error.problems[0].with_hint("no backup was written; rerun the same command")
         ) from None
-    shell.result(lambda: render.json.backup(result), lambda page: render.text.backup(page, result))
+    shell.print_result(lambda: render.json.backup(result), lambda page: render.text.backup(page, result))
     return Exit.DONE

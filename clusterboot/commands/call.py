@@ -8,19 +8,24 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from clusterboot import render
-from clusterboot.base.passwords import SECRET_SETTINGS, masked
+from clusterboot.base.passwords import SECRET_SETTINGS, mask_password
 from clusterboot.commands.connect import ConnectOptions, read_access
 from clusterboot.commands.node_arguments import chosen_nodes
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
-from clusterboot.errors import Exit, Problem, usage_error, worst
+from clusterboot.errors import Exit, Problem, usage_error, worst_exit
 from clusterboot.observe.look import look_at
-from clusterboot.operations.call import ENDING, UNANSWERED, begins, with_role
+from clusterboot.operations.call import (
+    SHUTDOWN_COMMANDS,
+    UNSUPPORTED_COMMANDS,
+    match_command,
+    nodes_with_role,
+)
 from clusterboot.operations.call import call as send
 from clusterboot.results import CallResult
-from clusterboot.safety.leaving import nodes_to_ask
-from clusterboot.wire.node_commands import name_of
-from clusterboot.wire.replies import hide
+from clusterboot.safety.leaving import retiring_nodes
+from clusterboot.wire.node_commands import command_name
+from clusterboot.wire.replies import hide_secrets
 
 if TYPE_CHECKING:
     from clusterboot.wire.client import Fleet
@@ -37,7 +42,7 @@ def call(
     nodes: Sequence[str] = (),
 ) -> Exit:
     """Send a command to a topology's nodes, and print their replies."""
-    _check(command)
+    _check_command(command)
     if sum((primaries, replicas, bool(nodes))) > 1:
         raise usage_error("--primaries, --replicas and --node cannot be combined.", "use only one of them")
     role = "primary" if primaries else "replica" if replicas else None
@@ -49,52 +54,52 @@ def call(
         if {*names} - {node.name for node in topology.nodes}:
             # Also accept retiring nodes, because they are still members and hints may name them with --node.
             look = await look_at(fleet, [node.name for node in topology.nodes])
-            leaving = {node.name: node for node in nodes_to_ask(topology, look.views)}
+            leaving = {node.name: node for node in retiring_nodes(topology, look.views)}
             for node in leaving.values():
                 fleet.add(node)
             chosen_nodes(nodes, topology._replace(nodes=(*topology.nodes, *leaving.values()), retire=()))
         silent: list[Problem] = []
         if role is not None:
-            names, silent = await with_role(fleet, names, role)
-        answered = await send(fleet, names, tuple(command), access.deadline.left())
+            names, silent = await nodes_with_role(fleet, names, role)
+        answered = await send(fleet, names, tuple(command), access.deadline.remaining())
         return answered._replace(errors=(*silent, *answered.errors))
 
-    result = run_async(access.ask(work, tap=shell.tap))
+    result = run_async(access.with_fleet(work, tap=shell.tap))
     if not (result.answers or result.errors):
         shell.note(f"no node is currently a {role}")
     secrets = {password for _, password in access.credentials.values() if password}
-    answers = [answer._replace(reply=_without(secrets, answer.reply)) for answer in result.answers]
+    answers = [answer._replace(reply=_mask_secrets(secrets, answer.reply)) for answer in result.answers]
     result = result._replace(answers=tuple(answers))
-    closed = begins(command, ENDING) is not None
+    closed = match_command(command, SHUTDOWN_COMMANDS) is not None
     slow_log = [word.upper() for word in command[:2]] == ["SLOWLOG", "GET"]
     text = partial(render.text.call, result=result, closed=closed, slow_log=slow_log)
-    shell.result(lambda: render.json.call(result), text)
+    shell.print_result(lambda: render.json.call(result), text)
     if result.errors:
         if not shell.json:
             shell.fail("call", result.errors)
     elif [word.upper() for word in command[:2]] == ["CONFIG", "SET"]:
         shell.note("this change lasts until a server restarts; CONFIG REWRITE makes it permanent")
-    return worst(error.exit for error in result.errors)
+    return worst_exit(error.exit for error in result.errors)
 
 
-def _check(command: Sequence[str]) -> None:
+def _check_command(command: Sequence[str]) -> None:
     """Raise UsageError if the command is missing, is quoted as one word, or has no single reply."""
     if not command:
         raise usage_error("no command was given.", "put it after '--': clusterboot call FILE -- PING")
-    if " " in command[0] or name_of([word.upper() for word in command]).count(" ") > 1:
+    if " " in command[0] or command_name([word.upper() for word in command]).count(" ") > 1:
         message = "several words of the command are in one pair of quotes."
         raise usage_error(message, "omit the quotes: clusterboot call FILE -- CLUSTER INFO")
-    if masked(command[0]) != command[0]:
+    if mask_password(command[0]) != command[0]:
         raise usage_error("the command starts with a login.", "put the login under 'auth' in the topology")
-    if name := begins(command, UNANSWERED):
+    if name := match_command(command, UNSUPPORTED_COMMANDS):
         raise usage_error(f"{name} does not return a single reply.", "use redis-cli for this command")
 
 
-def _without(secrets: Iterable[str], reply: object) -> object:
+def _mask_secrets(secrets: Iterable[str], reply: object) -> object:
     """Return a reply with passwords masked: those that clusterboot uses, and values of password settings."""
     if isinstance(reply, list):
         # Servers repeat a setting's name as it was typed.
         named = (isinstance(name, str) and name.lower() in SECRET_SETTINGS for name in ("", *reply))
         pairs = zip(named, reply, strict=False)
-        return ["*****" if item and secret else _without(secrets, item) for secret, item in pairs]
-    return hide(secrets, reply) if isinstance(reply, str) else reply
+        return ["*****" if item and secret else _mask_secrets(secrets, item) for secret, item in pairs]
+    return hide_secrets(secrets, reply) if isinstance(reply, str) else reply

@@ -37,12 +37,12 @@ _PORT = r"(?:[^/]*[A-Za-z])?[^A-Za-z/:：]*[:：][^A-Za-z/\d]*\d[^A-Za-z/]*"
 _ADDRESS = rf"{_PORT}|(\d+\.){{3}}[^A-Za-z/]+|\w{{2,}}:/.*|[^/]*:\d+@\d+,.*|[^/]*:\d+[\s,?].*"
 # The helper process (`control/helper`) restores node settings if a command is killed. It also steps in this
 # many seconds after the command's time limit, in case the command is suspended (SIGSTOP).
-OVERTIME = 10.0
+HELPER_GRACE_SECONDS = 10.0
 # Seconds allowed for connecting if clusterboot's startup used up all the time.
-_MIN_SECONDS = 0.25
-# Connections time out earlier than the run: by `_EARLIER_SHARE` of the run's time, but by no more than
-# `_MAX_EARLIER_SECONDS`.
-_EARLIER_SHARE, _MAX_EARLIER_SECONDS = 0.1, 3.0
+_MIN_CONNECT_SECONDS = 0.25
+# Connections time out earlier than the run: by `_MARGIN_SHARE` of the run's time, but by no more than
+# `_MAX_MARGIN_SECONDS`.
+_MARGIN_SHARE, _MAX_MARGIN_SECONDS = 0.1, 3.0
 
 
 def is_address(word: str) -> bool:
@@ -50,18 +50,18 @@ def is_address(word: str) -> bool:
     return re.fullmatch(_ADDRESS, word, re.DOTALL) is not None
 
 
-def names_node(file: Path) -> bool:
+def is_node_address(file: Path) -> bool:
     """Return whether an argument that should be a file is a node address."""
     return is_address(str(file)) and not os.path.exists(file)  # noqa: PTH110 - Path raises for long names
 
 
-def name_file(file: Path) -> None:
+def set_hint_file(file: Path) -> None:
     """Set the topology file to show in hints.
 
     Raises UsageError if `file` is an address. The error does not quote it, because it may contain a password.
     """
-    words.name_file(file)
-    if names_node(file):
+    words.set_hint_file(file)
+    if is_node_address(file):
         message = "this command needs a topology file, not a node address."
         raise usage_error(message, "name a topology file; 'clusterboot init' writes one")
 
@@ -81,9 +81,9 @@ class ConnectOptions(NamedTuple):
     ask_pass: bool = False
     wait: float = 0.0
 
-    def seconds(self, topology: Topology) -> float:
+    def time_limit(self, topology: Topology) -> float:
         """Return the time limit: `timeout` if given, or one second per node (at least 60) plus `wait`."""
-        return self.timeout if self.timeout is not None else max(60.0, len(topology.reached)) + self.wait
+        return self.timeout if self.timeout is not None else max(60.0, len(topology.all_nodes)) + self.wait
 
 
 class Access(NamedTuple):
@@ -101,9 +101,9 @@ class Access(NamedTuple):
         names = (member.name for member in self.topology.nodes if member.name in self.credentials)
         return Counter(self.credentials[name] for name in names).most_common(1)[0][0]
 
-    async def ask(self, work: Callable[[Fleet], Awaitable[T]], *, tap: OnExchange | None) -> T:
+    async def with_fleet(self, work: Callable[[Fleet], Awaitable[T]], *, tap: OnExchange | None) -> T:
         """Connect, run `work` in the remaining time, and return its result."""
-        async with connected(self, self.deadline.left(), tap=tap) as fleet:
+        async with open_fleet(self, self.deadline.remaining(), tap=tap) as fleet:
             return await work(fleet)
 
 
@@ -119,51 +119,53 @@ def read_access(
     """
     from clusterboot.disk.topology_file import read_passwords, security_warnings
 
-    topology, deadline = read_in_time(file, options)
+    topology, deadline = read_with_deadline(file, options)
     topology = topology.with_strategy(strategy)
     check(topology)
-    typed = _prompt(options, deadline, "set password_env or password_file in the topology")
-    credentials = read_passwords(topology, typed, deadline.left)
+    typed = _prompt_password(options, deadline, "set password_env or password_file in the topology")
+    credentials = read_passwords(topology, typed, deadline.remaining)
     return Access(topology, credentials, deadline, security_warnings(topology, file))
 
 
-def limit_only_standstill(deadline: Deadline) -> None:
+def limit_only_stalls(deadline: Deadline) -> None:
     """Make a deadline limit only the time without progress, because moving or copying keys may take hours."""
     deadline.bounded = False
     limit_output(lambda: deadline.seconds, results=False)
 
 
-def access_to(member: Topology, username: str | None, options: ConnectOptions) -> Access:
+def read_node_access(member: Topology, username: str | None, options: ConnectOptions) -> Access:
     """Read the password for a single-node topology that was built from command-line options."""
     from clusterboot.disk.topology_file import read_passwords
 
-    deadline = Deadline(options.seconds(member))
-    limit_output(deadline.left, results=options.timeout is not None)
-    typed = _prompt(options, deadline, "use --password-env")
-    [(name, (_, password))] = read_passwords(member, typed, deadline.left).items()
+    deadline = Deadline(options.time_limit(member))
+    limit_output(deadline.remaining, results=options.timeout is not None)
+    typed = _prompt_password(options, deadline, "use --password-env")
+    [(name, (_, password))] = read_passwords(member, typed, deadline.remaining).items()
     return Access(member, {name: (username, password)}, deadline)
 
 
-def read_in_time(file: Path, options: ConnectOptions) -> tuple[Topology, Deadline]:
+def read_with_deadline(file: Path, options: ConnectOptions) -> tuple[Topology, Deadline]:
     """Read a topology, and return it with the command's deadline, which also limits writing the output.
 
     Without --timeout, the clock starts after reading, because the topology may come from a slow program.
     """
     from clusterboot.disk.topology_file import STDIN, read
 
-    name_file(file)
+    set_hint_file(file)
     deadline = Deadline(math.inf if options.timeout is None else options.timeout)
-    limit_output(deadline.left, results=options.timeout is not None)
-    somebody_types = str(file) == STDIN and sys.stdin.isatty()
-    topology = read(file, None if somebody_types else deadline.left())
-    deadline.seconds = options.seconds(topology)
-    if options.timeout is None or somebody_types:
+    limit_output(deadline.remaining, results=options.timeout is not None)
+    interactive = str(file) == STDIN and sys.stdin.isatty()
+    topology = read(file, None if interactive else deadline.remaining())
+    deadline.seconds = options.time_limit(topology)
+    if options.timeout is None or interactive:
         deadline.restart()
     return topology, deadline
 
 
 @contextlib.asynccontextmanager
-async def connected(access: Access, seconds: float | None, *, tap: OnExchange | None) -> AsyncIterator[Fleet]:
+async def open_fleet(
+    access: Access, seconds: float | None, *, tap: OnExchange | None
+) -> AsyncIterator[Fleet]:
     """Yield a `Fleet` (the connections to all nodes), then close it.
 
     `seconds` limits the time spent on connecting and on waiting for nodes that do not answer.
@@ -178,8 +180,8 @@ async def connected(access: Access, seconds: float | None, *, tap: OnExchange | 
     deadline = None
     if seconds is not None:
         # Expire before the run's deadline, so that the run can still name the nodes that did not answer.
-        connecting = seconds - min(_EARLIER_SHARE * seconds, _MAX_EARLIER_SECONDS)
-        deadline = max(start + connecting, clock() + min(connecting, _MIN_SECONDS))
+        connecting = seconds - min(_MARGIN_SHARE * seconds, _MAX_MARGIN_SECONDS)
+        deadline = max(start + connecting, clock() + min(connecting, _MIN_CONNECT_SECONDS))
     fleet = Fleet(access.topology, access.credential, deadline, tap)
     try:
         yield fleet
@@ -187,7 +189,7 @@ async def connected(access: Access, seconds: float | None, *, tap: OnExchange | 
         await fleet.close()
 
 
-def _prompt(options: ConnectOptions, deadline: Deadline, instead: str) -> str | None:
+def _prompt_password(options: ConnectOptions, deadline: Deadline, alternative: str) -> str | None:
     """Prompt for a password if --ask-pass was given, and restart the deadline afterward."""
     if not options.ask_pass:
         return None
@@ -195,7 +197,7 @@ def _prompt(options: ConnectOptions, deadline: Deadline, instead: str) -> str | 
         # Check /dev/tty rather than stdin, because the topology may be piped to stdin.
         os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
     except OSError:
-        raise usage_error("--ask-pass needs a terminal.", f"{instead} instead") from None
+        raise usage_error("--ask-pass needs a terminal.", f"{alternative} instead") from None
     import getpass
 
     try:

@@ -9,9 +9,9 @@ from itertools import chain, islice
 from pathlib import Path
 
 from clusterboot import render
-from clusterboot.base.wording import agree, join_words
+from clusterboot.base.wording import inflect, join_words
 from clusterboot.commands import connect
-from clusterboot.commands.connect import OVERTIME, ConnectOptions
+from clusterboot.commands.connect import HELPER_GRACE_SECONDS, ConnectOptions
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import ClusterbootError, Exit, Refused, usage_error
@@ -19,13 +19,13 @@ from clusterboot.errors import ClusterbootError, Exit, Refused, usage_error
 # Seconds to wait for another clusterboot process that is using the same spawned cluster.
 _LOCK_SECONDS = 10.0
 # The default for --timeout when there is no topology file to give the number of nodes.
-_SECONDS = 60.0
+_DEFAULT_TIMEOUT = 60.0
 _MAX_FILES = 200  # how many files completion inspects
 _HEAD_BYTES = 64 * 1024
-_NODES = re.compile(rb"^nodes:", re.MULTILINE)
+_NODES_KEY = re.compile(rb"^nodes:", re.MULTILINE)
 # Shells may execute code that is embedded in a completion, both when they read it from typer and when they
 # insert it. So only names that match this pattern are offered.
-_SAFE = re.compile(r"[\w./+=:@%-]+", re.ASCII)
+_SAFE_COMPLETION = re.compile(r"[\w./+=:@%-]+", re.ASCII)
 
 
 def down(
@@ -37,7 +37,7 @@ def down(
     """
     from clusterboot.disk.topology_file import STDIN
     from clusterboot.local.clusters import stop
-    from clusterboot.local.spawned import key_named, key_of
+    from clusterboot.local.spawned import record_key, record_key_by_name
     from clusterboot.results import DownResult
 
     if flush and not reset:
@@ -56,26 +56,26 @@ def down(
         access = connect.read_access(file, options)
         topology, deadline = access.topology, access.deadline
         reset_nodes = _reset(shell, file, access, yes=yes, flush=flush)
-    elif str(file) == STDIN or not _missing(file):
-        topology, deadline = connect.read_in_time(file, options)
+    elif str(file) == STDIN or not _is_missing(file):
+        topology, deadline = connect.read_with_deadline(file, options)
     if topology is None:
-        key, seconds = key_named(str(file)), options.timeout or _SECONDS
+        key, seconds = record_key_by_name(str(file)), options.timeout or _DEFAULT_TIMEOUT
     else:
-        key, seconds = key_of(file, topology.reached), deadline.left()
-    stopped = stop(key, wait=min(_LOCK_SECONDS, seconds), save=seconds if keep_data else None)
+        key, seconds = record_key(file, topology.all_nodes), deadline.remaining()
+    stopped = stop(key, wait=min(_LOCK_SECONDS, seconds), save_timeout=seconds if keep_data else None)
     if stopped is None and topology is None:
-        connect.name_file(file)
+        connect.set_hint_file(file)
         # This has to be an error: a stopped cluster leaves no record, so its name cannot be told from a typo.
         message = f"nothing to stop: {file} is neither a topology file nor the name of a spawned cluster."
         raise usage_error(message, "it may already be stopped; 'clusterboot ls' lists the spawned clusters")
     untouched = () if topology is None or reset or stopped else tuple(node.name for node in topology.nodes)
-    ended, gone = stopped or ((), ())
-    result = DownResult(ended, gone, reset_nodes, untouched, kept=keep_data and stopped is not None)
-    shell.result(lambda: render.json.down(result), lambda page: render.text.down(page, result))
+    stopped_nodes, exited = stopped or ((), ())
+    result = DownResult(stopped_nodes, exited, reset_nodes, untouched, kept=keep_data and stopped is not None)
+    shell.print_result(lambda: render.json.down(result), lambda page: render.text.down(page, result))
     return Exit.DONE
 
 
-def _missing(file: Path) -> bool:
+def _is_missing(file: Path) -> bool:
     """Return whether the file does not exist. Other errors are reported when it is read."""
     try:
         file.stat()
@@ -88,47 +88,51 @@ def _reset(shell: Shell, file: Path, access: connect.Access, *, yes: bool, flush
     """Reset live nodes and return their names. Without `yes`, ask first, and raise Refused if declined."""
     from clusterboot.control.helper_client import HelperClient
     from clusterboot.disk import records
-    from clusterboot.disk.topology_file import label
+    from clusterboot.disk.topology_file import display_name
     from clusterboot.forming.final_result import set_marks
     from clusterboot.operations.reset import reset
 
     topology, deadline = access.topology, access.deadline
 
-    async def work(*, sure: bool) -> tuple[str, ...]:
+    async def work(*, confirmed: bool) -> tuple[str, ...]:
         with render.live.reporter(shell.console(stderr=True), quiet=shell.quiet) as report:
-            async with connect.connected(access, deadline.left(), tap=shell.tap) as fleet:
-                if sure and (recorded := records.lowered_settings(topology)):
+            async with connect.open_fleet(access, deadline.remaining(), tap=shell.tap) as fleet:
+                if confirmed and (recorded := records.lowered_settings(topology)):
                     records.forget_lowered_settings(topology, await set_marks(fleet, recorded))
-                seconds = deadline.left()
-                helper = HelperClient(topology, access.credentials, seconds + OVERTIME, tap=shell.log_file)
+                seconds = deadline.remaining()
+                helper = HelperClient(
+                    topology, access.credentials, seconds + HELPER_GRACE_SECONDS, on_exchange=shell.log_file
+                )
                 try:
                     return await reset(
-                        topology, fleet, report, helper, flush=flush, timeout=seconds, sure=sure
+                        topology, fleet, report, helper, flush=flush, timeout=seconds, confirmed=confirmed
                     )
                 finally:
                     shell.changed = report.phase is not None and report.phase.name == "down"
 
     if not yes:
         # Report any refusal before asking for confirmation.
-        run_async(work(sure=False))
+        run_async(work(confirmed=False))
         names = [node.name for node in topology.nodes]
-        their = agree("its", names)
-        change = f"This removes {join_words(names)} ({label(file)}) from {their} cluster"
+        their = inflect("its", names)
+        change = f"This removes {join_words(names)} ({display_name(file)}) from {their} cluster"
         change += f" and deletes all {their} keys and functions" if flush else ""
         if not render.page.confirm(shell.console(stderr=True), f"{change}. Continue?"):
             raise Refused.of("not-confirmed", "nothing was changed.")
         deadline.restart()
-    return run_async(work(sure=True))
+    return run_async(work(confirmed=True))
 
 
-def topology_files(incomplete: str) -> list[str]:
+def complete_files(incomplete: str) -> list[str]:
     """Return the topology files that begin with `incomplete`. If none do, the shell offers all files."""
-    folder = incomplete[: incomplete.rfind("/") + 1]
+    directory = incomplete[: incomplete.rfind("/") + 1]
     with suppress(OSError):
-        start = Path(folder or ".")
+        start = Path(directory or ".")
         files = islice(chain(start.glob("*.y*ml"), start.glob("[!.]*/*.y*ml")), _MAX_FILES)
-        names = (f"{folder}{file.relative_to(start)}" for file in files if _has_nodes(file))
-        return sorted(name for name in names if name.startswith(incomplete) and _SAFE.fullmatch(name))
+        names = (f"{directory}{file.relative_to(start)}" for file in files if _has_nodes(file))
+        return sorted(
+            name for name in names if name.startswith(incomplete) and _SAFE_COMPLETION.fullmatch(name)
+        )
     return []
 
 
@@ -136,19 +140,19 @@ def _has_nodes(file: Path) -> bool:
     with suppress(OSError):
         if file.is_file():
             with file.open("rb") as stream:
-                return _NODES.search(stream.read(_HEAD_BYTES)) is not None
+                return _NODES_KEY.search(stream.read(_HEAD_BYTES)) is not None
     return False
 
 
-def files_and_clusters(incomplete: str) -> list[str]:
+def complete_files_and_clusters(incomplete: str) -> list[str]:
     """Return the topology files and the names of spawned clusters that begin with `incomplete`."""
     from clusterboot.local.spawned import spawned_clusters
 
     names: list[str] = []
     with suppress(ClusterbootError):
         names += (cluster.name for cluster in spawned_clusters()[0])
-    clusters = (name for name in names if name.startswith(incomplete) and _SAFE.fullmatch(name))
-    return [*topology_files(incomplete), *clusters]
+    clusters = (name for name in names if name.startswith(incomplete) and _SAFE_COMPLETION.fullmatch(name))
+    return [*complete_files(incomplete), *clusters]
 
 
 def ls(shell: Shell) -> Exit:
@@ -163,8 +167,12 @@ def ls(shell: Shell) -> Exit:
             ServerRow(str(node.endpoint), node.pid, node.running, str(node.log)) for node in cluster.nodes
         )
         version = next((node.version for node in cluster.nodes if node.version), None)
-        rows.append(ClusterRow(cluster.name, str(cluster.file), version, servers, cluster.kept, cluster.logs))
+        rows.append(
+            ClusterRow(
+                cluster.name, str(cluster.file), version, servers, cluster.data_kept, cluster.log_pattern
+            )
+        )
     result = LsResult(tuple(rows), warnings=problems)
     shell.warn(result.warnings)
-    shell.result(lambda: render.json.ls(result), lambda page: render.text.ls(page, result))
+    shell.print_result(lambda: render.json.ls(result), lambda page: render.text.ls(page, result))
     return Exit.DONE

@@ -12,24 +12,28 @@ from clusterboot.render import troubleshooting
 
 def explain(shell: Shell, code: str | None) -> Exit:
     """Print the entry for a code, which may be given in brackets. Without a code, list all codes."""
-    shell.without("quiet")
-    entries = troubleshooting.read()
+    shell.ignore_env_default("quiet")
+    entries = troubleshooting.read_entries()
     if code is None:
-        shell.result(lambda: render.json.explained(entries), lambda to: render.problems.codes(to, entries))
+        shell.print_result(
+            lambda: render.json.explain(entries), lambda to: render.problems.add_codes(to, entries)
+        )
         return Exit.DONE
     code = code.strip("[]").lower()
     by_code = {entry.code: entry for entry in entries}
-    families = (entry for entry in entries if entry.family and code.startswith(entry.family))
-    entry = by_code.get(code) or next(families, None)
+    by_prefix = (entry for entry in entries if entry.code_prefix and code.startswith(entry.code_prefix))
+    entry = by_code.get(code) or next(by_prefix, None)
     if entry is None:
         similar = get_close_matches(code, by_code, 1)
-        meant = f"; did you mean '{similar[0]}'?" if similar else "."
-        raise usage_error(f"unknown code '{code}'{meant}", "run 'clusterboot explain' to list all codes")
-    shell.result(lambda: render.json.explained([entry]), lambda page: render.problems.entry(page, entry))
+        suggestion = f"; did you mean '{similar[0]}'?" if similar else "."
+        raise usage_error(f"unknown code '{code}'{suggestion}", "run 'clusterboot explain' to list all codes")
+    shell.print_result(
+        lambda: render.json.explain([entry]), lambda page: render.problems.add_explanation(page, entry)
+    )
     return Exit.DONE
 
 
-def codes(prefix: str) -> list[str]:
+def complete_codes(prefix: str) -> list[str]:
     """Return the codes that begin with `prefix`, for completion."""
-    entries = troubleshooting.read()
-    return [entry.code for entry in entries if entry.code.startswith(prefix) and not entry.family]
+    entries = troubleshooting.read_entries()
+    return [entry.code for entry in entries if entry.code.startswith(prefix) and not entry.code_prefix]

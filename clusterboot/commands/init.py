@@ -11,17 +11,17 @@ from typing import TYPE_CHECKING, NamedTuple
 from clusterboot import render
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.wording import join_words
-from clusterboot.commands.connect import DEFAULT_FILE, ConnectOptions, access_to, is_address
-from clusterboot.commands.node_arguments import given_nodes, in_words_of_options, load_new
-from clusterboot.commands.process import run_async, write
+from clusterboot.commands.connect import DEFAULT_FILE, ConnectOptions, is_address, read_node_access
+from clusterboot.commands.node_arguments import load_generated, parse_nodes, reword_for_options
+from clusterboot.commands.process import run_async, write_stdout
 from clusterboot.commands.shell import Shell
 from clusterboot.disk import topology_file
 from clusterboot.errors import Exit, Problem, UsageError, usage_error, warning
-from clusterboot.plan.placement import place
+from clusterboot.plan.placement import place_nodes
 from clusterboot.results import InitResult
 from clusterboot.topology import Auth, Tls, Topology
 from clusterboot.topology.address import split_list
-from clusterboot.topology.writer import described, starter
+from clusterboot.topology.writer import live_cluster_yaml, starter_yaml
 
 if TYPE_CHECKING:
     from clusterboot.wire.client import Fleet
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 Security = tuple[Auth | None, Tls | None]  # how to connect, as written in the topology file
 _LOCAL_PORT = 7001
-_VARIABLE = "REDIS_PASSWORD"  # written to the file in place of a password entered at the prompt
+_AUTH_VARIABLE = "REDIS_PASSWORD"  # written to the file in place of a password entered at the prompt
 _HINTS = {
     "auth-required": "add --password-env, --password-file or --ask-pass",
     "no-password": "set it, or switch to another option: --password-env, --password-file or --ask-pass",
@@ -54,16 +54,16 @@ class SecurityOptions(NamedTuple):
     tls_cert: Path | None = None
     tls_key: Path | None = None
 
-    def in_file(self, folder: Path) -> Security:
-        """Return the options as topology settings, with relative paths rewritten to start at `folder`."""
+    def as_settings(self, directory: Path) -> Security:
+        """Return the options as topology settings, with relative paths rewritten to start at `directory`."""
 
-        def within(path: Path | None) -> Path | None:
+        def relative_path(path: Path | None) -> Path | None:
             if path is None or path.is_absolute():
                 return path
-            return Path(os.path.relpath(path.absolute(), os.path.realpath(folder)))
+            return Path(os.path.relpath(path.absolute(), os.path.realpath(directory)))
 
-        auth = Auth(self.username, None, self.password_env, within(self.password_file))
-        tls = Tls(within(self.tls_ca), within(self.tls_cert), within(self.tls_key))
+        auth = Auth(self.username, None, self.password_env, relative_path(self.password_file))
+        tls = Tls(relative_path(self.tls_ca), relative_path(self.tls_cert), relative_path(self.tls_key))
         return auth if any(auth) else None, tls if self.tls or tls != Tls() else None
 
 
@@ -85,7 +85,7 @@ def init(
     """
     file, addresses = _file_and_nodes(words)
     if source is not None and addresses:
-        raise _one_member()
+        raise _one_address_error()
     given = {
         "--from": source,
         "--nodes" if nodes else "node arguments": nodes or addresses or None,
@@ -96,26 +96,26 @@ def init(
         "--password-env": login.password_env,
         "--password-file": login.password_file,
     }
-    _check({option for option, value in given.items() if value is not None})
+    _check_options({option for option, value in given.items() if value is not None})
     stdout = str(file) == topology_file.STDIN
     if not (stdout or force):
         topology_file.refuse_existing(file)
     label = "<stdout>" if stdout else str(file)
-    security = login.in_file(file.parent)
+    security = login.as_settings(file.parent)
     if source is None:
         option = "--nodes: " if nodes else ""
-        text = _start([*nodes, *addresses], option, local or 6, replicas, security)
-        topology = load_new(text, label, option)
-        placement = place(topology)
+        text = _starter_text([*nodes, *addresses], option, local or 6, replicas, security)
+        topology = load_generated(text, label, option)
+        placement = place_nodes(topology)
         warnings = (*placement.warnings, *topology.warnings)
         if login.password_env is not None:
-            warnings += _unset_password(topology)
+            warnings += _unset_password_warnings(topology)
         # Nodes that the user names are usually running already.
         command = "up" if nodes or addresses or topology.tls is not None else "up --spawn"
     else:
-        text, warnings = _describe(source, label, security, options, shell.tap)
-        topology = load_new(text, label, "--from: ")
-        placement, command = place(topology), "status"
+        text, warnings = _describe_cluster(source, label, security, options, shell.tap)
+        topology = load_generated(text, label, "--from: ")
+        placement, command = place_nodes(topology), "status"
         warnings += topology.warnings
     if not stdout:
         topology_file.write(file, text, replace=force)
@@ -123,9 +123,9 @@ def init(
     result = InitResult(None if stdout else str(file), text, topology, placement, next_command, warnings)
     shell.warn(result.warnings)
     if stdout and not shell.json:
-        write(text)
+        write_stdout(text)
     else:
-        shell.result(lambda: render.json.init(result), lambda page: render.text.init(page, result))
+        shell.print_result(lambda: render.json.init(result), lambda page: render.text.init(page, result))
     return Exit.DONE
 
 
@@ -143,20 +143,20 @@ def _file_and_nodes(words: Sequence[str]) -> tuple[Path, list[str]]:
     return file, addresses
 
 
-def _check(given: Set[str]) -> None:
+def _check_options(given: Set[str]) -> None:
     """Raise UsageError for options that contradict each other."""
     nodes = ("--from", "--nodes", "node arguments", "--local")
     secrets = ("--ask-pass", "--password-env", "--password-file")
     for group in (nodes, secrets, ("--from", "--replicas")):
-        if len(rivals := [option for option in group if option in given]) > 1:
-            raise usage_error(f"{join_words(rivals)} cannot be combined.", "use only one of them")
+        if len(conflicting := [option for option in group if option in given]) > 1:
+            raise usage_error(f"{join_words(conflicting)} cannot be combined.", "use only one of them")
     if "--username" in given and given.isdisjoint(secrets):
         raise usage_error("--username needs a password.", "add --password-env, --password-file or --ask-pass")
     if "--ask-pass" in given and "--from" not in given:
         raise usage_error("--ask-pass needs --from.", "omit --ask-pass; 'init' connects only with --from")
 
 
-def _unset_password(topology: Topology) -> tuple[Problem, ...]:
+def _unset_password_warnings(topology: Topology) -> tuple[Problem, ...]:
     """Return a warning if the password variable is not set. It is not an error, as nothing connects yet.
 
     The user may have given the password itself instead of a variable name, in which case the password would
@@ -164,61 +164,63 @@ def _unset_password(topology: Topology) -> tuple[Problem, ...]:
     """
     try:
         topology_file.read_passwords(topology)
-    except UsageError as unset:
-        return tuple(problem._replace(exit=Exit.DONE) for problem in unset.problems)
+    except UsageError as error:
+        return tuple(problem._replace(exit=Exit.DONE) for problem in error.problems)
     return ()
 
 
-def _one_member() -> UsageError:
+def _one_address_error() -> UsageError:
     return usage_error("--from accepts only one address.", "give one node; 'init' will find the rest")
 
 
-def _start(addresses: list[str], option: str, local: int, replicas: int | None, security: Security) -> str:
+def _starter_text(
+    addresses: list[str], option: str, local: int, replicas: int | None, security: Security
+) -> str:
     """Return the text of a starter file. If `addresses` is empty, it lists `local` nodes on this machine."""
     entries = [entry for text in addresses for entry in split_list(text)]
     if not addresses:
         last = _LOCAL_PORT + local - 1
         entries = [f"127.0.0.1:{_LOCAL_PORT}{f'-{last}' if last > _LOCAL_PORT else ''}"]
-    nodes = given_nodes(entries, option)
+    nodes = parse_nodes(entries, option)
     # Fewer than 6 nodes get no replicas by default, because surviving the loss of a primary requires three
     # primaries, each with a replica.
     replicas = int(len(nodes) >= 6) if replicas is None else replicas
     taken, host = {(node.host, node.port) for node in nodes}, nodes[-1].host
     ports = (port for port in range(nodes[-1].port + 1, 55536) if (host, port) not in taken)
     spare = Endpoint(host, next(ports, _LOCAL_PORT))
-    return starter(entries, *security, replicas, spare, len(nodes) // (1 + replicas))
+    return starter_yaml(entries, *security, replicas, spare, len(nodes) // (1 + replicas))
 
 
-def _describe(
+def _describe_cluster(
     source: str, label: str, security: Security, options: ConnectOptions, tap: OnExchange | None
 ) -> tuple[str, tuple[Problem, ...]]:
     """Return the topology text for the live cluster that `source` belongs to, and any warnings."""
-    from clusterboot.goal.describe import describe
+    from clusterboot.goal.describe import describe_cluster
     from clusterboot.nodes.views import Views
     from clusterboot.observe.clone_search import find_clones
     from clusterboot.observe.discovery import discover
 
     auth, tls = security
-    if len(given_nodes([source], "--from: ")) > 1:
-        raise _one_member()
+    if len(parse_nodes([source], "--from: ")) > 1:
+        raise _one_address_error()
     # Validate the other options by loading them as a topology file.
-    seed_alone = load_new(starter([source], None if options.ask_pass else auth, tls), label)
-    [seed] = seed_alone.nodes
+    seed_topology = load_generated(starter_yaml([source], None if options.ask_pass else auth, tls), label)
+    [seed] = seed_topology.nodes
     username = auth and auth.username
 
     async def look(fleet: Fleet) -> tuple[Topology, tuple[Problem, ...]]:
-        answers = await discover(seed, fleet, access.deadline.left())
-        topology = describe(answers)
+        answers = await discover(seed, fleet, access.deadline.remaining())
+        topology = describe_cluster(answers)
         views = Views({view.name: view for _, view in answers.values()})
         return topology, await find_clones(fleet, topology, views)
 
-    with in_words_of_options(_HINTS):
-        access = access_to(seed_alone, username, options)
-        topology, clones = run_async(access.ask(look, tap=tap))
+    with reword_for_options(_HINTS):
+        access = read_node_access(seed_topology, username, options)
+        topology, clones = run_async(access.with_fleet(look, tap=tap))
     warnings = (*topology.warnings, *(clone._replace(exit=Exit.DONE) for clone in clones))
     if options.ask_pass:
-        auth = Auth(username, password_env=_VARIABLE)
-        message = f"the password is not saved, so the topology reads it from the variable {_VARIABLE}."
-        hint = f"run 'export {_VARIABLE}=…' first, or change 'auth' in the topology"
+        auth = Auth(username, password_env=_AUTH_VARIABLE)
+        message = f"the password is not saved, so the topology reads it from the variable {_AUTH_VARIABLE}."
+        hint = f"run 'export {_AUTH_VARIABLE}=…' first, or change 'auth' in the topology"
         warnings += (warning("password-not-written", message, hint=hint),)
-    return described(topology, seed.address, auth, tls), warnings
+    return live_cluster_yaml(topology, seed.address, auth, tls), warnings

@@ -7,22 +7,22 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint
-from clusterboot.base.passwords import masked
+from clusterboot.base.passwords import mask_password
 from clusterboot.base.wording import join_words
 from clusterboot.errors import (
     ClusterbootError,
     Problem,
     TopologyError,
     UsageError,
-    from_problems,
+    error_from,
     usage_error,
 )
 from clusterboot.topology import MAX_NODES, Node, Topology, load
 from clusterboot.topology.address import MAX_PORT, AddressError, client_address, parse
-from clusterboot.topology.writer import starter
+from clusterboot.topology.writer import starter_yaml
 
 # Phrases in messages that refer to the topology file, and their equivalents for command-line options.
-_IN_OPTIONS = {
+_OPTION_WORDING = {
     "the topology does not specify one": "none was given",
     "put the username and password under 'auth'": "use --username and --password-env",
     **{f"'{key}'": f"--{key.replace('_', '-')}" for key in ("username", "password_env", "password_file")},
@@ -37,8 +37,8 @@ _HINTS = {
 }
 
 
-def given_nodes(addresses: Sequence[str], option: str = "") -> tuple[Node, ...]:
-    """Expand addresses and ranges into nodes. Raises UsageError as `load_new` does."""
+def parse_nodes(addresses: Sequence[str], option: str = "") -> tuple[Node, ...]:
+    """Expand addresses and ranges into nodes. Raises UsageError as `load_generated` does."""
     with suppress(AddressError):
         patterns = [parse(text) for text in addresses]
         if 0 < sum(pattern.count for pattern in patterns) <= MAX_NODES:
@@ -47,10 +47,10 @@ def given_nodes(addresses: Sequence[str], option: str = "") -> tuple[Node, ...]:
             if all(node.bus_port or node.port + BUS_OFFSET <= MAX_PORT for node in nodes):
                 return nodes
     # The topology loader can say what is wrong with an address, and what to write instead.
-    return load_new(starter(addresses), "", option).nodes
+    return load_generated(starter_yaml(addresses), "", option).nodes
 
 
-def load_new(text: str, file: str, option: str = "") -> Topology:
+def load_generated(text: str, file: str, option: str = "") -> Topology:
     """Load a topology built from arguments. Raises UsageError with messages reworded for the command line.
 
     `option` names the option that supplied the addresses, and is put in front of messages about them. An
@@ -58,32 +58,32 @@ def load_new(text: str, file: str, option: str = "") -> Topology:
     """
     try:
         return load(text, file)
-    except TopologyError as wrong:
+    except TopologyError as error:
         problems = []
-        for problem in wrong.problems:
-            about = option if problem.node or not file else ""
+        for problem in error.problems:
+            prefix = option if problem.node or not file else ""
             message = re.sub(r", first on line \d+$", "", problem.message)  # arguments have no line numbers
-            problem = problem._replace(message=f"{about}{message}.", location=None)
-            problems.append(_of_options(problem, {}))
+            problem = problem._replace(message=f"{prefix}{message}.", location=None)
+            problems.append(_reword_problem(problem, {}))
         raise UsageError(*problems) from None
 
 
 @contextmanager
-def in_words_of_options(hints: Mapping[str, str]) -> Iterator[None]:
+def reword_for_options(hints: Mapping[str, str]) -> Iterator[None]:
     """Reword errors raised in the block, so that they refer to options instead of a topology file.
 
     `hints` maps problem codes to the hints that this command uses for them.
     """
     try:
         yield
-    except ClusterbootError as failed:
-        raise from_problems(_of_options(problem, hints) for problem in failed.problems) from failed
+    except ClusterbootError as error:
+        raise error_from(_reword_problem(problem, hints) for problem in error.problems) from error
 
 
-def _of_options(problem: Problem, hints: Mapping[str, str]) -> Problem:
+def _reword_problem(problem: Problem, hints: Mapping[str, str]) -> Problem:
     """Return a problem reworded to refer to options, with the command's hint for its code."""
     message = problem.message
-    for in_file, in_options in _IN_OPTIONS.items():
+    for in_file, in_options in _OPTION_WORDING.items():
         message = message.replace(in_file, in_options)
     problem, hint = problem._replace(message=message), {**_HINTS, **hints}.get(problem.code)
     return problem.with_hint(hint) if hint else problem
@@ -95,7 +95,7 @@ def chosen_nodes(arguments: Sequence[str], topology: Topology) -> list[str]:
     names = {key: node.name for node in topology.nodes for key in (node.name, node.address)}
     for entry in topology.retire if nodes else ():
         names |= dict.fromkeys((entry.name, entry.node.address if entry.node else entry.name), entry.name)
-    if unknown := [masked(node) for node in nodes if node not in names]:
+    if unknown := [mask_password(node) for node in nodes if node not in names]:
         message = f"the topology has no node {join_words(unknown)}."
         raise usage_error(message, "use the names or addresses as written in the topology")
     return list(dict.fromkeys(names[node] for node in nodes or names))

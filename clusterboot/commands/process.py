@@ -15,54 +15,56 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NoReturn, TextIO, TypeVar
 
-from clusterboot.base.background import within
+from clusterboot.base.background import call_with_timeout
 from clusterboot.errors import SIGNALS, Exit, Interrupted, Kind, OutOfTime, Problem, UsageError
 
 T = TypeVar("T")
 
-# Output is written in chunks of `_PART` bytes. The program that reads it gets at least `_LEAST_SECONDS` per
+# Output is written in chunks of `_CHUNK_BYTES` bytes. The program that reads it gets at least `_MIN_CHUNK_SECONDS` per
 # chunk, even after the deadline.
-_PART, _LEAST_SECONDS = 64 * 1024, 1.0
+_CHUNK_BYTES, _MIN_CHUNK_SECONDS = 64 * 1024, 1.0
 
 _seconds_left: Callable[[], float] | None = None
-_results_wait = False
+_results_unlimited = False
 # The signals that `_interrupt` handled.
-_caught: list[int] = []
+_caught_signals: list[int] = []
 
 
 def without_option(arguments: Sequence[str], name: str) -> list[str]:
     """Return the arguments of a command line without an option and its value."""
-    for place, word in enumerate(arguments):
+    for index, word in enumerate(arguments):
         if word.partition("=")[0] == name:
-            return [*arguments[:place], *arguments[place + (1 if "=" in word else 2) :]]
+            return [*arguments[:index], *arguments[index + (1 if "=" in word else 2) :]]
     return [*arguments]
 
 
-def limit_output(left: Callable[[], float] | None, *, results: bool = True) -> None:
+def limit_output(seconds_left: Callable[[], float] | None, *, results: bool = True) -> None:
     """Make writes to stdout and stderr fail if the output is not read in time.
 
-    `left` returns the remaining seconds; None removes the limit. Without a limit, a stalled reader or a
+    `seconds_left` returns the remaining seconds; None removes the limit. Without a limit, a stalled reader or a
     terminal paused with Ctrl-S would block a command forever. If `results` is false, the limit is lifted when
     the result is printed, so that a slow reader cannot make a command fail after its work is done.
     """
-    global _seconds_left, _results_wait
-    _seconds_left, _results_wait = left, not results
+    global _seconds_left, _results_unlimited
+    _seconds_left, _results_unlimited = seconds_left, not results
 
 
-class _Output(io.FileIO):
+class _TimedOutput(io.FileIO):
     """stdout or stderr. After one write times out, all later writes fail too."""
 
-    _lost = False
+    _timed_out = False
 
     def write(self, data: Any, /) -> int:
         if _seconds_left is None:
             return super().write(data)
-        part = bytes(data[:_PART])
+        chunk = bytes(data[:_CHUNK_BYTES])
         try:
-            if not self._lost:
-                return within(max(_seconds_left(), _LEAST_SECONDS), lambda: os.write(self.fileno(), part))
+            if not self._timed_out:
+                return call_with_timeout(
+                    max(_seconds_left(), _MIN_CHUNK_SECONDS), lambda: os.write(self.fileno(), chunk)
+                )
         except TimeoutError:
-            self._lost = True
+            self._timed_out = True
         raise TimeoutError(errno.ETIMEDOUT, "it was not read before the timeout")
 
 
@@ -73,29 +75,29 @@ def open_streams() -> None:
     still fails, as it does in other programs.
     """
     streams = {"stdin": os.O_RDONLY, "stdout": os.O_RDONLY, "stderr": os.O_WRONLY}
-    for number, (name, flags) in enumerate(streams.items()):
+    for fd, (name, flags) in enumerate(streams.items()):
         try:
-            os.fstat(number)
+            os.fstat(fd)
         except OSError:
             os.set_inheritable(os.open(os.devnull, flags), True)  # the lowest free number
         if getattr(sys, name) is None:
-            setattr(sys, name, open(number, "w" if number else "r", closefd=False))  # noqa: SIM115
-    sys.stdout, sys.stderr = _output(sys.stdout), _output(sys.stderr)
+            setattr(sys, name, open(fd, "w" if fd else "r", closefd=False))  # noqa: SIM115
+    sys.stdout, sys.stderr = _with_time_limit(sys.stdout), _with_time_limit(sys.stderr)
 
 
-def _output(stream: TextIO) -> TextIO:
+def _with_time_limit(stream: TextIO) -> TextIO:
     """Return a copy of `stream` that honors `limit_output`."""
-    raw = io.BufferedWriter(_Output(stream.fileno(), "w", closefd=False))
+    raw = io.BufferedWriter(_TimedOutput(stream.fileno(), "w", closefd=False))
     return io.TextIOWrapper(raw, stream.encoding, stream.errors, line_buffering=bool(stream.line_buffering))
 
 
-def write(text: str) -> None:
+def write_stdout(text: str) -> None:
     """Write to stdout as UTF-8, whatever the locale. Raises UsageError if the write fails."""
-    with writing():
-        send(text)
+    with guard_stdout():
+        write_unguarded(text)
 
 
-def send(text: str) -> None:
+def write_unguarded(text: str) -> None:
     """Write to stdout as UTF-8, whatever the locale. Raises OSError, even for a broken pipe."""
     sys.stdout.flush()
     sys.stdout.buffer.write(text.encode())
@@ -103,15 +105,15 @@ def send(text: str) -> None:
 
 
 @contextmanager
-def writing() -> Iterator[None]:
+def guard_stdout() -> Iterator[None]:
     """Turn a stdout error, such as a full disk, into UsageError. A broken pipe is ignored."""
-    if _results_wait:
+    if _results_unlimited:
         limit_output(None)
     try:
         with ignoring_closed_pipe():
             yield
     except OSError as error:
-        raise unwritable(error) from error
+        raise output_error(error) from error
 
 
 @contextmanager
@@ -129,29 +131,29 @@ def ignoring_closed_pipe() -> Iterator[None]:
 
 
 @contextmanager
-def to_stderr() -> Iterator[None]:
+def guard_stderr() -> Iterator[None]:
     """Ignore errors while writing to stderr. Only the exit status can then report the outcome."""
     with ignoring_closed_pipe(), suppress(OSError):
         yield
 
 
-def unwritable(error: OSError) -> OutOfTime | UsageError:
+def output_error(error: OSError) -> OutOfTime | UsageError:
     """Return the error for a failed write to stdout: OutOfTime if the output was not read in time."""
     kind = OutOfTime if isinstance(error, TimeoutError) else UsageError
     hint = "anything that the command did remains in effect; redirect its output elsewhere"
     return kind.of("output-unwritable", f"cannot write the output: {error.strerror or error}.", hint=hint)
 
 
-def reader_gone() -> bool:
+def is_reader_gone() -> bool:
     """Return whether stdout's reader has closed the pipe, without writing to it."""
-    watched = select.poll()
+    poller = select.poll()
     # macOS reports a closed pipe only if POLLOUT is requested. It returns POLLNVAL for files that it cannot
     # poll, which in older versions includes /dev/null (poll_nocancel in sys_generic.c).
-    watched.register(sys.stdout, select.POLLOUT)
-    return any(event & (select.POLLERR | select.POLLHUP) for _, event in watched.poll(0))
+    poller.register(sys.stdout, select.POLLOUT)
+    return any(event & (select.POLLERR | select.POLLHUP) for _, event in poller.poll(0))
 
 
-def ending_signals() -> tuple[signal.Signals, ...]:
+def stop_signals() -> tuple[signal.Signals, ...]:
     """Return the signals that stop a command after cleanup. SIGHUP is excluded if it is ignored (nohup)."""
     numbers = [signal.Signals(number - 128) for number in SIGNALS]
     ignored = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
@@ -160,16 +162,16 @@ def ending_signals() -> tuple[signal.Signals, ...]:
 
 def catch_signals() -> None:
     """Make signals raise Interrupted during work outside an event loop, such as starting servers."""
-    for number in ending_signals():
-        signal.signal(number, _interrupt)
+    for signum in stop_signals():
+        signal.signal(signum, _interrupt)
 
 
-def _interrupt(number: int, _: object) -> NoReturn:
-    _caught.append(number)
+def _interrupt(signum: int, _: object) -> NoReturn:
+    _caught_signals.append(signum)
     # Raise only once, so that holding down Ctrl-C does not cut the cleanup short.
-    for other in ending_signals():
+    for other in stop_signals():
         signal.signal(other, signal.SIG_IGN)
-    raise interrupted(number)
+    raise interrupted_error(signum)
 
 
 def check_interrupted() -> None:
@@ -177,8 +179,8 @@ def check_interrupted() -> None:
 
     Python swallows the first exception if the signal arrives while a finalizer runs (sys.unraisablehook).
     """
-    if _caught:
-        raise interrupted(_caught[0])
+    if _caught_signals:
+        raise interrupted_error(_caught_signals[0])
 
 
 def run_async(main: Coroutine[Any, Any, T]) -> T:
@@ -189,24 +191,24 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
     # Imported late, because --version does not need it and `run` starts its servers first.
     import asyncio
 
-    if _caught:
+    if _caught_signals:
         main.close()
     check_interrupted()
     caught: list[signal.Signals] = []
-    handlers = {number: signal.getsignal(number) for number in ending_signals()}
+    handlers = {signum: signal.getsignal(signum) for signum in stop_signals()}
 
     async def guarded() -> T:
         loop = asyncio.get_running_loop()
         task = asyncio.current_task()
         assert task is not None
 
-        def stop(number: signal.Signals) -> None:
+        def stop(signum: signal.Signals) -> None:
             if not caught:
-                caught.append(number)
+                caught.append(signum)
                 task.cancel()
 
-        for number in handlers:
-            loop.add_signal_handler(number, stop, number)
+        for signum in handlers:
+            loop.add_signal_handler(signum, stop, signum)
         return await main
 
     try:
@@ -214,26 +216,26 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
     except asyncio.CancelledError:
         if not caught:
             raise
-        raise interrupted(caught[0]) from None
-    except Interrupted as cut_short:
-        stopped = interrupted(caught[0], cut_short.problems, cut_short.waiting)
-        stopped.warnings, stopped.outcome = cut_short.warnings, cut_short.outcome
+        raise interrupted_error(caught[0]) from None
+    except Interrupted as error:
+        stopped = interrupted_error(caught[0], error.problems, error.activity)
+        stopped.warnings, stopped.partial_result = error.warnings, error.partial_result
         raise stopped from None
     finally:
         # The event loop resets the handlers to their defaults, so the next signal would kill the process
         # without any cleanup.
-        for number, handler in handlers.items():
-            signal.signal(number, signal.SIG_IGN if caught else handler)
+        for signum, handler in handlers.items():
+            signal.signal(signum, signal.SIG_IGN if caught else handler)
 
 
-def interrupted(number: int, problems: Sequence[Problem] = (), waiting: str = "") -> Interrupted:
-    """Return the error for the signal `number`.
+def interrupted_error(signum: int, problems: Sequence[Problem] = (), waiting: str = "") -> Interrupted:
+    """Return the error for the signal `signum`.
 
     `waiting` is what the run was doing at the time. `problems` lists anything that the cleanup left behind.
     """
-    unrestored = any(problem.kind is Kind.NOT_RESTORED for problem in problems)
-    restored = "" if unrestored else "; no node settings were left changed"
-    how = f"{signal.Signals(number).name}{f' while {waiting}' if waiting else ''}{restored}"
+    unreverted = any(problem.kind is Kind.NOT_REVERTED for problem in problems)
+    reverted = "" if unreverted else "; no node settings were left changed"
+    how = f"{signal.Signals(signum).name}{f' while {waiting}' if waiting else ''}{reverted}"
     hint = "rerun the same command to resume"
-    problem = Problem("interrupted", f"stopped by {how}.", hint=hint, exit=Exit(128 + number))
+    problem = Problem("interrupted", f"stopped by {how}.", hint=hint, exit=Exit(128 + signum))
     return Interrupted(problem, *problems)

@@ -12,16 +12,16 @@ from typing import NamedTuple
 
 from clusterboot import render
 from clusterboot.base.command_lines import DOWN
-from clusterboot.commands.connect import ConnectOptions, connected, limit_only_standstill, read_access
-from clusterboot.commands.process import run_async, to_stderr, without_option
+from clusterboot.commands.connect import ConnectOptions, limit_only_stalls, open_fleet, read_access
+from clusterboot.commands.process import guard_stderr, run_async, without_option
 from clusterboot.commands.shell import Shell
 from clusterboot.commands.sources import check_arguments, is_live, live_sources
-from clusterboot.errors import RESUME, Cause, ClusterbootError, Exit, OutOfTime, Problem, warning
+from clusterboot.errors import RESUME_HINT, Cause, ClusterbootError, Exit, OutOfTime, Problem, warning
 from clusterboot.local.binary import find_server, installed_servers
-from clusterboot.local.spawned import key_of, read_cluster
+from clusterboot.local.spawned import read_cluster, record_key
 from clusterboot.operations import restore as restoring
 from clusterboot.render import words
-from clusterboot.results import Existing, RestoreResult
+from clusterboot.results import OnExisting, RestoreResult
 from clusterboot.topology import Topology
 from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.rdb_files import rdb_files
@@ -30,44 +30,48 @@ from clusterboot.transfer.session import Session
 _HINTS = {Cause.OUT_OF_MEMORY: "raise the node's maxmemory", Cause.REFUSED: "correct this on the node"}
 
 
-class Arguments(NamedTuple):
+class RestoreArguments(NamedTuple):
     """The command's arguments; `file` is the target's topology file."""
 
     sources: Sequence[Path]
     file: Path
-    existing: Existing | None
+    existing: OnExisting | None
     server: str | None
     dry_run: bool
 
 
-def restore(shell: Shell, arguments: Arguments, options: ConnectOptions) -> Exit:
+def restore(shell: Shell, arguments: RestoreArguments, options: ConnectOptions) -> Exit:
     """Restore all sources into a topology's cluster, and print what was restored."""
     sources, file, existing, _, dry_run = arguments
     check_arguments(sources, file)
-    names, resume = [str(source) for source in sources], _resuming_command(sys.argv[1:], existing)
+    names, resume = [str(source) for source in sources], _resume_command(sys.argv[1:], existing)
     try:
         result = _run(shell, arguments, options, resume)
-    except ClusterbootError as failed:
+    except ClusterbootError as error:
         outcome = (
-            failed.outcome if isinstance(failed.outcome, RestoreResult) else RestoreResult(dry_run=dry_run)
+            error.partial_result
+            if isinstance(error.partial_result, RestoreResult)
+            else RestoreResult(dry_run=dry_run)
         )
         # Drop --timeout: the next run starts at the first key again, so it would time out too.
-        if isinstance(failed, OutOfTime):
-            resume = _resuming_command(without_option(sys.argv[1:], "--timeout"), existing)
-        problems = _resumable(failed.problems, resume) if shell.changed else failed.problems
+        if isinstance(error, OutOfTime):
+            resume = _resume_command(without_option(sys.argv[1:], "--timeout"), existing)
+        problems = _with_resume_command(error.problems, resume) if shell.changed else error.problems
         if outcome.keys and shell.changed and not shell.json:
-            shell.note(f"at least {words.large(outcome.keys, 'key')} restored so far")
+            shell.note(f"at least {words.large_count(outcome.keys, 'key')} restored so far")
         return shell.fail("restore", problems, render.json.restore(outcome, names, problems))
-    shell.result(lambda: render.json.restore(result, names), lambda page: render.text.restore(page, result))
+    shell.print_result(
+        lambda: render.json.restore(result, names), lambda page: render.text.restore(page, result)
+    )
     return Exit.DONE
 
 
-def _run(shell: Shell, arguments: Arguments, options: ConnectOptions, resume: str) -> RestoreResult:
+def _run(shell: Shell, arguments: RestoreArguments, options: ConnectOptions, resume: str) -> RestoreResult:
     sources, file, existing, server, dry_run = arguments
     live = [*live_sources(sources, options)]
     access = read_access(file, options)  # read last, so that hints name this file and its deadline applies
     if options.timeout is None:
-        limit_only_standstill(access.deadline)
+        limit_only_stalls(access.deadline)
     topology, files = access.topology, rdb_files([source for source in sources if not is_live(source)])
     # The server binary is looked up lazily in both cases, because a live source needs none.
     binaries = (
@@ -79,38 +83,40 @@ def _run(shell: Shell, arguments: Arguments, options: ConnectOptions, resume: st
         with suppress(OSError, ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
 
-    def begin() -> None:
+    def on_first_write() -> None:
         shell.changed = True
-        line = f"If this run is killed, {RESUME}\n{words.spell(resume)}"
+        line = f"If this run is killed, {RESUME_HINT}\n{words.escape(resume)}"
         if not shell.quiet:
-            with to_stderr():  # use the live screen's console, so that the screen is drawn below this line
+            with guard_stderr():  # use the live screen's console, so that the screen is drawn below this line
                 console.print(line, markup=False, soft_wrap=True)
 
     async def work() -> RestoreResult:
         with render.live.reporter(console, quiet=shell.quiet, groups=True) as report:
-            async with connected(access, None, tap=shell.tap) as fleet, AsyncExitStack() as stack:
+            async with open_fleet(access, None, tap=shell.tap) as fleet, AsyncExitStack() as stack:
                 session = Session(topology, fleet, report, access.deadline)
-                session.warn((*access.warnings, *_spawned(file, topology)))
+                session.warn((*access.warnings, *_spawned_warnings(file, topology)))
                 sessions = []
                 for name, login, has_file in live:
-                    source_fleet = await stack.enter_async_context(connected(login, None, tap=shell.tap))
+                    source_fleet = await stack.enter_async_context(open_fleet(login, None, tap=shell.tap))
                     sessions.append(
                         LiveSession(session, name, login.topology, source_fleet, has_file=has_file)
                     )
                     sessions[-1].warn(login.warnings)
-                request = restoring.Request(sessions, files, binaries, existing, dry_run, begin, shell.tap)
+                request = restoring.RestoreRequest(
+                    sessions, files, binaries, existing, dry_run, on_first_write, shell.tap
+                )
                 return await restoring.restore(session, request)
 
     return run_async(work())
 
 
-def _resumable(problems: Sequence[Problem], resume: str) -> tuple[Problem, ...]:
+def _with_resume_command(problems: Sequence[Problem], resume: str) -> tuple[Problem, ...]:
     """Return why a run failed after its first write, with the command that resumes it."""
-    first, *others = map(_after_writes, problems)
-    return first.resumed_with(resume)._replace(commands=(*first.commands, resume)), *others
+    first, *others = map(_problem_after_writes, problems)
+    return first.with_resume_command(resume)._replace(commands=(*first.commands, resume)), *others
 
 
-def _after_writes(problem: Problem) -> Problem:
+def _problem_after_writes(problem: Problem) -> Problem:
     # The usual hints end with "rerun the same command", but the rerun would be refused because the cluster
     # has keys by then.
     problem = problem.with_hint(_HINTS[problem.cause]) if problem.cause in _HINTS else problem
@@ -118,19 +124,19 @@ def _after_writes(problem: Problem) -> Problem:
     return problem._replace(exit=Exit.NODE) if problem.exit is Exit.REFUSED else problem
 
 
-def _resuming_command(arguments: Sequence[str], existing: Existing | None) -> str:
+def _resume_command(arguments: Sequence[str], existing: OnExisting | None) -> str:
     """Return the command line that resumes the run, with '--existing keep' if --existing was not given.
 
     '--existing replace' is left as it is, because the remaining keys must be replaced too.
     """
-    place = arguments.index("--") if "--" in arguments else len(arguments)
+    index = arguments.index("--") if "--" in arguments else len(arguments)
     option = [] if existing else ["--existing", "keep"]
-    return shlex.join(["clusterboot", *arguments[:place], *option, *arguments[place:]])
+    return shlex.join(["clusterboot", *arguments[:index], *option, *arguments[index:]])
 
 
-def _spawned(file: Path, topology: Topology) -> Iterator[Problem]:
+def _spawned_warnings(file: Path, topology: Topology) -> Iterator[Problem]:
     """Yield a warning if the cluster was started by `up --spawn`."""
     with suppress(ClusterbootError):  # a restore does not depend on the state directory
-        if read_cluster(key_of(file, topology.reached)):
+        if read_cluster(record_key(file, topology.all_nodes)):
             message = "'up --spawn' started this cluster, so 'down' deletes its keys, even restored ones."
             yield warning("target-spawned", message, hint=f"stop it with '{DOWN} --keep-data' to keep them")

@@ -14,25 +14,25 @@ from itertools import takewhile
 from pathlib import Path
 
 from clusterboot import render
-from clusterboot.base.passwords import masked
-from clusterboot.base.wording import count
-from clusterboot.commands.connect import OVERTIME, ConnectOptions, connected, read_access
+from clusterboot.base.passwords import mask_password
+from clusterboot.base.wording import count_of
+from clusterboot.commands.connect import HELPER_GRACE_SECONDS, ConnectOptions, open_fleet, read_access
 from clusterboot.commands.node_arguments import chosen_nodes
 from clusterboot.commands.process import limit_output, run_async, without_option
 from clusterboot.commands.shell import Shell
 from clusterboot.control.helper_client import HelperClient
-from clusterboot.disk.added_keys import list_added
+from clusterboot.disk.added_keys import record_added_keys
 from clusterboot.disk.kept_values import KeptValues
-from clusterboot.errors import RESUME, ClusterbootError, Exit, Interrupted, Kind, usage_error
+from clusterboot.errors import RESUME_HINT, ClusterbootError, Exit, Interrupted, Kind, usage_error
 from clusterboot.local import guardian_client
 from clusterboot.operations import roll as rolling
 from clusterboot.results import RollResult
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import poll_while
 
-_FIELDS = ("host", "port", "name", "zone")
+_PLACEHOLDERS = ("host", "port", "name", "zone")
 # Runs a command and exits with its status. If a signal killed it, the status is 128 + n, as in a shell.
-_RUN = """
+_WRAPPER_SCRIPT = """
 import subprocess, sys
 try:
     status = subprocess.call(sys.argv[1:])
@@ -56,85 +56,91 @@ def roll(
     if not command:
         example = "clusterboot roll FILE -- ssh {host} sudo systemctl restart redis"
         raise usage_error("no command was given.", f"put it after '--': {example}")
-    since_seconds = None if since is None else _time(since)
+    since_seconds = None if since is None else _parse_time(since)
     commands: dict[str, str] = {}
-    access = read_access(file, options, check=lambda read: commands.update(_commands(command, nodes, read)))
+    access = read_access(
+        file, options, check=lambda read: commands.update(_restart_commands(command, nodes, read))
+    )
     topology, deadline = access.topology, access.deadline
     # The limit applies to each wait without progress. The user's command has no limit.
     limit_output(lambda: deadline.seconds, results=False)
-    restarts = _Restarts(shell, command, time.time() if since_seconds is None else since_seconds)
+    restarter = _Restarter(shell, command, time.time() if since_seconds is None else since_seconds)
 
     async def work() -> RollResult:
-        seconds = deadline.seconds + OVERTIME
-        helper = HelperClient(topology, access.credentials, seconds, beats=True, tap=shell.log_file)
+        seconds = deadline.seconds + HELPER_GRACE_SECONDS
+        helper = HelperClient(
+            topology, access.credentials, seconds, heartbeats=True, on_exchange=shell.log_file
+        )
         # Never use a live screen, because the command's output appears between the progress lines.
-        lines = render.page.console(stderr=True, no_color=not shell.color, still=True)
-        with render.live.reporter(lines, quiet=shell.quiet, groups=True) as report:
-            async with connected(access, None, tap=shell.tap) as fleet:
-                request = rolling.Request(
+        console = render.page.console(stderr=True, no_color=not shell.color, append_only=True)
+        with render.live.reporter(console, quiet=shell.quiet, groups=True) as report:
+            async with open_fleet(access, None, tap=shell.tap) as fleet:
+                request = rolling.RollRequest(
                     topology,
                     fleet,
                     report,
-                    restarts.restart,
+                    restarter.restart,
                     deadline.seconds,
                     time.time,
                     since=since_seconds,
                     nodes=tuple(commands) if nodes else (),
                     dry_run=dry_run,
                     helper=helper,
-                    keep=KeptValues().keep,
-                    list_added=list_added,
+                    save_value=KeptValues().save,
+                    list_added=record_added_keys,
                 )
                 return await rolling.roll(request)
 
     try:
         result = run_async(work())
-    except ClusterbootError as failed:
-        return _fail(shell, failed, restarts)
+    except ClusterbootError as error:
+        return _fail(shell, error, restarter)
     # Warnings about keys were printed when they were found.
     shell.warn([problem for problem in result.warnings if problem.kind is not Kind.KEYS_AT_RISK])
-    shell.result(lambda: render.json.roll(result), lambda page: render.text.roll(page, result, commands))
+    shell.print_result(
+        lambda: render.json.roll(result), lambda page: render.text.roll(page, result, commands)
+    )
     return Exit.DONE
 
 
-def _commands(command: Sequence[str], nodes: Sequence[str], topology: Topology) -> dict[str, str]:
+def _restart_commands(command: Sequence[str], nodes: Sequence[str], topology: Topology) -> dict[str, str]:
     """Return the restart command line for each node, by name. Raises UsageError if it cannot work."""
     names = chosen_nodes(nodes, topology._replace(retire=()))
-    words = {node.name: _filled(command, node) for node in topology.nodes}
-    lines = {name: shlex.join(words[name]) for name in names}
+    argv = {node.name: _fill_placeholders(command, node) for node in topology.nodes}
+    lines = {name: shlex.join(argv[name]) for name in names}
     if len({*lines.values()}) < len(lines):
         hint = "identify the node in the command with {name}, or with {host} and {port}"
         raise usage_error("the command is the same for several nodes.", hint)
-    guardian_client.find(words[names[0]][0])
+    guardian_client.find_command(argv[names[0]][0])
     return lines
 
 
-def _fail(shell: Shell, failed: ClusterbootError, restarts: _Restarts) -> Exit:
+def _fail(shell: Shell, error: ClusterbootError, restarter: _Restarter) -> Exit:
     """Print why a run failed, what it had done so far, and how to resume it."""
-    if not restarts.begun or not isinstance(failed.outcome, RollResult):
-        raise failed
-    if number := sum(step.kind == "restart" for step in failed.outcome.steps):
-        shell.note(f"{count(number, 'node')} restarted so far")
-    first, *others = failed.problems
-    problems = (first.resumed_with(restarts.resume), *others)
-    return shell.fail("roll", problems, render.json.roll(failed.outcome, problems))
+    if not restarter.begun or not isinstance(error.partial_result, RollResult):
+        raise error
+    if restarted := sum(step.kind == "restart" for step in error.partial_result.steps):
+        shell.note(f"{count_of(restarted, 'node')} restarted so far")
+    first, *others = error.problems
+    problems = (first.with_resume_command(restarter.resume_command), *others)
+    return shell.fail("roll", problems, render.json.roll(error.partial_result, problems))
 
 
-class _Restarts:
-    """Runs the user's command for one node at a time. `resume` is the command line that resumes the run."""
+class _Restarter:
+    """Runs the user's command for one node at a time. `resume_command` is the command line that resumes the run."""
 
     def __init__(self, shell: Shell, command: Sequence[str], since: float) -> None:
         self._shell = shell
         self._command = command
         self.begun = False
-        self.resume = _resuming_command(command, since)
+        self.resume_command = _resume_command(command, since)
 
     async def restart(self, node: Node, descriptors: Sequence[int]) -> int:
         """Run the command for a node, with these descriptors open, and return its exit status."""
         if not self.begun:
-            self._shell.note(f"If this run is killed, {RESUME}\n{self.resume}")
+            self._shell.note(f"If this run is killed, {RESUME_HINT}\n{self.resume_command}")
         self.begun = self._shell.changed = True
-        process = _start(_filled(self._command, node), descriptors)
+        process = _start_command(_fill_placeholders(self._command, node), descriptors)
 
         async def running() -> bool:
             return process.poll() is None
@@ -143,12 +149,12 @@ class _Restarts:
             await poll_while(running)
         except asyncio.CancelledError:
             stopped = Interrupted()
-            stopped.waiting = f"running the command for {node.name}, which continues in the background"
+            stopped.activity = f"running the command for {node.name}, which continues in the background"
             raise stopped from None
         return process.returncode
 
 
-def _start(words: Sequence[str], descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
+def _start_command(argv: Sequence[str], descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
     """Start the user's command, and make it ignore Ctrl-C.
 
     An interrupted command could leave the server stopped or half installed. The command does not get stdout,
@@ -157,39 +163,39 @@ def _start(words: Sequence[str], descriptors: Sequence[int]) -> subprocess.Popen
     A wrapper process keeps `descriptors` open while the command runs. The command cannot do that itself,
     because ssh and sudo close descriptors, and a newly started server must not inherit them.
     """
-    numbers = (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
-    handlers = {number: signal.signal(number, signal.SIG_IGN) for number in numbers}
+    signums = (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
+    handlers = {signum: signal.signal(signum, signal.SIG_IGN) for signum in signums}
     try:
-        between = (sys.executable, "-I", "-S", "-c", _RUN)
-        return subprocess.Popen([*between, *words], stdin=subprocess.DEVNULL, stdout=2, pass_fds=descriptors)
+        wrapper = (sys.executable, "-I", "-S", "-c", _WRAPPER_SCRIPT)
+        return subprocess.Popen([*wrapper, *argv], stdin=subprocess.DEVNULL, stdout=2, pass_fds=descriptors)
     finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
+        for signum, handler in handlers.items():
+            signal.signal(signum, handler)
 
 
-def _filled(command: Sequence[str], node: Node) -> list[str]:
+def _fill_placeholders(command: Sequence[str], node: Node) -> list[str]:
     """Fill in the command's placeholders for a node. Other braces, as in docker's --format, are kept."""
-    words = list(command)
-    for field in _FIELDS:
-        words = [word.replace(f"{{{field}}}", str(getattr(node, field) or "")) for word in words]
-    return words
+    argv = list(command)
+    for field in _PLACEHOLDERS:
+        argv = [word.replace(f"{{{field}}}", str(getattr(node, field) or "")) for word in argv]
+    return argv
 
 
-def _resuming_command(command: Sequence[str], since: float) -> str:
+def _resume_command(command: Sequence[str], since: float) -> str:
     """Return the command line that resumes this run: the same one, with a new --since."""
-    words = without_option([*takewhile(lambda word: word != "--", sys.argv[1:])], "--since")
-    return shlex.join(["clusterboot", *words, "--since", _written(since), "--", *command])
+    argv = without_option([*takewhile(lambda word: word != "--", sys.argv[1:])], "--since")
+    return shlex.join(["clusterboot", *argv, "--since", _format_time(since), "--", *command])
 
 
-def _time(text: str) -> float:
+def _parse_time(text: str) -> float:
     try:
         return datetime.fromisoformat(text).timestamp()
     except ValueError:
-        example = _written(time.time())
+        example = _format_time(time.time())
         raise usage_error(
-            f"--since {masked(text)} is not a valid time.", f"use this format: --since {example}"
+            f"--since {mask_password(text)} is not a valid time.", f"use this format: --since {example}"
         ) from None
 
 
-def _written(seconds: float) -> str:
+def _format_time(seconds: float) -> str:
     return datetime.fromtimestamp(int(seconds)).astimezone().isoformat()

@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING
 
 from clusterboot import render
 from clusterboot.base.deadline import Deadline
-from clusterboot.base.wording import system_reason
-from clusterboot.commands.connect import ConnectOptions, read_in_time
+from clusterboot.base.wording import os_error_text
+from clusterboot.commands.connect import ConnectOptions, read_with_deadline
 from clusterboot.commands.process import check_interrupted, limit_output, run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import Interrupted, OutOfTime, usage_error
 from clusterboot.local import guardian_client
 from clusterboot.local.binary import find_server
-from clusterboot.throwaway.cluster import Throwaway, new_topology, server_settings
+from clusterboot.throwaway.cluster import ThrowawayCluster, new_topology, server_settings
 from clusterboot.topology import Topology
 
 if TYPE_CHECKING:
@@ -44,12 +44,12 @@ def run(
     This is the command's own status, or 128 + n if signal n killed the command or arrived before it started.
     It is 126 if the command cannot be executed, 127 if it was not found, and 125 if clusterboot failed.
     """
-    shell.without("output")
+    shell.ignore_env_default("output")
     if shell.json:
         shell.json = False
         refused = usage_error("'run' has no JSON output because your command uses stdout.", "use --info FILE")
         shell.fail("run", refused.problems)
-        return guardian_client.FAILED
+        return guardian_client.EXIT_FAILED
     # Read this before clusterboot installs its own handlers.
     ignored = guardian_client.ignored_signals()
 
@@ -57,14 +57,14 @@ def run(
         if not command:
             message = "no command was given."
             raise usage_error(message, "put it after '--': clusterboot run -- pytest -q")
-        guardian_client.find(command[0])
-        topology = _shape(file, primaries, replicas, timeout)
+        guardian_client.find_command(command[0])
+        topology = _choose_topology(file, primaries, replicas, timeout)
         server_config = server_settings(topology, settings)
         binary = find_server(server or topology.servers.command, option="--server PATH")
         seconds = timeout or max(60.0, len(topology.nodes))
-        limit_output(Deadline(seconds).left)
-        with Throwaway(topology, binary, server_config, command=True) as cluster:
-            status = guardian_client.FAILED
+        limit_output(Deadline(seconds).remaining)
+        with ThrowawayCluster(topology, binary, server_config, runs_command=True) as cluster:
+            status = guardian_client.EXIT_FAILED
             try:
                 result = _form(cluster, seconds, shell.tap)
                 limit_output(None)
@@ -72,61 +72,65 @@ def run(
                     _write_info(info, result, cluster.url)
                 env = {**os.environ, **cluster.environment}
                 check_interrupted()
-                status = guardian_client.execute(command, env, cluster.keeper, ignored)
+                status = guardian_client.execute(command, env, cluster.guardian, ignored)
             finally:
                 if status != 0 and keep_logs is not None:
                     _keep_logs(cluster, keep_logs)
             return status
 
-    return shell.guard("run", lambda: _explained(shell, work), failed=guardian_client.FAILED)
+    return shell.guard(
+        "run", lambda: _report_start_failure(shell, work), error_status=guardian_client.EXIT_FAILED
+    )
 
 
-def _explained(shell: Shell, work: Callable[[], int]) -> int:
+def _report_start_failure(shell: Shell, work: Callable[[], int]) -> int:
     """Run `work`. If the user's command never starts, give that failure its own status or message."""
     try:
         return work()
-    except guardian_client.NotStarted as failed:
-        shell.fail("run", failed.problems)
-        return failed.status
+    except guardian_client.CommandNotStarted as error:
+        shell.fail("run", error.problems)
+        return error.status
     except Interrupted as stopped:
         first = stopped.problems[0]
         message = f"stopped by {first.exit.name} before the command started; all servers have been stopped."
         raise Interrupted(first._replace(message=message).with_hint(None)) from stopped
 
 
-def _shape(file: Path | None, primaries: int | None, replicas: int | None, timeout: float | None) -> Topology:
+def _choose_topology(
+    file: Path | None, primaries: int | None, replicas: int | None, timeout: float | None
+) -> Topology:
     if file is None:
         return new_topology(3 if primaries is None else primaries, 1 if replicas is None else replicas)
     if primaries is not None or replicas is not None:
         message = "the topology file determines the number of nodes."
         raise usage_error(message, "omit --primaries and --replicas")
-    return read_in_time(file, ConnectOptions(timeout))[0]
+    return read_with_deadline(file, ConnectOptions(timeout))[0]
 
 
-def _form(cluster: Throwaway, timeout: float, tap: OnExchange | None) -> UpResult:
+def _form(cluster: ThrowawayCluster, timeout: float, tap: OnExchange | None) -> UpResult:
     """Form the cluster. On timeout, replace the hint to rerun `up`, because the servers will be gone."""
     cluster.wait(timeout)
     try:
         return run_async(cluster.form(timeout, tap))
-    except OutOfTime as failed:
-        first, *reasons = failed.problems
-        raise OutOfTime(first.with_hint("allow more time with --timeout"), *reasons) from failed
+    except OutOfTime as error:
+        first, *reasons = error.problems
+        raise OutOfTime(first.with_hint("allow more time with --timeout"), *reasons) from error
 
 
-def _keep_logs(cluster: Throwaway, folder: Path) -> None:
+def _keep_logs(cluster: ThrowawayCluster, directory: Path) -> None:
     """Copy the server logs. If that fails, print why, but do not change the outcome of the run."""
     try:
-        cluster.keep_logs(folder)
-        outcome = f"the server logs are in {folder}"
+        cluster.copy_logs(directory)
+        outcome = f"the server logs are in {directory}"
     except OSError as error:
-        outcome = f"the logs cannot be written to {folder}: {system_reason(error)}"
+        outcome = f"the logs cannot be written to {directory}: {os_error_text(error)}"
     print(f"clusterboot: {outcome}", file=sys.stderr)
 
 
 def _write_info(file: Path, result: UpResult, url: str) -> None:
     """Write the cluster's addresses atomically, because another program may be waiting for the file."""
     nodes = render.json.nodes(result.nodes, result.topology)
-    document = {"schema": render.json.SCHEMA, "url": url, "nodes": nodes}
+    document = {"schema": render.json.SCHEMA_VERSION, "url": url, "nodes": nodes}
     temporary = file.with_name(f".{file.name}.{os.getpid()}")
     try:
         temporary.write_text(render.json.dumps(document) + "\n")
@@ -134,5 +138,5 @@ def _write_info(file: Path, result: UpResult, url: str) -> None:
     except OSError as error:
         with suppress(OSError):
             temporary.unlink()
-        message = f"--info {file} cannot be written: {system_reason(error)}."
+        message = f"--info {file} cannot be written: {os_error_text(error)}."
         raise usage_error(message, "name another file") from error

@@ -16,8 +16,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal, NoReturn
 
 from clusterboot import render
-from clusterboot.commands.process import catch_signals, limit_output, to_stderr, unwritable, write, writing
-from clusterboot.errors import SIGNALS, ClusterbootError, Exit, Interrupted, Problem, worst
+from clusterboot.commands.process import (
+    catch_signals,
+    guard_stderr,
+    guard_stdout,
+    limit_output,
+    output_error,
+    write_stdout,
+)
+from clusterboot.errors import SIGNALS, ClusterbootError, Exit, Interrupted, Problem, worst_exit
 from clusterboot.render import words
 
 if TYPE_CHECKING:
@@ -29,7 +36,7 @@ if TYPE_CHECKING:
     from clusterboot.wire.traffic import Exchange, OnExchange
 
 # The commands that talk to nodes. --verbose and --log apply only to these.
-_TALKING = frozenset({"up", "status", "down", "roll", "call", "run", "init", "backup", "restore"})
+_CONNECTING_COMMANDS = frozenset({"up", "status", "down", "roll", "call", "run", "init", "backup", "restore"})
 
 
 @dataclass
@@ -50,7 +57,7 @@ class Shell:
     # A command sets this when it makes its first change, so that its JSON reports the change even on failure.
     changed: bool = False
 
-    def without(self, option: Literal["output", "quiet"]) -> None:
+    def ignore_env_default(self, option: Literal["output", "quiet"]) -> None:
         """Ignore an option if it came from an environment variable, but not if it is on the command line."""
         if option in self.defaults:
             setattr(self, "json" if option == "output" else option, False)
@@ -58,41 +65,44 @@ class Shell:
     def console(self, *, stderr: bool = False) -> Console:
         """Return a console for stdout, or for stderr."""
         # --verbose lines and a live screen would overwrite each other.
-        return render.page.console(stderr=stderr, no_color=not self.color, still=self.verbose)
+        return render.page.console(stderr=stderr, no_color=not self.color, append_only=self.verbose)
 
-    def result(self, document: Callable[[], Document], text: Callable[[Page], None]) -> None:
+    def print_result(self, document: Callable[[], Document], text: Callable[[Page], None]) -> None:
         """Print a result as JSON or, unless quiet, as text. Raises UsageError if writing to stdout fails."""
         if self.json:
             self.print_document(document())
         elif not self.quiet:
-            with writing():
+            with guard_stdout():
                 page = render.page.Page(self.console())
                 text(page)
                 page.print()
 
     def print_document(self, document: Document) -> None:
         """Print the single JSON document. On failure, also print one line to stderr, even if quiet."""
-        write(render.json.dumps(document, line=self.json_line) + "\n")
+        write_stdout(render.json.dumps(document, one_line=self.json_line) + "\n")
         # Ansible, systemd and CI jobs show a failed command's stderr, and few people read the JSON on stdout.
         if not document["ok"] and (problems := document["errors"] or document.get("reasons")):
-            with to_stderr():
+            with guard_stderr():
                 # Avoid a console, which would wrap the line. JSON output also does not need rich.
-                print(_why(problems), file=words.Defused(sys.stderr) if words.obeyed() else sys.stderr)
+                print(
+                    _error_line(problems),
+                    file=words.CiSafeStream(sys.stderr) if words.under_ci_runner() else sys.stderr,
+                )
 
     def note(self, text: str) -> None:
         """Print one line to stderr, unless quiet."""
         if not self.quiet:
-            with to_stderr():
+            with guard_stderr():
                 self.console(stderr=True).print(text, markup=False, soft_wrap=True)
 
     def warn(self, problems: Sequence[Problem]) -> None:
         """Print warnings to stderr, unless quiet; with `-o json` they are in the document instead."""
         if problems and not self.json and not self.quiet:
-            with to_stderr():
-                render.problems.warnings(self.console(stderr=True), problems)
+            with guard_stderr():
+                render.problems.print_warnings(self.console(stderr=True), problems)
 
     @staticmethod
-    def summarise(text: Callable[[int], str]) -> None:
+    def add_job_summary(text: Callable[[int], str]) -> None:
         """Append Markdown to the job summary when running under GitHub Actions.
 
         `text` is called with the number of bytes left, because all commands in a step share one file.
@@ -101,9 +111,9 @@ class Shell:
         if file and words.on_github():
             # A summary that cannot be written is not an error.
             with suppress(OSError), open(file, "a", encoding="utf-8") as stream:  # noqa: PTH123
-                stream.write(text(render.github.MAX_SUMMARY - stream.tell()))
+                stream.write(text(render.github.MAX_SUMMARY_BYTES - stream.tell()))
 
-    def reasons(self, problems: Sequence[Problem]) -> None:
+    def print_reasons(self, problems: Sequence[Problem]) -> None:
         """Print why a cluster is not Ready if no other output would show it (--quiet without JSON)."""
         if problems and self.quiet and not self.json:
             self._print_errors(problems)
@@ -111,9 +121,9 @@ class Shell:
     def fail(self, command: str, problems: Sequence[Problem], document: Document | None = None) -> Exit:
         """Print why a command failed, to stderr or as the JSON document, and return the exit status."""
         if self.log_file is not None:
-            self.log_file.failed(problems)
+            self.log_file.log_failure(problems)
         if words.on_github():
-            with to_stderr():
+            with guard_stderr():
                 for line in render.github.error_lines(problems):
                     print(line, file=sys.stderr)
         if self.json:
@@ -121,26 +131,26 @@ class Shell:
                 failure = document or render.json.failure(command, problems)
                 failure["changed"] |= self.changed
                 self.print_document(failure)
-            except ClusterbootError as unwritten:
+            except ClusterbootError as error:
                 # Drop duplicates: the command may have failed with this same error.
-                self._print_errors(list(dict.fromkeys([*problems, *unwritten.problems])))
+                self._print_errors(list(dict.fromkeys([*problems, *error.problems])))
         else:
             self._print_errors(problems)
-        return worst(problem.exit for problem in problems)
+        return worst_exit(problem.exit for problem in problems)
 
     def _print_errors(self, problems: Sequence[Problem]) -> None:
-        with to_stderr():
-            render.problems.errors(self.console(stderr=True), problems, quiet=self.quiet)
+        with guard_stderr():
+            render.problems.print_errors(self.console(stderr=True), problems, quiet=self.quiet)
 
-    def guard(self, command: str, work: Callable[[], int], *, failed: int | None = None) -> int:
+    def guard(self, command: str, work: Callable[[], int], *, error_status: int | None = None) -> int:
         """Run a command, print its errors, and return its exit status.
 
-        If `failed` is given, it is the exit status for every error except a signal.
+        If `error_status` is given, it is the exit status for every error except a signal.
         """
         catch_signals()
         try:
-            if command in _TALKING and (self.verbose or self.log):
-                self._listen(command)
+            if command in _CONNECTING_COMMANDS and (self.verbose or self.log):
+                self._start_tracing(command)
             status = work()
         except BrokenPipeError:
             raise
@@ -149,37 +159,41 @@ class Shell:
                 import traceback
 
                 # Avoid a console, which is not available if rich is missing from the installation.
-                traceback.print_exc(file=words.Defused(sys.stderr) if words.obeyed() else sys.stderr)
+                traceback.print_exc(
+                    file=words.CiSafeStream(sys.stderr) if words.under_ci_runner() else sys.stderr
+                )
             if isinstance(error, Interrupted):
                 limit_output(lambda: 0.0)  # after an interrupt, do not wait for a slow reader of the output
             status = self.fail(command, _problems_of(error))
-            status = status if failed is None or status in SIGNALS else failed
+            status = status if error_status is None or status in SIGNALS else error_status
         if self.log_file is not None:
-            self.log_file.end(status)
-            if lost := self.log_file.lost():
+            self.log_file.log_exit(status)
+            if lost := self.log_file.loss_reason():
                 with suppress(OSError):
                     print(f"clusterboot: the log is incomplete: {lost}", file=sys.stderr)
         return status
 
-    def _listen(self, command: str) -> None:
+    def _start_tracing(self, command: str) -> None:
         """Set up --verbose and --log. Raises UsageError if the log cannot be written."""
-        taps: list[OnExchange] = [render.reporter.printer(self.console(stderr=True))] if self.verbose else []
+        taps: list[OnExchange] = (
+            [render.reporter.exchange_printer(self.console(stderr=True))] if self.verbose else []
+        )
         if self.log is not None:
             from clusterboot.disk.log import LogFile
 
             log_file = LogFile(self.log, os.getpid())
-            log_file.start([command, *_without_values(sys.argv[1:])])
+            log_file.log_start([command, *_loggable_arguments(sys.argv[1:])])
             self.log_file = log_file
             taps.append(log_file)
 
-        def tell(exchange: Exchange) -> None:
+        def call_taps(exchange: Exchange) -> None:
             for tap in taps:
                 tap(exchange)
 
-        self.tap = tell
+        self.tap = call_taps
 
 
-def _why(problems: Sequence[Document]) -> str:
+def _error_line(problems: Sequence[Document]) -> str:
     """Return a document's first problem as one line, with a count of the remaining problems."""
     first, *others = problems
     place = ":".join(str(first[key]) for key in ("file", "line", "column") if first[key] is not None)
@@ -189,7 +203,7 @@ def _why(problems: Sequence[Document]) -> str:
     return f"error: {text} [{first['code']}]" + (f" (and {len(others)} more)" if others else "")
 
 
-def _without_values(arguments: Sequence[str]) -> Sequence[str]:
+def _loggable_arguments(arguments: Sequence[str]) -> Sequence[str]:
     """Return only option names and file names, because anything else could be a misplaced secret."""
     words = takewhile(lambda word: word != "--", arguments)
     return [word.partition("=")[0] for word in words if word.startswith("-") or os.path.isfile(word)]  # noqa: PTH113
@@ -199,17 +213,17 @@ def _problems_of(error: Exception) -> Sequence[Problem]:
     if isinstance(error, ClusterbootError):
         return error.problems
     if isinstance(error, ImportError):
-        from clusterboot.local.installation import reinstall
+        from clusterboot.local.installation import reinstall_remedy
 
         message = f"this clusterboot installation is broken: {error}."
-        return [Problem("installation-broken", message, **reinstall())]
-    from clusterboot.disk.log import report
+        return [Problem("installation-broken", message, **reinstall_remedy())]
+    from clusterboot.disk.log import write_bug_report
 
-    hint = report(error)
+    hint = write_bug_report(error)
     return [Problem("defect", f"internal error (a bug in clusterboot): {type(error).__name__}.", hint=hint)]
 
 
-def leave(status: int) -> NoReturn:
+def flush_and_exit(status: int) -> NoReturn:
     """Exit with `status`. If a successful command's output is lost, exit with 2 and say why on stderr."""
     try:
         with suppress(BrokenPipeError):  # the reader closed the pipe, which is not an error
@@ -218,6 +232,6 @@ def leave(status: int) -> NoReturn:
     except OSError as error:
         # A failed command has already reported its error.
         if status == Exit.DONE:
-            status = Shell().fail("", unwritable(error).problems)
+            status = Shell().fail("", output_error(error).problems)
     # Avoid sys.exit, because threads that are waiting for DNS must not delay the exit.
     os._exit(status)

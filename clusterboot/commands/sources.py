@@ -11,7 +11,7 @@ from typing import NamedTuple
 from clusterboot.base import manifest
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.deadline import Deadline
-from clusterboot.commands.connect import Access, ConnectOptions, names_node, read_access
+from clusterboot.commands.connect import Access, ConnectOptions, is_node_address, read_access
 from clusterboot.disk.topology_file import STDIN
 from clusterboot.errors import usage_error
 from clusterboot.topology import MAX_NODES, Node, Topology
@@ -21,7 +21,7 @@ _TOPOLOGY_SUFFIXES = (".yaml", ".yml", ".json")
 _LOGIN = re.compile(r"[^/:]*:[^/]*@")
 
 
-class Live(NamedTuple):
+class SourceAccess(NamedTuple):
     """A live source. `name` is its topology file if `has_file` is set, and otherwise its address."""
 
     name: str
@@ -31,42 +31,44 @@ class Live(NamedTuple):
 
 def is_live(source: Path) -> bool:
     """Return whether a source is a live server or cluster, given by its address or its topology file."""
-    topology = source.suffix.lower() in _TOPOLOGY_SUFFIXES and source.name != manifest.NAME
-    return names_node(source) or str(source) == STDIN or topology
+    topology = source.suffix.lower() in _TOPOLOGY_SUFFIXES and source.name != manifest.MANIFEST_FILE
+    return is_node_address(source) or str(source) == STDIN or topology
 
 
 def check_arguments(sources: Sequence[Path], file: Path) -> None:
     """Raise UsageError for invalid arguments. Call this before printing any, as they may hold a password."""
     if file.suffix == ".rdb":
         raise usage_error("the topology file is missing.", "name it last, after the RDB files")
-    if names_node(file):
+    if is_node_address(file):
         hint = "name the target's topology file last; 'clusterboot init --from HOST:PORT' writes one"
         raise usage_error("the target must be a topology file, not an address.", hint)
     if [*map(str, (*sources, file))].count(STDIN) > 1:
         raise usage_error("only one topology can come from stdin.", "name a file for the other one")
     for source in sources:
-        if names_node(source) or (_LOGIN.match(str(source)) and not os.path.lexists(source)):
-            _addresses(source)
-        if source.name == manifest.TOPOLOGY and os.path.lexists(source.parent / manifest.NAME):
+        if is_node_address(source) or (_LOGIN.match(str(source)) and not os.path.lexists(source)):
+            _parse_addresses(source)
+        if source.name == manifest.TOPOLOGY_FILE and os.path.lexists(source.parent / manifest.MANIFEST_FILE):
             message = f"{source} is part of a backup, but using it as a source would read the live cluster."
             hint = f"to restore the backup, name {source.parent}; to read the live cluster, use another file"
             raise usage_error(message, hint)
 
 
-def live_sources(sources: Sequence[Path], options: ConnectOptions) -> Iterator[Live]:
+def live_sources(sources: Sequence[Path], options: ConnectOptions) -> Iterator[SourceAccess]:
     """Yield the connection details of each live source. Raises UsageError."""
     for source in filter(is_live, sources):
-        if names_node(source):
-            for address in _addresses(source):
+        if is_node_address(source):
+            for address in _parse_addresses(source):
                 name = str(address)
                 topology = Topology((Node(name, *address),))
-                yield Live(name, Access(topology, {name: (None, None)}, Deadline()), has_file=False)
+                yield SourceAccess(name, Access(topology, {name: (None, None)}, Deadline()), has_file=False)
         else:
             # A password entered at the prompt is for the target, and must not be sent anywhere else.
-            yield Live(str(source), read_access(source, options._replace(ask_pass=False)), has_file=True)
+            yield SourceAccess(
+                str(source), read_access(source, options._replace(ask_pass=False)), has_file=True
+            )
 
 
-def _addresses(source: Path) -> list[Endpoint]:
+def _parse_addresses(source: Path) -> list[Endpoint]:
     try:
         pattern = parse(str(source))
         if pattern.count > MAX_NODES:

@@ -16,10 +16,23 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from clusterboot import render
 from clusterboot.base.command_lines import STATUS
-from clusterboot.base.wording import agree, join_words
-from clusterboot.commands.connect import Access, ConnectOptions, access_to, connected, names_node, read_access
-from clusterboot.commands.node_arguments import given_nodes, in_words_of_options, load_new
-from clusterboot.commands.process import limit_output, reader_gone, run_async, send, writing
+from clusterboot.base.wording import inflect, join_words
+from clusterboot.commands.connect import (
+    Access,
+    ConnectOptions,
+    is_node_address,
+    open_fleet,
+    read_access,
+    read_node_access,
+)
+from clusterboot.commands.node_arguments import load_generated, parse_nodes, reword_for_options
+from clusterboot.commands.process import (
+    guard_stdout,
+    is_reader_gone,
+    limit_output,
+    run_async,
+    write_unguarded,
+)
 from clusterboot.commands.shell import Shell
 from clusterboot.disk import records
 from clusterboot.errors import Cause, Exit, Interrupted, NodeFailed, UsageError, usage_error
@@ -71,59 +84,61 @@ def status(
         raise usage_error("--interval needs --watch.", "add --watch, or omit --interval")
     shell.json_line = watch
     if watch:
-        shell.without("quiet")
+        shell.ignore_env_default("quiet")
         if shell.quiet and not shell.json:
             raise usage_error("--watch with --quiet would show nothing.", "omit --watch or --quiet")
         options = options._replace(wait=0.0)  # --watch keeps polling anyway
-    by_member = names_node(file)
-    _check(login, options, by_member=by_member)
+    by_address = is_node_address(file)
+    _check_login(login, options, by_address=by_address)
     address = str(file).replace(":/", "://")  # Path keeps only one of a URL's two slashes
-    access = _by_member(shell, address, options, login) if by_member else read_access(file, options)
+    access = _discover_cluster(shell, address, options, login) if by_address else read_access(file, options)
     if not isinstance(access, Access):
-        shell.result(lambda: render.json.standalone(access), lambda to: render.text.standalone(to, access))
-        shell.reasons(access.reasons)
+        shell.print_result(
+            lambda: render.json.standalone(access), lambda to: render.text.standalone(to, access)
+        )
+        shell.print_reasons(access.reasons)
         return Exit.NODE
-    looks = _Looks(shell, access, options)
+    poller = _Poller(shell, access, options)
     if watch:
-        return _watch(shell, looks.endless(), WATCH_INTERVAL if interval is None else interval)
-    result = run_async(looks.once(access.deadline.left(), options.wait))
+        return _watch(shell, poller.look_forever(), WATCH_INTERVAL if interval is None else interval)
+    result = run_async(poller.look_once(access.deadline.remaining(), options.wait))
     shell.warn(result.warnings)
-    shell.result(lambda: render.json.status(result), lambda page: render.text.status(page, result))
-    shell.reasons(result.verdict.reasons)
-    if by_member and words.file_was_missing():
+    shell.print_result(lambda: render.json.status(result), lambda page: render.text.status(page, result))
+    shell.print_reasons(result.verdict.reasons)
+    if by_address and words.placeholder_was_shown():
         flags = login.flags() + (" --ask-pass" if options.ask_pass else "")
         shell.note(f"  TOPOLOGY stands for the file written by 'clusterboot init --from {file}{flags}'")
     return result.exit
 
 
-class _Looks:
+class _Poller:
     """Looks at all nodes of a cluster, once or repeatedly."""
 
     def __init__(self, shell: Shell, access: Access, options: ConnectOptions) -> None:
         self._shell, self._access, self._options = shell, access, options
         self._recorded = records.lowered_settings(access.topology)
 
-    async def once(self, seconds: float, wait: float = 0.0) -> StatusResult:
+    async def look_once(self, seconds: float, wait: float = 0.0) -> StatusResult:
         """Connect and poll the nodes. If a signal interrupts --wait, the error says what it waited for."""
         quiet = self._shell.quiet or not wait
         with render.live.reporter(self._shell.console(stderr=True), quiet=quiet, groups=True) as report:
             try:
-                async with connected(self._access, seconds, tap=self._shell.tap) as fleet:
+                async with open_fleet(self._access, seconds, tap=self._shell.tap) as fleet:
                     return await self._look(fleet, seconds, wait=wait, report=report)
             except asyncio.CancelledError:
                 stopped = Interrupted()
-                stopped.waiting = report.note
+                stopped.activity = report.note
                 raise stopped from None
 
-    async def endless(self) -> AsyncGenerator[StatusResult, None]:
+    async def look_forever(self) -> AsyncGenerator[StatusResult, None]:
         """Yield one look after another, indefinitely."""
         if self._options.timeout is not None:
             # A `Fleet` has one deadline for everything it does, so each poll needs a new one.
             while True:
-                yield await self.once(self._options.timeout)
-        async with connected(self._access, None, tap=self._shell.tap) as fleet:
+                yield await self.look_once(self._options.timeout)
+        async with open_fleet(self._access, None, tap=self._shell.tap) as fleet:
             while True:
-                yield await self._look(fleet, self._options.seconds(self._access.topology))
+                yield await self._look(fleet, self._options.time_limit(self._access.topology))
 
     async def _look(self, fleet: Fleet, seconds: float, **waiting: Any) -> StatusResult:
         topology = self._access.topology
@@ -131,18 +146,18 @@ class _Looks:
         return result._replace(warnings=(*result.warnings, *self._access.warnings))
 
 
-def _print_line(result: StatusResult) -> None:
+def _print_json_line(result: StatusResult) -> None:
     """Print a result as one line of JSON."""
-    send(render.json.dumps(render.json.status(result), line=True) + "\n")
+    write_unguarded(render.json.dumps(render.json.status(result), one_line=True) + "\n")
 
 
 def _watch(shell: Shell, results: AsyncGenerator[StatusResult, None], interval: float) -> Exit:
     """Show each result until a signal arrives or stdout's reader is gone."""
 
     async def show_all() -> None:
-        screen = nullcontext(_print_line) if shell.json else render.live.watch(shell.console(), interval)
+        screen = nullcontext(_print_json_line) if shell.json else render.live.watch(shell.console(), interval)
         async with aclosing(results):
-            with writing(), screen as show:
+            with guard_stdout(), screen as show:
                 async for result in results:
                     show(result)
                     if await _reader_leaves_within(interval):
@@ -161,16 +176,16 @@ async def _reader_leaves_within(seconds: float) -> bool:
     while seconds > 0:
         await asyncio.sleep(min(seconds, WATCH_INTERVAL))
         seconds -= WATCH_INTERVAL
-        if reader_gone():
+        if is_reader_gone():
             return True
     return False
 
 
-def _check(login: Login, options: ConnectOptions, *, by_member: bool) -> None:
+def _check_login(login: Login, options: ConnectOptions, *, by_address: bool) -> None:
     """Raise UsageError for options that conflict with each other or with a topology file."""
     given = [f"--{name.replace('_', '-')}" for name, value in login._asdict().items() if value is not None]
-    if given and not by_member:
-        flags = f"{join_words(given)} {agree('is', given)}"
+    if given and not by_address:
+        flags = f"{join_words(given)} {inflect('is', given)}"
         message = f"{flags} only for HOST:PORT. A topology file has its own login settings."
         example = "set the login in the topology file, as in 'auth: {username: NAME, password_env: NAME}'"
         raise usage_error(message, example)
@@ -185,35 +200,37 @@ def _check(login: Login, options: ConnectOptions, *, by_member: bool) -> None:
         raise UsageError.of("topology-invalid-value", message, hint=hint)
 
 
-def _by_member(shell: Shell, source: str, options: ConnectOptions, login: Login) -> Access | StandaloneResult:
+def _discover_cluster(
+    shell: Shell, source: str, options: ConnectOptions, login: Login
+) -> Access | StandaloneResult:
     """Discover a whole cluster from one member, or return a report if the server is not a cluster node."""
-    from clusterboot.goal.describe import Answers, describe
+    from clusterboot.goal.describe import Answers, describe_cluster
     from clusterboot.observe.standalone_server import examine_server
-    from clusterboot.topology.writer import described
+    from clusterboot.topology.writer import live_cluster_yaml
 
-    seed, *others = given_nodes([source])
+    seed, *others = parse_nodes([source])
     if others:
         raise usage_error("'status' accepts only one address.", "give one node; it will find the rest")
     auth = None if login.password_env is None else Auth(password_env=login.password_env)
-    seed_alone = Topology((seed._replace(auth=auth),))
+    seed_topology = Topology((seed._replace(auth=auth),))
 
     async def look(fleet: Fleet) -> Answers:
-        return await discover(seed, fleet, member.deadline.left(), wait=options.wait)
+        return await discover(seed, fleet, member.deadline.remaining(), wait=options.wait)
 
     try:
-        with in_words_of_options(_HINTS):
-            member = access_to(seed_alone, login.username, options)
-            answers = run_async(member.ask(look, tap=shell.tap))
-    except NodeFailed as failed:
-        if failed.problems[0].cause is not Cause.NO_CLUSTER_NODE:
+        with reword_for_options(_HINTS):
+            member = read_node_access(seed_topology, login.username, options)
+            answers = run_async(member.with_fleet(look, tap=shell.tap))
+    except NodeFailed as error:
+        if error.problems[0].cause is not Cause.CLUSTER_DISABLED:
             raise
         # A topology file without a password cannot have a username either.
         flags = login.flags() if login.password_env else ""
-        about = partial(examine_server, seed_alone, login=flags, ask_pass=options.ask_pass)
-        return run_async(member.ask(about, tap=shell.tap))
+        examine_seed = partial(examine_server, seed_topology, login=flags, ask_pass=options.ask_pass)
+        return run_async(member.with_fleet(examine_seed, tap=shell.tap))
     # Build the topology that 'init --from' would write, so that the usual topology rules apply and hints can
     # name the password variable.
     in_file = auth and auth._replace(username=login.username)
-    topology = load_new(described(describe(answers), source, in_file), source)
-    everyone = dict.fromkeys((node.name for node in topology.reached), member.credentials[seed.name])
-    return Access(topology, everyone, member.deadline)
+    topology = load_generated(live_cluster_yaml(describe_cluster(answers), source, in_file), source)
+    credentials = dict.fromkeys((node.name for node in topology.all_nodes), member.credentials[seed.name])
+    return Access(topology, credentials, member.deadline)

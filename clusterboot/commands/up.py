@@ -14,22 +14,22 @@ from typing import TYPE_CHECKING
 from clusterboot import render
 from clusterboot.base.command_lines import DOWN
 from clusterboot.commands.connect import (
-    OVERTIME,
+    HELPER_GRACE_SECONDS,
     Access,
     ConnectOptions,
-    connected,
-    limit_only_standstill,
+    limit_only_stalls,
+    open_fleet,
     read_access,
 )
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
-from clusterboot.errors import ClusterbootError, Exit, from_problems, usage_error
-from clusterboot.forming.request import Request
+from clusterboot.errors import ClusterbootError, Exit, error_from, usage_error
+from clusterboot.forming.request import UpRequest
 from clusterboot.render import words
 from clusterboot.topology.address import client_address
 
 if TYPE_CHECKING:
-    from clusterboot.local.clusters import Spawned
+    from clusterboot.local.clusters import SpawnResult
     from clusterboot.render.reporter import Clock, RunReporter
     from clusterboot.results import UpResult
     from clusterboot.topology import Credential, Strategy, Topology
@@ -55,29 +55,31 @@ def up(
     """Make a topology's nodes into a Ready cluster."""
     if exit_code and not dry_run:
         raise usage_error("--exit-code needs --dry-run.", "add --dry-run, or omit --exit-code")
-    _check(spawn=spawn, dry_run=dry_run, rebalance=rebalance, mesh_only=mesh_only, take_over=bool(take_over))
+    _check_options(
+        spawn=spawn, dry_run=dry_run, rebalance=rebalance, mesh_only=mesh_only, take_over=bool(take_over)
+    )
     access = read_access(file, options, strategy, _check_slots if rebalance else lambda topology: None)
-    warnings, local, keep, added = access.warnings, None, None, None
+    warnings, spawned, keep, added = access.warnings, None, None, None
     if rebalance and options.timeout is None:
-        limit_only_standstill(access.deadline)
+        limit_only_stalls(access.deadline)
     if spawn:
         from clusterboot.commands.spawn import start_servers
 
-        local = start_servers(shell, file, access)
-        warnings += local.warnings
-        shell.changed = bool(local.names)
+        spawned = start_servers(shell, file, access)
+        warnings += spawned.warnings
+        shell.changed = bool(spawned.names)
     if rebalance:
-        from clusterboot.disk.added_keys import list_added
+        from clusterboot.disk.added_keys import record_added_keys
         from clusterboot.disk.kept_values import KeptValues
 
         values = KeptValues()
-        keep, added = values.keep, list_added
-        warnings += values.earlier()
+        keep, added = values.save, record_added_keys
+        warnings += values.old_file_warnings()
         if not take_over:
             # On a machine with few cores, moving slots would otherwise slow down local clients and servers.
             os.nice(_NICENESS)
     request = partial(
-        Request,
+        UpRequest,
         access.topology,
         deadline=access.deadline,
         wait=options.wait,
@@ -86,21 +88,21 @@ def up(
         rebalance=rebalance,
         take_over=tuple(map(client_address, take_over)),
         warnings=warnings,
-        keep=keep,
+        save_value=keep,
         list_added=added,
     )
     # Print nothing until the screen is cleared and the event loop has stopped.
     try:
-        result = run_async(_connected_run(shell, access, request, dry_run=dry_run))
-    except ClusterbootError as failed:
-        return _fail(shell, failed, local)
-    result = result._replace(started=len(local.names) if local else 0)
-    status = Exit.MISSING if exit_code and result.missing else Exit.DONE
-    _print(shell, result, access, status)
+        result = run_async(_connect_and_run(shell, access, request, dry_run=dry_run))
+    except ClusterbootError as error:
+        return _fail(shell, error, spawned)
+    result = result._replace(started=len(spawned.names) if spawned else 0)
+    status = Exit.MISSING if exit_code and result.had_work else Exit.DONE
+    _print_result(shell, result, access, status)
     return status
 
 
-def _check(*, spawn: bool, dry_run: bool, rebalance: bool, mesh_only: bool, take_over: bool) -> None:
+def _check_options(*, spawn: bool, dry_run: bool, rebalance: bool, mesh_only: bool, take_over: bool) -> None:
     """Raise UsageError for options that conflict or that need another option."""
     if spawn and dry_run:
         message = "--dry-run changes nothing, so it cannot be combined with --spawn, which starts servers."
@@ -121,34 +123,36 @@ def _check_slots(topology: Topology) -> None:
         raise usage_error(message, "omit --rebalance, or remove 'slots: none' from the topology")
 
 
-async def _connected_run(
-    shell: Shell, access: Access, request: Callable[..., Request], *, dry_run: bool
+async def _connect_and_run(
+    shell: Shell, access: Access, request: Callable[..., UpRequest], *, dry_run: bool
 ) -> UpResult:
     """Connect, and run the request built for these connections. Raises if the cluster is not Ready."""
     from clusterboot.control.helper_client import HelperClient
     from clusterboot.disk import records
-    from clusterboot.wire.ask import GREETING
+    from clusterboot.wire.ask import FIRST_QUERIES
 
-    def screen(clock: Clock) -> RunReporter:
+    def open_screen(clock: Clock) -> RunReporter:
         return render.live.reporter(shell.console(stderr=True), quiet=shell.quiet, groups=True, clock=clock)
 
     topology, deadline = access.topology, access.deadline
     # The helper process restores node settings if this run dies or hangs. A run without an overall time limit
     # sends it heartbeats to show that it is still working.
-    beats, seconds = not deadline.bounded, deadline.seconds + OVERTIME
-    helper = HelperClient(topology, access.credentials, seconds, beats=beats, tap=shell.log_file)
+    heartbeats, seconds = not deadline.bounded, deadline.seconds + HELPER_GRACE_SECONDS
+    helper = HelperClient(
+        topology, access.credentials, seconds, heartbeats=heartbeats, on_exchange=shell.log_file
+    )
     if not dry_run:
         helper.launch()
     try:
-        async with connected(access, None if beats else deadline.left(), tap=shell.tap) as fleet:
-            await fleet.greet(*GREETING)
+        async with open_fleet(access, None if heartbeats else deadline.remaining(), tap=shell.tap) as fleet:
+            await fleet.prefetch(*FIRST_QUERIES)
             # These imports take as long as all earlier ones together, so do them while the nodes answer.
             from clusterboot.forming.final_result import set_marks
             from clusterboot.operations import up as bootstrap
             from clusterboot.render.deferred import deferred_reporter
 
             # With --verbose, open the screen immediately, so that steps and commands are printed in order.
-            with screen(time.monotonic) if shell.verbose else deferred_reporter(screen) as report:
+            with open_screen(time.monotonic) if shell.verbose else deferred_reporter(open_screen) as report:
                 # Earlier versions recorded the original values of lowered settings on disk. Store these
                 # values on the nodes instead, as marks (see `nodes/borrowed`).
                 recorded = records.lowered_settings(topology)
@@ -156,29 +160,29 @@ async def _connected_run(
                     records.forget_lowered_settings(topology, await set_marks(fleet, recorded))
                     recorded = {}  # any node that still has no mark has rejected it
                 work = bootstrap.dry_run if dry_run else bootstrap.up
-                result = await work(request(fleet, report, helper=helper, recorded=recorded))
+                result = await work(request(fleet, report, helper=helper, recorded_settings=recorded))
     finally:
         # Stop the helper if the run never needed it, for example because the cluster was already Ready.
-        helper.call_off()
+        helper.kill_if_unused()
     if not (dry_run or result.verdict.ready):  # this happens only if a node's memory is full
-        not_done = from_problems(result.verdict.reasons)
-        not_done.outcome = result
+        not_done = error_from(result.verdict.reasons)
+        not_done.partial_result = result
         raise not_done
     return result
 
 
-def _print(shell: Shell, result: UpResult, access: Access, status: Exit) -> None:
+def _print_result(shell: Shell, result: UpResult, access: Access, status: Exit) -> None:
     # All other warnings were printed when they were found.
     shell.warn([problem for problem in result.warnings if words.is_routine(problem)])
-    shell.summarise(lambda room: render.github.summary(result, room=room))
-    connect = _how_to_connect(result, access.credentials)
-    shell.result(
+    shell.add_job_summary(lambda room: render.github.job_summary(result, max_bytes=room))
+    connect = _connect_hint(result, access.credentials)
+    shell.print_result(
         lambda: render.json.up(result, status=status),
         lambda page: render.text.up(page, result, verbose=shell.verbose, connect=connect),
     )
 
 
-def _how_to_connect(result: UpResult, credentials: Mapping[str, Credential]) -> str | None:
+def _connect_hint(result: UpResult, credentials: Mapping[str, Credential]) -> str | None:
     """Return how to connect to the Ready cluster, or None if the run is not interactive."""
     if not result.ready or result.dry_run or not sys.stdout.isatty() or os.environ.get("CI"):
         return None
@@ -188,23 +192,23 @@ def _how_to_connect(result: UpResult, credentials: Mapping[str, Credential]) -> 
     if program is None:
         return f"clients connect to {node.address}"
     password = credentials[node.name][1] is not None
-    return f"connect: {render.script.connect(program, node, result.topology.tls, password=password)}"
+    return f"connect: {render.script.connect_command(program, node, result.topology.tls, password=password)}"
 
 
-def _fail(shell: Shell, failed: ClusterbootError, local: Spawned | None) -> Exit:
+def _fail(shell: Shell, error: ClusterbootError, spawned: SpawnResult | None) -> Exit:
     """Print why a run failed. The JSON and the job summary also include what it had done so far."""
     from clusterboot.results import UpResult
 
-    if local and local.names:
-        first, *others = failed.problems
-        keys = " --keep-data" if local.kept else ""
+    if spawned and spawned.names:
+        first, *others = error.problems
+        keys = " --keep-data" if spawned.data_kept else ""
         stop = f"'{DOWN}{keys}' stops the local servers that were started"
-        failed.problems = (first.with_remarks(stop), *others)
-    problems, partial = failed.problems, failed.outcome
-    if not isinstance(partial, UpResult):
-        return shell.fail("up", problems, render.json.failure("up", problems, failed.warnings))
-    shell.summarise(lambda room: render.github.summary(partial, problems, room))
+        error.problems = (first.with_remarks(stop), *others)
+    problems, outcome = error.problems, error.partial_result
+    if not isinstance(outcome, UpResult):
+        return shell.fail("up", problems, render.json.failure("up", problems, error.warnings))
+    shell.add_job_summary(lambda room: render.github.job_summary(outcome, problems, room))
     if not shell.json:
-        for line in words.rebalanced(partial):
+        for line in words.rebalance_lines(outcome):
             shell.note(line)
-    return shell.fail("up", problems, render.json.up(partial, problems))
+    return shell.fail("up", problems, render.json.up(outcome, problems))

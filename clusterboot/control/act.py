@@ -11,24 +11,24 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from clusterboot.base.slots import Slots
 from clusterboot.errors import NodeFailed, Problem
-from clusterboot.events import Done, Reporter
-from clusterboot.nodes.views import View, grouped
+from clusterboot.events import Reporter, StepDone
+from clusterboot.nodes.views import View, group_pairs
 from clusterboot.plan import steps
 from clusterboot.wire.ask import Asker
-from clusterboot.wire.replies import Command, Rejected, explain
+from clusterboot.wire.replies import Command, Rejected, explain_reply
 
 # Max commands per pipeline. The node that sends all MEETs in a 1,000-node cluster needs ten pipelines.
 _MAX_PIPELINED = 100
 _WITHOUT_ARGUMENTS = {steps.BumpEpoch: "BUMPEPOCH", steps.Failover: "FAILOVER", steps.Reset: "RESET HARD"}
 
 
-def command(step: steps.OneCommand, views: Mapping[str, View]) -> Command:
+def command_for(step: steps.CommandStep, views: Mapping[str, View]) -> Command:
     """Return the command for a step; `views` provide IDs and versions."""
     match step:
         case steps.SetEpoch(_, epoch):
             words = ["SET-CONFIG-EPOCH", str(epoch)]
         case steps.AddSlots(node, slots):
-            words = _add_slots(slots, views[node])
+            words = _add_slots_arguments(slots, views[node])
         case steps.DropSlots(_, _, slots):
             words = ["DELSLOTS", *map(str, slots)]
         case steps.Meet(_, _, host, port, bus_port):
@@ -47,7 +47,7 @@ def command(step: steps.OneCommand, views: Mapping[str, View]) -> Command:
     return ("CLUSTER", *words)
 
 
-def _add_slots(slots: Slots, view: View) -> list[str]:
+def _add_slots_arguments(slots: Slots, view: View) -> list[str]:
     if view.kind == "valkey" or view.version.major >= 7:
         return ["ADDSLOTSRANGE", *(str(end) for pair in slots.ranges for end in pair)]
     return ["ADDSLOTS", *map(str, slots)]
@@ -63,19 +63,19 @@ class Actor:
     def __init__(self, fleet: Asker, report: Reporter) -> None:
         self._fleet = fleet
         self._report = report
-        self.done: list[Done] = []
+        self.done: list[StepDone] = []
         self.failures: dict[str, Problem] = {}
-        self.refusals: dict[steps.OneCommand, Problem] = {}
+        self.refusals: dict[steps.CommandStep, Problem] = {}
 
     async def send(
         self,
-        plan: Iterable[steps.OneCommand],
+        plan: Iterable[steps.CommandStep],
         views: Mapping[str, View],
         *,
         again: bool = False,
         extra: bool = False,
         then: Sequence[Command] = (),
-    ) -> set[steps.OneCommand]:
+    ) -> set[steps.CommandStep]:
         """Send a plan's steps; return those that were rejected for a transient reason.
 
         `again` means that the steps are being resent, and `extra` that they are not part of the plan. Both
@@ -84,31 +84,33 @@ class Actor:
         answer are skipped. The commands in `then` follow a node's steps in the same packet, and their replies
         are ignored.
         """
-        by_node = grouped((step.node, step) for step in plan)
-        refused: set[steps.OneCommand] = set()
-        final: list[Problem] = []
+        by_node = group_pairs((step.node, step) for step in plan)
+        refused: set[steps.CommandStep] = set()
+        fatal: list[Problem] = []
 
-        async def send_to(node: str, planned: Sequence[steps.OneCommand]) -> None:
+        async def send_to(node: str, planned: Sequence[steps.CommandStep]) -> None:
             for start in range(0, len(planned), _MAX_PIPELINED):
                 batch = planned[start : start + _MAX_PIPELINED]
                 try:
-                    replies = await self._fleet.ask(node, *(command(step, views) for step in batch), *then)
-                except NodeFailed as failed:
-                    self.failures[node] = failed.problems[0]
+                    replies = await self._fleet.ask(
+                        node, *(command_for(step, views) for step in batch), *then
+                    )
+                except NodeFailed as error:
+                    self.failures[node] = error.problems[0]
                     return
                 self.failures.pop(node, None)
                 for step, reply in zip(batch, replies, strict=False):
                     self.refusals.pop(step, None)
                     if not isinstance(reply, Rejected):
-                        self.done.append(Done(step, again=again, extra=extra))
+                        self.done.append(StepDone(step, resent=again, extra=extra))
                         self._report(self.done[-1])
-                    elif reply.transient or ((again or extra) and reply.refuses_permission):
+                    elif reply.transient or ((again or extra) and reply.denied_or_unknown):
                         refused.add(step)
-                        self.refusals[step] = explain(reply, node)
+                        self.refusals[step] = explain_reply(reply, node)
                     else:
-                        final.append(explain(reply, node))
+                        fatal.append(explain_reply(reply, node))
 
         await asyncio.gather(*(send_to(*planned) for planned in by_node.items()))
-        if final:
-            raise NodeFailed(*final)
+        if fatal:
+            raise NodeFailed(*fatal)
         return refused

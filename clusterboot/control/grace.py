@@ -8,11 +8,11 @@ from contextlib import asynccontextmanager, contextmanager
 
 from clusterboot.control.boost import Boost
 from clusterboot.errors import ClusterbootError, Exit, Interrupted
-from clusterboot.wire.ask import finish
+from clusterboot.wire.ask import finish_tasks
 
 # Max seconds for restoring settings when a run stops early. After that, the helper process takes over.
-GRACE = 1.6
-_CALM_IN_GRACE = 1.0
+GRACE_SECONDS = 1.6
+_STABLE_WAIT_SECONDS = 1.0
 
 
 @contextmanager
@@ -20,66 +20,68 @@ def on_early_exit(add_outcome: Callable[[ClusterbootError], None]) -> Iterator[N
     """Let `add_outcome` add the partial result to the block's error. A cancellation becomes Interrupted."""
     try:
         yield
-    except (ClusterbootError, asyncio.CancelledError) as ended:
-        error = ended if isinstance(ended, ClusterbootError) else Interrupted()
+    except (ClusterbootError, asyncio.CancelledError) as raised:
+        error = raised if isinstance(raised, ClusterbootError) else Interrupted()
         add_outcome(error)
-        raise error from ended.__cause__
+        raise error from raised.__cause__
 
 
 @asynccontextmanager
-async def borrowing(
+async def revert_on_failure(
     boost: Boost,
-    why_ended: Callable[[BaseException], Awaitable[BaseException]],
-    find_lowered: Callable[[], Awaitable[None]] | None = None,
+    explain_error: Callable[[BaseException], Awaitable[BaseException]],
+    adopt_lowered: Callable[[], Awaitable[None]] | None = None,
 ) -> AsyncIterator[None]:
     """If the block fails or is canceled, restore all settings that `boost` knows of within GRACE seconds.
 
-    `find_lowered` runs first, to tell `boost` which nodes a killed run left lowered. While the settings are
-    being restored, `why_ended` turns the block's error into the error to raise.
+    `adopt_lowered` runs first, to tell `boost` which nodes a killed run left lowered. While the settings are
+    being restored, `explain_error` turns the block's error into the error to raise.
     """
 
-    async def restore() -> None:
+    async def revert() -> None:
         try:
-            if find_lowered is not None:
-                await find_lowered()
+            if adopt_lowered is not None:
+                await adopt_lowered()
         finally:
-            await restore_within_grace(boost)
+            await revert_within_grace(boost)
 
     try:
         yield
     except BaseException as error:
-        ended = error
-        restoring = asyncio.ensure_future(restore())
+        final_error = error
+        reverting = asyncio.ensure_future(revert())
         try:
-            ended = await why_ended(error)
-        except asyncio.CancelledError as signalled:
-            ended = signalled  # restoring still runs to completion
+            final_error = await explain_error(error)
+        except asyncio.CancelledError as interruption:
+            final_error = interruption  # restoring still runs to completion
         try:
-            await restoring
-        except (asyncio.CancelledError, Interrupted) as signalled:
-            ended = signalled  # by now, restoring has done all that it can
-        raise to_raise(boost, ended) from error.__cause__
+            await reverting
+        except (asyncio.CancelledError, Interrupted) as interruption:
+            final_error = interruption  # by now, restoring has done all that it can
+        raise with_revert_problem(boost, final_error) from error.__cause__
 
 
-async def restore_within_grace(boost: Boost) -> None:
+async def revert_within_grace(boost: Boost) -> None:
     """Restore as much as possible within GRACE seconds, even if canceled.
 
     Afterward, `boost.not_restored` is the problem for any settings that could not be restored.
     """
-    if boost.not_restored is not None or not boost.must_restore:
+    if boost.revert_problem is not None or not boost.must_revert:
         return
-    restoring = boost.restoring()
-    cancelled = await finish([asyncio.ensure_future(restoring.run(calm=_CALM_IN_GRACE))], GRACE)
-    boost.conclude(restoring)
+    reverter = boost.reverter()
+    cancelled = await finish_tasks(
+        [asyncio.ensure_future(reverter.run(stable_wait=_STABLE_WAIT_SECONDS))], GRACE_SECONDS
+    )
+    boost.finish_revert(reverter)
     if cancelled is not None:
-        raise to_raise(boost, cancelled)
+        raise with_revert_problem(boost, cancelled)
 
 
-def to_raise(boost: Boost, ended: BaseException) -> BaseException:
-    """Return the exception to raise instead of `ended`, so that unrestored settings are always reported."""
-    if (problem := boost.not_restored) is None or problem in getattr(ended, "problems", ()):
-        return ended
-    if isinstance(ended, asyncio.CancelledError):
+def with_revert_problem(boost: Boost, error: BaseException) -> BaseException:
+    """Return the exception to raise instead of `error`, so that unrestored settings are always reported."""
+    if (problem := boost.revert_problem) is None or problem in getattr(error, "problems", ()):
+        return error
+    if isinstance(error, asyncio.CancelledError):
         return Interrupted(problem)
     boost.warnings.append(problem._replace(exit=Exit.DONE))
-    return ended
+    return error

@@ -19,15 +19,15 @@ from collections.abc import Callable
 from contextlib import suppress
 
 READY = b"r"
-BEAT = b"."
+HEARTBEAT = b"."
 # Seconds to keep retrying nodes that do not answer.
-_LINGER_SECONDS = 60.0
+_RETRY_SECONDS = 60.0
 # Once a run has lasted this many seconds, the helper imports and reads everything it needs. Waiting longer is
 # risky: a temporary installation (as with `uvx`) and the certificates may be removed when clusterboot exits.
-_SHORT_RUN = 1.0
-_MAX_WAIT = 1e8  # a timeout that select accepts on every platform
+_SHORT_RUN_SECONDS = 1.0
+_MAX_WAIT_SECONDS = 1e8  # a timeout that select accepts on every platform
 # Ctrl-C, a closed terminal and SIGTERM are meant for clusterboot, not for the helper.
-_IGNORED = (
+_IGNORED_SIGNALS = (
     *(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGPIPE),
     *(signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGTSTP),
 )
@@ -35,44 +35,44 @@ _IGNORED = (
 
 def main() -> None:
     """Wait for clusterboot to exit, then restore any settings that it left lowered."""
-    for number in _IGNORED:
-        signal.signal(number, signal.SIG_IGN)
+    for signum in _IGNORED_SIGNALS:
+        signal.signal(signum, signal.SIG_IGN)
     os.write(1, READY)
     try:
-        sys.path[:], seconds, rest = marshal.load(sys.stdin.buffer)  # noqa: S302 (from our own parent)
+        sys.path[:], seconds, pickled = marshal.load(sys.stdin.buffer)  # noqa: S302 (from our own parent)
     except EOFError:
         return  # clusterboot exited before it lowered anything
-    restore = None
-    if not _input_ends(_SHORT_RUN):
+    revert = None
+    if not _wait_for_eof(_SHORT_RUN_SECONDS):
         with suppress(Exception):  # retried below
-            restore = _prepare(rest)
-        _input_ends(min(seconds, _MAX_WAIT))
-    (restore or _prepare(rest))()
+            revert = _prepare_revert(pickled)
+        _wait_for_eof(min(seconds, _MAX_WAIT_SECONDS))
+    (revert or _prepare_revert(pickled))()
 
 
-def _input_ends(seconds: float) -> bool:
+def _wait_for_eof(seconds: float) -> bool:
     """Return True when clusterboot exits, or False after `seconds` without a BEAT."""
     while select.select([0], [], [], seconds)[0]:
-        if not os.read(0, len(BEAT)):
+        if not os.read(0, len(HEARTBEAT)):
             return True
     return False
 
 
-def _prepare(given: bytes) -> Callable[[], None]:
+def _prepare_revert(pickled: bytes) -> Callable[[], None]:
     """Import and read everything needed to restore settings; return the function that restores them."""
     import asyncio
     import pickle
 
-    from clusterboot.control.revert import Restoring
+    from clusterboot.control.revert import Reverter
     from clusterboot.wire.client import Fleet
 
-    topology, credentials, tap = pickle.loads(given)  # noqa: S301 (from our own parent)
-    fleet = Fleet(topology, lambda node: credentials[node.name], tap=tap)
+    topology, credentials, on_exchange = pickle.loads(pickled)  # noqa: S301 (from our own parent)
+    fleet = Fleet(topology, lambda node: credentials[node.name], on_exchange=on_exchange)
 
-    async def work() -> None:
+    async def revert() -> None:
         try:
-            await Restoring(fleet, credentials).run(linger=_LINGER_SECONDS)
+            await Reverter(fleet, credentials).run(retry_seconds=_RETRY_SECONDS)
         finally:
             await fleet.close()
 
-    return lambda: asyncio.run(work())
+    return lambda: asyncio.run(revert())

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from clusterboot.base.background import python_command
-from clusterboot.control.helper import BEAT, READY
+from clusterboot.control.helper import HEARTBEAT, READY
 from clusterboot.topology import Credential, Topology
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 # Max seconds to wait for the helper to be ready, allowing for a busy machine.
 _START_SECONDS = 10.0
 # Seconds between heartbeats.
-_BEAT_SECONDS = 5.0
+_HEARTBEAT_SECONDS = 5.0
 
 
 class HelperClient:
@@ -35,20 +35,20 @@ class HelperClient:
         credentials: Mapping[str, Credential],
         seconds: float,
         *,
-        beats: bool = False,
-        tap: OnExchange | None = None,
+        heartbeats: bool = False,
+        on_exchange: OnExchange | None = None,
     ) -> None:
         """Store what the helper needs to reach the nodes. After `seconds`, it treats this process as dead.
 
-        The helper passes the commands that it sends to `tap`, which must be picklable.
+        The helper passes the commands that it sends to `on_exchange`, which must be picklable.
 
-        With `beats`, this process counts as dead only once its event loop has not run for `seconds`. A run
+        With `heartbeats`, this process counts as dead only once its event loop has not run for `seconds`. A run
         can then take any amount of time, and the helper still notices if it is suspended.
         """
-        self._given = (topology, dict(credentials), tap)
+        self._arguments = (topology, dict(credentials), on_exchange)
         self._seconds = seconds
-        self._beats = beats
-        self._beating: asyncio.Task[None] | None = None
+        self._heartbeats = heartbeats
+        self._heartbeat_task: asyncio.Task[None] | None = None
         self._process: subprocess.Popen[bytes] | None = None
         self._launched: subprocess.Popen[bytes] | None = None
 
@@ -60,7 +60,7 @@ class HelperClient:
         with suppress(OSError):
             self._launched = _popen()
 
-    def call_off(self) -> None:
+    def kill_if_unused(self) -> None:
         """Kill the helper if it was launched but `start` was never called."""
         launched, self._launched = self._launched, None
         if launched is not None:
@@ -75,31 +75,31 @@ class HelperClient:
         assert process.stdout is not None
         try:
             with process.stdout as ready:
-                await _readable(ready.fileno())
+                await _wait_readable(ready.fileno())
                 if ready.read(1) != READY:
                     raise OSError("it never became ready")
             # Send passwords only through the pipe, because other users can read arguments and environment.
-            marshal.dump((sys.path, self._seconds, pickle.dumps(self._given)), process.stdin)
+            marshal.dump((sys.path, self._seconds, pickle.dumps(self._arguments)), process.stdin)
             process.stdin.flush()
         except BaseException:
             process.kill()
             process.wait()
             raise
         self._process = process
-        if self._beats:
-            self._beating = asyncio.create_task(self._beat(process.stdin.fileno()))
+        if self._heartbeats:
+            self._heartbeat_task = asyncio.create_task(self._send_heartbeats(process.stdin.fileno()))
 
-    async def _beat(self, number: int) -> None:
+    async def _send_heartbeats(self, descriptor: int) -> None:
         """Send heartbeats to the helper until it exits."""
         with suppress(OSError):
             while True:
-                await asyncio.sleep(min(_BEAT_SECONDS, self._seconds / 4))
-                os.write(number, BEAT)
+                await asyncio.sleep(min(_HEARTBEAT_SECONDS, self._seconds / 4))
+                os.write(descriptor, HEARTBEAT)
 
-    def dismiss(self) -> None:
+    def stop(self) -> None:
         """Kill the helper once everything is restored. A normal exit can take seconds on a busy machine."""
-        if self._beating is not None:
-            self._beating.cancel()
+        if self._heartbeat_task is not None:
+            self._heartbeat_task.cancel()
         process, self._process = self._process, None
         if process is not None:
             _kill(process)
@@ -112,20 +112,20 @@ def _kill(process: subprocess.Popen[bytes]) -> None:
 
 def _popen() -> subprocess.Popen[bytes]:
     """Start the helper. This avoids threads, which cannot start once the process limit is reached."""
-    words, env = python_command("clusterboot.control.helper.main")
+    argv, env = python_command("clusterboot.control.helper.main")
     pipe = subprocess.PIPE
     # The helper keeps our working directory, because certificate paths may be relative to it.
     return subprocess.Popen(
-        words, env=env, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, start_new_session=True
+        argv, env=env, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, start_new_session=True
     )
 
 
-async def _readable(number: int) -> None:
+async def _wait_readable(descriptor: int) -> None:
     """Wait until a descriptor is readable or its other end is closed."""
     # select cannot handle descriptors above 1,023, and every node uses a descriptor.
     loop = asyncio.get_running_loop()
     readable = asyncio.Event()
-    loop.add_reader(number, readable.set)
+    loop.add_reader(descriptor, readable.set)
     try:
         # Avoid wait_for: before Python 3.12 it can swallow the cancellation that a signal causes.
         async with asyncio.timeout(_START_SECONDS):
@@ -133,4 +133,4 @@ async def _readable(number: int) -> None:
     except TimeoutError:
         raise OSError("it never became ready") from None
     finally:
-        loop.remove_reader(number)
+        loop.remove_reader(descriptor)

@@ -26,21 +26,21 @@ from typing import Literal, NamedTuple
 
 from clusterboot.base.wording import join_words
 from clusterboot.errors import Cause, NodeFailed, Problem, Refused, refusal, warning
-from clusterboot.nodes.views import Views, number
-from clusterboot.wire.ask import Asker, ask_or_raise, text
-from clusterboot.wire.replies import Command, Filtered
+from clusterboot.nodes.views import Views, to_int
+from clusterboot.wire.ask import Asker, as_text, ask_or_raise
+from clusterboot.wire.replies import Command, FilteredCommand
 
 # How many nodes hold the lock. These arbiters are the members with the lowest IDs. One would not be enough,
 # because it may restart or leave the cluster during the run.
-_ARBITERS = 3
+_ARBITER_COUNT = 3
 # A competing run may be about to back off, so check up to _LOOKS times, _PAUSE seconds apart.
-_LOOKS, _PAUSE = 3, 0.1
+_ATTEMPTS, _RETRY_SECONDS = 3, 0.1
 # Seconds between checks of the name. The checks also keep the connection from being closed as idle, because
 # a server's `timeout` is at least one second.
-_BEAT = 0.5
+_KEEP_ALIVE_SECONDS = 0.5
 
 _PREFIX = "clusterboot"
-_LIST = Filtered(("CLIENT", "LIST"), f" name={_PREFIX}:")
+_LIST_RUNS = FilteredCommand(("CLIENT", "LIST"), f" name={_PREFIX}:")
 State = Literal["wants", "moves"]
 Warn = Callable[[Iterable[Problem]], None]
 
@@ -62,12 +62,12 @@ def parse_clients(reply: str) -> tuple[Client, ...]:
     for line in reply.splitlines():
         fields = dict(field.split("=", 1) for field in line.split(" ") if "=" in field)
         if named := re.fullmatch(rf"{_PREFIX}:(wants|moves):(.*)", fields.get("name", "")):
-            id_, age, idle = (number(fields.get(key, "")) for key in ("id", "age", "idle"))
+            id_, age, idle = (to_int(fields.get(key, "")) for key in ("id", "age", "idle"))
             clients.append(Client(id_, fields.get("addr", "?"), named[1], named[2], age, idle))
     return tuple(clients)
 
 
-def rivals(clients: Sequence[Client], token: str, state: State) -> list[Client]:
+def clients_with_priority(clients: Sequence[Client], token: str, state: State) -> list[Client]:
     """Return the clients that have priority over this run, which has the given `token` and `state`.
 
     A client has priority if it connected earlier. While this run is in state `wants`, any client in state
@@ -87,7 +87,7 @@ class Lock:
         self._warn = warn
         self.token = os.urandom(4).hex()
         self.nodes = _arbiters(views, leaving)
-        self._taking = asyncio.Lock()
+        self._renewing = asyncio.Lock()
         self.waited = False
 
     async def acquire(self) -> None:
@@ -100,12 +100,12 @@ class Lock:
                 break
         # Check all nodes once more. While this run was setting its name on one node, it may have lost the
         # name on the other nodes, and another run may have taken the lock.
-        if (running := await _who_moves(self._fleet, self.nodes, self.token)) is not None:
-            raise Refused(running)
+        if (other_run := await _find_active_run(self._fleet, self.nodes, self.token)) is not None:
+            raise Refused(other_run)
 
-    async def keep(self) -> None:
+    async def renew(self) -> None:
         """Set the name again wherever it is missing. Raises Refused if another run has become active."""
-        async with self._taking:
+        async with self._renewing:
             nodes = self.nodes
             named = dict(zip(nodes, await asyncio.gather(*map(self._is_named, nodes)), strict=True))
             if not any(named.values()):
@@ -114,71 +114,71 @@ class Lock:
             # Some nodes still have the name, so no other run can have taken the lock.
             for node in (node for node, is_named in named.items() if not is_named):
                 with suppress(NodeFailed):  # it may be restarting
-                    await self._fleet.ask(node, self._name("moves"))
+                    await self._fleet.ask(node, self._setname_command("moves"))
 
     def descriptors(self) -> list[int]:
         """Return the named connections' file descriptors. A name lasts while any process keeps one open."""
         return self._fleet.descriptors()
 
-    async def beat(self, node: str) -> None:
+    async def keep_alive(self, node: str) -> None:
         """Keep the name on a node until canceled. Raises Refused if another run has become active."""
         while True:
-            await asyncio.sleep(_BEAT)
+            await asyncio.sleep(_KEEP_ALIVE_SECONDS)
             if not await self._is_named(node):
                 with suppress(NodeFailed):  # the nodes cannot be checked right now
-                    await self.keep()
+                    await self.renew()
 
     async def _is_named(self, node: str) -> bool:
         try:
             [name] = await self._fleet.ask(node, ("CLIENT", "GETNAME"))
         except NodeFailed:
             return False
-        return name == self._name("moves")[-1]
+        return name == self._setname_command("moves")[-1]
 
     async def _acquire(self, node: str) -> bool:
         """Set the name on one node. If the ACL user cannot list connections, warn and return False."""
         for state in ("wants", "moves"):
-            for look in range(_LOOKS):
+            for attempt in range(_ATTEMPTS):
                 clients = await self._set_name(node, state)
                 if clients is None:
                     return False
-                others = rivals(clients, self.token, state)
-                if not others:
+                rivals = clients_with_priority(clients, self.token, state)
+                if not rivals:
                     break
-                if state == "moves" or look == _LOOKS - 1:
-                    raise Refused(await self._running(node, others[0]))
+                if state == "moves" or attempt == _ATTEMPTS - 1:
+                    raise Refused(await self._rival_refusal(node, rivals[0]))
                 self.waited = True
-                await asyncio.sleep(_PAUSE)
+                await asyncio.sleep(_RETRY_SECONDS)
         return True
 
-    async def _running(self, node: str, rival: Client) -> Problem:
+    async def _rival_refusal(self, node: str, rival: Client) -> Problem:
         """Return the refusal that describes `rival`'s run, which is usually connected to all arbiters."""
         clients = {node: rival}
         with suppress(NodeFailed):
-            for name, client in await _connected(self._fleet, self.nodes):
+            for name, client in await _list_clients(self._fleet, self.nodes):
                 if client.token == rival.token:
                     clients.setdefault(name, client)
-        return _refusal(clients)
+        return _other_run_refusal(clients)
 
     async def _set_name(self, node: str, state: State) -> tuple[Client, ...] | None:
         """Set the name on a node and return all runs' clients. If that is forbidden, warn and return None."""
         try:
-            _, listed = await ask_or_raise(self._fleet, node, self._name(state), _LIST)
-        except NodeFailed as failed:
-            [problem] = failed.problems
+            _, listed = await ask_or_raise(self._fleet, node, self._setname_command(state), _LIST_RUNS)
+        except NodeFailed as error:
+            [problem] = error.problems
             if problem.cause not in Cause.FORBIDDEN:
                 raise
             message = f"cannot detect another 'up --rebalance' or 'roll' on this cluster: {problem.message}"
             self._warn([warning("rebalance-unseen", message, problem.node, **problem.remedy)])
             return None
-        return parse_clients(text(listed))
+        return parse_clients(as_text(listed))
 
-    def _name(self, state: State) -> Command:
+    def _setname_command(self, state: State) -> Command:
         return ("CLIENT", "SETNAME", f"{_PREFIX}:{state}:{self.token}")
 
 
 @asynccontextmanager
-async def hold(
+async def cluster_lock(
     fleet: Asker, views: Views, warn: Warn = lambda problems: None, leaving: Collection[str] = ()
 ) -> AsyncIterator[Lock]:
     """Prevent other runs from moving slots or restarting nodes in the cluster while the block runs.
@@ -188,39 +188,39 @@ async def hold(
     list connections, the run continues with a warning.
     """
     # Use separate connections, because a connection that is abandoned mid-reply is closed and loses its name.
-    with fleet.apart() as apart:
-        lock = Lock(apart, views, warn, leaving)
+    with fleet.separate_connections() as lock_fleet:
+        lock = Lock(lock_fleet, views, warn, leaving)
         await lock.acquire()
-        async with _beating(lock):
+        async with _keep_alive(lock):
             yield lock
 
 
 @asynccontextmanager
-async def _beating(lock: Lock) -> AsyncIterator[None]:
+async def _keep_alive(lock: Lock) -> AsyncIterator[None]:
     """Keep the name on all nodes while the block runs, and cancel the block if another run takes over."""
     block = asyncio.current_task()
     lost: list[Refused] = []
     assert block is not None, "this is part of a task"
 
-    async def beat(node: str) -> None:
+    async def keep_alive(node: str) -> None:
         try:
-            await lock.beat(node)
+            await lock.keep_alive(node)
         except Refused as refused:
             if not lost:
                 block.cancel()
             lost.append(refused)
 
-    beats = [asyncio.ensure_future(beat(node)) for node in lock.nodes]
+    tasks = [asyncio.ensure_future(keep_alive(node)) for node in lock.nodes]
     try:
         yield
-    except BaseException as ended:
+    except BaseException as error:
         # If a signal also arrived, the block was canceled twice.
         if lost and not block.uncancel():
             # Keep the block's own problems too, such as settings that it could not restore.
-            raise Refused(*lost[0].problems, *getattr(ended, "problems", ())) from None
+            raise Refused(*lost[0].problems, *getattr(error, "problems", ())) from None
         raise
     finally:
-        for task in beats:
+        for task in tasks:
             task.cancel()
 
 
@@ -230,21 +230,25 @@ async def find_other_run(fleet: Asker, views: Views, own: Lock | None = None) ->
     While another run is active, its temporary settings and migration jobs are in use. They must not be
     cleaned up as if a killed run had left them.
     """
-    return await _who_moves(fleet, _arbiters(views), "" if own is None else own.token)
+    return await _find_active_run(fleet, _arbiters(views), "" if own is None else own.token)
 
 
-async def _who_moves(fleet: Asker, nodes: Sequence[str], token: str) -> Problem | None:
+async def _find_active_run(fleet: Asker, nodes: Sequence[str], token: str) -> Problem | None:
     """Return the refusal if any of `nodes` lists a run in state `moves` whose token is not `token`."""
-    others = [(name, client) for name, client in await _connected(fleet, nodes) if client.token != token]
+    others = [(name, client) for name, client in await _list_clients(fleet, nodes) if client.token != token]
     moving = next((client.token for _, client in others if client.state == "moves"), None)
-    return _refusal({name: client for name, client in others if client.token == moving}) if moving else None
+    return (
+        _other_run_refusal({name: client for name, client in others if client.token == moving})
+        if moving
+        else None
+    )
 
 
-async def _connected(fleet: Asker, nodes: Sequence[str]) -> list[tuple[str, Client]]:
+async def _list_clients(fleet: Asker, nodes: Sequence[str]) -> list[tuple[str, Client]]:
     """Return all runs' connections to `nodes`, each with the name of its node."""
-    replies = await asyncio.gather(*(fleet.ask(name, _LIST) for name in nodes))
+    replies = await asyncio.gather(*(fleet.ask(name, _LIST_RUNS) for name in nodes))
     lists = zip(nodes, replies, strict=True)
-    return [(name, client) for name, [reply] in lists for client in parse_clients(text(reply))]
+    return [(name, client) for name, [reply] in lists for client in parse_clients(as_text(reply))]
 
 
 def _arbiters(views: Views, leaving: Collection[str] = ()) -> list[str]:
@@ -258,11 +262,11 @@ def _arbiters(views: Views, leaving: Collection[str] = ()) -> list[str]:
     nodes = sorted(views, key=lambda name: views[name].id)
     members = [name for name in nodes if len(views[name].peers) > 1]
     staying = [name for name in nodes if name not in leaving]
-    deciding = {*nodes[:_ARBITERS], *members[:_ARBITERS], *staying[:_ARBITERS]}
-    return [name for name in nodes if name in deciding]
+    chosen = {*nodes[:_ARBITER_COUNT], *members[:_ARBITER_COUNT], *staying[:_ARBITER_COUNT]}
+    return [name for name in nodes if name in chosen]
 
 
-def _refusal(clients: Mapping[str, Client]) -> Problem:
+def _other_run_refusal(clients: Mapping[str, Client]) -> Problem:
     """Return the refusal for another active run, given its connection to each node."""
     node, client = next(iter(clients.items()))
     kill = join_words([f"'CLIENT KILL ID {rival.id}' on {name}" for name, rival in clients.items()])

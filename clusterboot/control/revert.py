@@ -21,15 +21,15 @@ from typing import NamedTuple
 
 from clusterboot.errors import NodeFailed
 from clusterboot.nodes import borrowed
-from clusterboot.nodes.borrowed import TIMEOUT, Settings, decode_mark, renewed_mark
+from clusterboot.nodes.borrowed import NODE_TIMEOUT, Settings, decode_mark, mark_repair_values
 from clusterboot.nodes.parsing import parse_fields, parse_nodes
-from clusterboot.nodes.views import Peer, number
-from clusterboot.wire.ask import CLUSTER_INFO, CLUSTER_NODES, REPLICATION, Asker, now, text
-from clusterboot.wire.replies import Command, Rejected, Reply, items
-from clusterboot.wire.replies import settings as settings_in
+from clusterboot.nodes.views import Peer, to_int
+from clusterboot.wire.ask import CLUSTER_INFO, CLUSTER_NODES, REPLICATION, Asker, as_text, now
+from clusterboot.wire.replies import Command, Rejected, Reply, as_list
+from clusterboot.wire.replies import parse_config as settings_in
 
 # Appears in the error reply of every server that accepts only one setting per command.
-_TOO_MANY = "number of arguments"
+_ARITY_ERROR = "number of arguments"
 
 
 class Configurator:
@@ -42,7 +42,7 @@ class Configurator:
 
     def __init__(self, fleet: Asker) -> None:
         self._fleet = fleet
-        self._old: set[str] = set()  # nodes that accept only one setting per command
+        self._old_servers: set[str] = set()  # nodes that accept only one setting per command
 
     async def read(
         self, name: str, *more: Command, ahead: Sequence[Command] = ()
@@ -52,70 +52,70 @@ class Configurator:
         The commands in `ahead` are sent before the settings are read, and those in `more` afterward.
         """
         gets: Sequence[Command] = [("CONFIG", "GET", *borrowed.SETTINGS)]
-        one_each = name in self._old
+        one_each = name in self._old_servers
         if one_each:
-            gets = _together([("CONFIG", "GET", setting) for setting in borrowed.SETTINGS])
+            gets = _in_transaction([("CONFIG", "GET", setting) for setting in borrowed.SETTINGS])
         replies = await self._fleet.ask(name, *ahead, *gets, *more)
         begin, end = len(ahead), len(ahead) + len(gets)
         first = replies[begin]
-        if not one_each and isinstance(first, Rejected) and _TOO_MANY in first.lower():
-            self._old.add(name)
+        if not one_each and isinstance(first, Rejected) and _ARITY_ERROR in first.lower():
+            self._old_servers.add(name)
             return await self.read(name, *more)
-        return _pairs(replies[begin:end]), replies[:begin] + replies[end:]
+        return _parse_settings(replies[begin:end]), replies[:begin] + replies[end:]
 
-    async def put(self, name: str, settings: Mapping[str, str]) -> tuple[dict[str, str], str | None]:
+    async def write(self, name: str, settings: Mapping[str, str]) -> tuple[dict[str, str], str | None]:
         """Set `settings`; return all current values, and the reason if the change failed (otherwise None).
 
         Until `read` shows otherwise, a node is assumed to run Redis 7.0 or later. Raises like `Asker.ask`.
         """
         before: Mapping[str, str] = {}
         sets: Sequence[Command] = [("CONFIG", "SET", *(word for pair in settings.items() for word in pair))]
-        if name in self._old:
+        if name in self._old_servers:
             before, _ = await self.read(name)
-            sets = _sets(settings)
+            sets = _set_commands(settings)
         current, replies = await self.read(name, ahead=sets)
         wrong = next((key for key, value in settings.items() if current.get(key) != value), None)
         if wrong is None:
             return current, None
         # Find the values that this call changed. Leave alone any that a user set at the same moment.
-        taken = [
+        applied = [
             key for key, value in settings.items() if current.get(key) == value != before.get(key, value)
         ]
-        if taken:
+        if applied:
             # An older server applied some settings. Roll them back in reverse, so that the mark goes last.
-            changed = {key: before[key] for key in reversed(taken)}
-            current, _ = await self.read(name, ahead=_sets(changed))
+            changed = {key: before[key] for key in reversed(applied)}
+            current, _ = await self.read(name, ahead=_set_commands(changed))
         refused = next((reply for reply in replies if isinstance(reply, Rejected)), None)
         return current, f"{name} rejected CONFIG SET {wrong}" + (f": {refused}" if refused else "")
 
 
-def _sets(settings: Mapping[str, str]) -> tuple[Command, ...]:
-    return _together([("CONFIG", "SET", *pair) for pair in settings.items()])
+def _set_commands(settings: Mapping[str, str]) -> tuple[Command, ...]:
+    return _in_transaction([("CONFIG", "SET", *pair) for pair in settings.items()])
 
 
-def _together(commands: Sequence[Command]) -> tuple[Command, ...]:
+def _in_transaction(commands: Sequence[Command]) -> tuple[Command, ...]:
     return (("MULTI",), *commands, ("EXEC",))
 
 
-def _pairs(replies: Sequence[Reply]) -> dict[str, str]:
+def _parse_settings(replies: Sequence[Reply]) -> dict[str, str]:
     """Return the settings in CONFIG GET replies, including replies nested in an EXEC reply."""
-    answers = [answer for reply in replies for answer in (reply, *items(reply))]
+    answers = [answer for reply in replies for answer in (reply, *as_list(reply))]
     return {key: value for key, value in settings_in(*answers).items() if key in borrowed.SETTINGS}
 
 
 # Max seconds to wait for the cluster to be calm while timers are low.
-CALM_SECONDS = 1.5
-_MIN_PAUSE, _MAX_PAUSE = 0.1, 1.0
+STABLE_WAIT_SECONDS = 1.5
+_MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.1, 1.0
 # Max seconds to wait for a reply: normally, and from a node that did not answer last time.
 _ANSWER_SECONDS, _SILENT_SECONDS = 1.0, 0.3
 # The reply timeout and the pause between rounds grow with the cluster. A busy machine gets about
 # _ANSWERS_PER_SECOND replies per second, and the pause is one second for every _NODES_PER_PAUSE nodes.
 _ANSWERS_PER_SECOND, _NODES_PER_PAUSE = 200, 500
-_FAILING = frozenset({"fail", "fail?"})
+_FAIL_FLAGS = frozenset({"fail", "fail?"})
 
 
-class _State(NamedTuple):
-    """A node's reply: its settings, whether it sees no failing slots (`calm`), and its peers if requested.
+class _NodeState(NamedTuple):
+    """A node's reply: its settings, whether it sees no failing slots (`stable`), and its peers if requested.
 
     `synced` is true if the node's link to its primary is up. It is also true for a primary, and for a node
     that does not report the link.
@@ -123,11 +123,11 @@ class _State(NamedTuple):
 
     settings: Settings
     synced: bool
-    calm: bool
+    stable: bool
     peers: tuple[Peer, ...]
 
     @property
-    def own(self) -> Settings | None:
+    def original(self) -> Settings | None:
         return decode_mark(self.settings)
 
     @property
@@ -135,10 +135,10 @@ class _State(NamedTuple):
         return next((peer for peer in self.peers if peer.myself), None)
 
 
-class Restoring:
+class Reverter:
     """One attempt to restore the original settings on all nodes that have a mark.
 
-    `restored` lists the nodes that have their original values again, and `not_restored` the rest, with the
+    `reverted` lists the nodes that have their original values again, and `not_reverted` the rest, with the
     reason. Both are valid at any time, even after `run` is canceled. `waited` means that it had to wait for a
     node, for example because the cluster was not calm.
     """
@@ -148,151 +148,160 @@ class Restoring:
     ) -> None:
         """`lowered` has the original values of the nodes that this run lowered, in case a mark is lost."""
         self._lowered = dict(lowered or {})
-        self._configure = Configurator(fleet)
+        self._config = Configurator(fleet)
         self.names = tuple(names)
-        self._seconds = max(_ANSWER_SECONDS, len(self.names) / _ANSWERS_PER_SECOND)
-        self._pause = max(_MIN_PAUSE, len(self.names) / _NODES_PER_PAUSE)
-        self._states: dict[str, _State] = {}
+        self._timeout = max(_ANSWER_SECONDS, len(self.names) / _ANSWERS_PER_SECOND)
+        self._pause = max(_MIN_POLL_SECONDS, len(self.names) / _NODES_PER_PAUSE)
+        self._states: dict[str, _NodeState] = {}
         self._silent: dict[str, str] = {}
         self._refused: dict[str, str] = {}
         self._looked = False
         self.waited = False
-        self.restored: list[str] = []
+        self.reverted: list[str] = []
 
     @property
-    def not_restored(self) -> dict[str, str]:
+    def not_reverted(self) -> dict[str, str]:
         """The nodes that are not known to be restored, with the reason."""
-        why = "a primary is failing or was failing a moment ago" if self._looked else "time ran out"
-        unsynced = {name: f"{name} has not finished its sync" for name in self._unsynced()}
-        owed = {name: self._refused.get(name, unsynced.get(name, why)) for name in self._owed()}
-        return {**owed, **(self._silent if self._looked else dict.fromkeys(self.names, why))}
+        reason = "a primary is failing or was failing a moment ago" if self._looked else "time ran out"
+        unsynced = {name: f"{name} has not finished its sync" for name in self._unsynced_nodes()}
+        pending = {name: self._refused.get(name, unsynced.get(name, reason)) for name in self._pending()}
+        return {**pending, **(self._silent if self._looked else dict.fromkeys(self.names, reason))}
 
-    async def run(self, *, calm: float = CALM_SECONDS, linger: float = 0.0) -> None:
+    async def run(self, *, stable_wait: float = STABLE_WAIT_SECONDS, retry_seconds: float = 0.0) -> None:
         """Restore all marked nodes; return when none are left or when waiting longer would not help.
 
-        Waits up to `calm` seconds for a calm cluster before restoring timeouts. Keeps retrying for twice the
-        longest timeout. Nodes that do not answer are retried for at least `linger` seconds. Never raises.
+        Waits up to `stable_wait` seconds for a calm cluster before restoring timeouts. Keeps retrying for twice the
+        longest timeout. Nodes that do not answer are retried for at least `retry_seconds` seconds. Never raises.
         """
         start = now()
-        await self._ask(self.names)
-        while self._owed() and not self._calm() and now() - start < calm:
+        await self._poll(self.names)
+        while self._pending() and not self._is_stable() and now() - start < stable_wait:
             self.waited = True
             await asyncio.sleep(self._pause)
-            await self._ask(self.names)
+            await self._poll(self.names)
         dead_at, pause = None, self._pause
-        while self._owed() or self._silent:
-            await self._restore(self.names, borrowed.timeout_to_restore)
+        while self._pending() or self._silent:
+            await self._revert(self.names, borrowed.timeout_to_revert)
             # Servers clear a primary's fail flag after twice the timeout (clearNodeFailureIfNeeded).
             dead_at = dead_at or now() + 2 * self._longest_timeout() + 1.0
-            if self._owed():
-                await self._ask(self.names, views=not self._calm())
-            safe = self.names if now() >= dead_at else self._unthreatened()
-            await self._restore(safe, borrowed.values_to_restore)
-            if now() >= dead_at and not (self._silent and now() < start + linger):
+            if self._pending():
+                await self._poll(self.names, with_peers=not self._is_stable())
+            safe = self.names if now() >= dead_at else self._safe_nodes()
+            await self._revert(safe, borrowed.values_to_revert)
+            if now() >= dead_at and not (self._silent and now() < start + retry_seconds):
                 return
-            if self._owed() or self._silent:
+            if self._pending() or self._silent:
                 self.waited = True
                 # Once only silent nodes are left, query only those, at growing intervals.
-                pause = self._pause if self._owed() else min(1.5 * pause, _MAX_PAUSE)
+                pause = self._pause if self._pending() else min(1.5 * pause, _MAX_POLL_SECONDS)
                 await asyncio.sleep(pause)
-                await self._ask(self.names if self._owed() else tuple(self._silent))
+                await self._poll(self.names if self._pending() else tuple(self._silent))
 
-    def _owed(self) -> list[str]:
-        lowered = self._lowered.keys() - set(self.restored)
-        return [name for name, state in self._states.items() if state.own is not None or name in lowered]
+    def _pending(self) -> list[str]:
+        lowered = self._lowered.keys() - set(self.reverted)
+        return [name for name, state in self._states.items() if state.original is not None or name in lowered]
 
     def _longest_timeout(self) -> float:
         """The longest original timeout of any marked node, in seconds."""
-        owns = [{**state.settings, **state.own} for state in self._states.values() if state.own is not None]
-        return max([number(own.get(TIMEOUT, "")) / 1000 for own in owns], default=0.0)
+        originals = [
+            {**state.settings, **state.original}
+            for state in self._states.values()
+            if state.original is not None
+        ]
+        return max([to_int(original.get(NODE_TIMEOUT, "")) / 1000 for original in originals], default=0.0)
 
-    def _calm(self) -> bool:
-        return not self._silent and all(state.calm for state in self._states.values())
+    def _is_stable(self) -> bool:
+        return not self._silent and all(state.stable for state in self._states.values())
 
-    def _unthreatened(self) -> Collection[str]:
+    def _safe_nodes(self) -> Collection[str]:
         """The nodes whose elections can be turned back on: they have their data, and no failing primary."""
-        unsynced = self._unsynced()
-        if all(state.calm for state in self._states.values()):
+        unsynced = self._unsynced_nodes()
+        if all(state.stable for state in self._states.values()):
             return [name for name in self.names if name not in unsynced]
         peers = (peer for state in self._states.values() for peer in state.peers)
-        failing = {peer.id for peer in peers if peer.flags & _FAILING}
+        failing = {peer.id for peer in peers if peer.flags & _FAIL_FLAGS}
         return [
             name
             for name, state in self._states.items()
             if name not in unsynced
-            if state.me is not None and not (state.me.replica and state.me.primary in failing)
+            if state.me is not None and not (state.me.is_replica and state.me.primary in failing)
         ]
 
-    def _unsynced(self) -> set[str]:
+    def _unsynced_nodes(self) -> set[str]:
         """The nodes whose elections a run has turned off, and that do not have their shard's data yet."""
         return {
             name
             for name, state in self._states.items()
-            if borrowed.waits_for_sync(state.settings) and not state.synced
+            if borrowed.is_pinned_until_synced(state.settings) and not state.synced
         }
 
-    async def _ask(self, names: Iterable[str], *, views: bool = False) -> None:
-        """Query the nodes' settings and whether anything is failing; `views` adds CLUSTER NODES."""
-        more: tuple[Command, ...] = (REPLICATION, CLUSTER_INFO, *((CLUSTER_NODES,) if views else ()))
+    async def _poll(self, names: Iterable[str], *, with_peers: bool = False) -> None:
+        """Query the nodes' settings and whether anything is failing; `with_peers` adds CLUSTER NODES."""
+        more: tuple[Command, ...] = (REPLICATION, CLUSTER_INFO, *((CLUSTER_NODES,) if with_peers else ()))
 
         async def ask(name: str) -> None:
-            seconds = _SILENT_SECONDS if name in self._silent else self._seconds
+            seconds = _SILENT_SECONDS if name in self._silent else self._timeout
             try:
                 async with asyncio.timeout(seconds):
-                    settings, (replication, *replies) = await self._configure.read(name, *more)
-                self._states[name] = _State(settings, _synced(replication), *_health(replies))
+                    settings, (replication, *replies) = await self._config.read(name, *more)
+                self._states[name] = _NodeState(settings, _is_synced(replication), *_parse_health(replies))
                 self._silent.pop(name, None)
-            except NodeFailed as failed:
-                self._fell_silent(name, failed.problems[0].message.removesuffix("."))
+            except NodeFailed as error:
+                self._record_silent(name, error.problems[0].message.removesuffix("."))
             except TimeoutError:
-                self._fell_silent(name, f"{name} does not answer")
+                self._record_silent(name, f"{name} does not answer")
 
         await asyncio.gather(*map(ask, names))
         self._looked = True
-        lowered = self._lowered.keys() & self._states.keys() - set(self.restored)
-        unmarked = {name: self._lowered[name] for name in lowered if self._states[name].own is None}
-        marks = {name: renewed_mark(own, self._states[name].settings) for name, own in unmarked.items()}
-        await self._put(marks)
+        lowered = self._lowered.keys() & self._states.keys() - set(self.reverted)
+        unmarked = {name: self._lowered[name] for name in lowered if self._states[name].original is None}
+        marks = {
+            name: mark_repair_values(original, self._states[name].settings)
+            for name, original in unmarked.items()
+        }
+        await self._write(marks)
         # A node with no lowered values, for example after a restart, needs no change.
-        for name, own in unmarked.items():
-            if name not in self.restored and borrowed.is_restored(own, self._states[name].settings):
-                self.restored.append(name)
+        for name, original in unmarked.items():
+            if name not in self.reverted and borrowed.is_reverted(original, self._states[name].settings):
+                self.reverted.append(name)
 
-    def _fell_silent(self, name: str, why: str) -> None:
-        self._silent[name] = why
+    def _record_silent(self, name: str, reason: str) -> None:
+        self._silent[name] = reason
         # Discard the node's last state, because it may have been restarted.
         self._states.pop(name, None)
 
-    async def _restore(self, names: Iterable[str], due: Callable[[Settings], Settings]) -> None:
-        await self._put({name: due(self._states[name].settings) for name in names if name in self._states})
+    async def _revert(self, names: Iterable[str], select: Callable[[Settings], Settings]) -> None:
+        await self._write(
+            {name: select(self._states[name].settings) for name in names if name in self._states}
+        )
 
-    async def _put(self, wanted: Mapping[str, Settings]) -> None:
-        async def put(name: str, own: Settings) -> None:
+    async def _write(self, wanted: Mapping[str, Settings]) -> None:
+        async def write(name: str, values: Settings) -> None:
             try:
-                async with asyncio.timeout(self._seconds):
-                    settings, refused = await self._configure.put(name, own)
+                async with asyncio.timeout(self._timeout):
+                    settings, refused = await self._config.write(name, values)
             except (NodeFailed, TimeoutError):
                 return  # the next look shows what was set
             if refused is not None:
                 self._refused[name] = refused
             self._states[name] = self._states[name]._replace(settings=settings)
             if decode_mark(settings) is None and refused is None:
-                self.restored.append(name)
+                self.reverted.append(name)
 
-        await asyncio.gather(*(put(name, own) for name, own in wanted.items() if own))
+        await asyncio.gather(*(write(name, values) for name, values in wanted.items() if values))
 
 
-def _synced(reply: Reply) -> bool:
+def _is_synced(reply: Reply) -> bool:
     return parse_fields(reply).get("master_link_status", "up") == "up"
 
 
-def _health(replies: list[Reply]) -> tuple[bool, tuple[Peer, ...]]:
+def _parse_health(replies: list[Reply]) -> tuple[bool, tuple[Peer, ...]]:
     """Return whether a node sees no failing slots, and its peers. An unknown state does not count as calm."""
     fields = parse_fields(replies[0])
-    calm = "cluster_state" in fields and all(
+    stable = "cluster_state" in fields and all(
         fields.get(f"cluster_slots_{what}", "0") == "0" for what in ("pfail", "fail")
     )
     try:
-        return calm, parse_nodes("".join(map(text, replies[1:])))
+        return stable, parse_nodes("".join(map(as_text, replies[1:])))
     except ValueError:
-        return calm, ()
+        return stable, ()

@@ -6,16 +6,16 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from clusterboot.base.deadline import Deadline, progress
+from clusterboot.base.deadline import Deadline, note_progress
 from clusterboot.base.wording import duration
 from clusterboot.errors import Exit, NodeFailed, Problem
-from clusterboot.nodes.disks import REWRITE, SAVE, Disk, not_written
-from clusterboot.nodes.history import PREAMBLE
+from clusterboot.nodes.disks import REWRITE_AOF, SAVE, Disk, outdated_disk_warning
+from clusterboot.nodes.history import AOF_PREAMBLE
 from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.saves import is_saving, save_progress
 from clusterboot.nodes.views import View
-from clusterboot.wire.ask import COMMAND_STATS, PAUSE, PERSISTENCE, Asker, poll_while
-from clusterboot.wire.replies import Command, Rejected, settings
+from clusterboot.wire.ask import COMMAND_STATS, PERSISTENCE, POLL_SECONDS, Asker, poll_while
+from clusterboot.wire.replies import Command, Rejected, parse_config
 
 # FLUSHALL does not delete function libraries. Only a primary accepts this command, and logs it in its AOF.
 FLUSH_FUNCTIONS: Command = ("FUNCTION", "FLUSH")
@@ -25,24 +25,24 @@ _STUCK_SECONDS = 45.0
 
 async def read_disk(fleet: Asker, view: View) -> Disk:
     """Return what a node reports about its files. Raises NodeFailed if it does not answer."""
-    reads = (("CONFIG", "GET", setting) for setting in (PREAMBLE, "save"))
+    reads = (("CONFIG", "GET", setting) for setting in (AOF_PREAMBLE, "save"))
     info, stats, *config = await fleet.ask(view.name, ("INFO",), COMMAND_STATS, *reads)
     if not isinstance(info, Rejected):
         view = replace(view, databases=parse_info(info)[1])
-    return Disk(view, parse_fields(info, stats), settings(*config))
+    return Disk(view, parse_fields(info, stats), parse_config(*config))
 
 
-def with_reset(disk: Disk) -> list[Command]:
+def commands_after_reset(disk: Disk) -> list[Command]:
     """Return the commands to send in one packet with a node's reset, so that a kill cannot separate them.
 
-    They are rejected while the node is saving, so call `until_saved` beforehand and `write_disk` afterward.
+    They are rejected while the node is saving, so call `wait_for_saves` beforehand and `write_disk` afterward.
     """
     # With keys, the node may be a promoted replica that needs its functions. The rewrite drops them instead.
     functions = [FLUSH_FUNCTIONS] if disk.has_functions and not disk.node.keys else []
-    return [*functions, *((command,) for command in disk.after_reset)]
+    return [*functions, *((command,) for command in disk.commands_after_reset)]
 
 
-async def until_saved(fleet: Asker, view: View) -> dict[str, str]:
+async def wait_for_saves(fleet: Asker, view: View) -> dict[str, str]:
     """Wait until a node has no save or AOF rewrite running or scheduled, and return its INFO persistence.
 
     Raises NodeFailed if the node does not answer, or if its save is stuck.
@@ -52,15 +52,15 @@ async def until_saved(fleet: Asker, view: View) -> dict[str, str]:
         fields = parse_fields(*await fleet.ask(view.name, PERSISTENCE))
         if not is_saving(fields) and fields.get("aof_rewrite_scheduled") != "1":
             return fields
-        if deadline.progress(*save_progress(view, fields)):
-            progress()
-        if deadline.over:
+        if deadline.note_progress(*save_progress(view, fields)):
+            note_progress()
+        if deadline.expired:
             message = (
                 f"a save or AOF rewrite on {view.name} has made no progress for {duration(_STUCK_SECONDS)}."
             )
             hint = "check that node's log and disk, then rerun the same command"
             raise NodeFailed.of("save-stuck", message, node=view.name, hint=hint)
-        await asyncio.sleep(PAUSE)
+        await asyncio.sleep(POLL_SECONDS)
 
 
 async def write_disk(fleet: Asker, disk: Disk, commands: Sequence[str]) -> Iterable[Problem]:
@@ -71,18 +71,23 @@ async def write_disk(fleet: Asker, disk: Disk, commands: Sequence[str]) -> Itera
     """
     view, rejected = disk.node, dict[str, Rejected]()
 
-    async def busy() -> bool:
-        await until_saved(fleet, view)
+    async def must_retry() -> bool:
+        await wait_for_saves(fleet, view)
         replies = zip(commands, await fleet.ask(view.name, *((name,) for name in commands)), strict=True)
         rejected.clear()
         rejected.update({name: reply for name, reply in replies if isinstance(reply, Rejected)})
         return any("already in progress" in reply for reply in rejected.values())
 
     if commands:
-        await poll_while(busy)
-    if (loaded := REWRITE if disk.aof else SAVE) in rejected:
-        return [not_written(disk, f"it rejected {loaded}")]
-    if REWRITE in commands and (await until_saved(fleet, view)).get("aof_last_bgrewrite_status") == "err":
-        failed = not_written(disk, "the rewrite of its AOF failed")
-        raise NodeFailed(failed._replace(exit=Exit.NODE, unless=f"check the log and disk of {view.name}"))
+        await poll_while(must_retry)
+    if (required := REWRITE_AOF if disk.has_aof else SAVE) in rejected:
+        return [outdated_disk_warning(disk, f"it rejected {required}")]
+    if (
+        REWRITE_AOF in commands
+        and (await wait_for_saves(fleet, view)).get("aof_last_bgrewrite_status") == "err"
+    ):
+        problem = outdated_disk_warning(disk, "the rewrite of its AOF failed")
+        raise NodeFailed(
+            problem._replace(exit=Exit.NODE, server_steps=f"check the log and disk of {view.name}")
+        )
     return ()

@@ -10,22 +10,22 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from clusterboot.base.addresses import Endpoint
-from clusterboot.base.command_lines import configure
-from clusterboot.base.wording import agree, clause, join_words, shortened
+from clusterboot.base.command_lines import config_set_lines
+from clusterboot.base.wording import inflect, join_some, join_words, with_verb
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, bus_problem
 from clusterboot.errors import Lasting, Problem, Remedy
-from clusterboot.nodes.addressing import BUS_PORT
-from clusterboot.nodes.ports import bus_has_tls, default_bus_port, replicates_by_bus_setting
-from clusterboot.nodes.views import View, number
+from clusterboot.nodes.addressing import ANNOUNCE_BUS_PORT
+from clusterboot.nodes.ports import bus_has_tls, default_bus_port, syncs_by_tls_cluster
+from clusterboot.nodes.views import View, to_int
 
 
 def _derives_port(view: View) -> bool:
     """Whether the bus port that a node announces changes with tls-cluster."""
-    configured = any(number(view.config.get(setting, "")) for setting in (BUS_PORT, "cluster-port"))
+    configured = any(to_int(view.config.get(setting, "")) for setting in (ANNOUNCE_BUS_PORT, "cluster-port"))
     return "tls-cluster" in view.config and not configured
 
 
-def _bus_ends(view: View) -> tuple[Endpoint, Endpoint] | None:
+def _bus_addresses(view: View) -> tuple[Endpoint, Endpoint] | None:
     """Return the bus address that a node announces, and the address it would use with tls-cluster flipped."""
     tls = bus_has_tls(view)
     announced, other = default_bus_port(view, tls=tls), default_bus_port(view, tls=not tls)
@@ -34,10 +34,10 @@ def _bus_ends(view: View) -> tuple[Endpoint, Endpoint] | None:
     return Endpoint(view.ip, announced), Endpoint(view.ip, other)
 
 
-def possible_bus_ends(bus: BusView) -> Iterator[Endpoint]:
+def possible_bus_addresses(bus: BusView) -> Iterator[Endpoint]:
     """Yield both addresses at which the bus may be listening, for each node that a peer cannot reach."""
     for name in dict.fromkeys(gap.peer for gap in bus.gaps.values()):
-        yield from _bus_ends(bus.views[name]) or ()
+        yield from _bus_addresses(bus.views[name]) or ()
 
 
 def old_ports(bus: BusView, evidence: Evidence) -> dict[str, int]:
@@ -45,10 +45,10 @@ def old_ports(bus: BusView, evidence: Evidence) -> dict[str, int]:
     ports = {}
     for name in bus.names:
         view = bus.views[name]
-        if (ends := _bus_ends(view)) is None:
+        if (addresses := _bus_addresses(view)) is None:
             continue
-        at_announced, at_other = map(evidence.ports.get, ends)
-        other = ends[1].port
+        at_announced, at_other = map(evidence.ports.get, addresses)
+        other = addresses[1].port
         # The node's own line in CLUSTER NODES keeps the old port until another CONFIG SET updates it.
         listed = view.me.bus_port == other and at_announced != "open"
         if listed or (at_announced, at_other) == ("refused", "open"):
@@ -56,71 +56,73 @@ def old_ports(bus: BusView, evidence: Evidence) -> dict[str, int]:
     return ports
 
 
-def still_on_old_port(bus: BusView, ports: Mapping[str, int], evidence: Evidence) -> Problem:
+def old_port_problem(bus: BusView, ports: Mapping[str, int], evidence: Evidence) -> Problem:
     """Return the problem for nodes that listen on these bus `ports` but announce different ones."""
     names = [*ports]
     views = [bus.views[name] for name in names]
     announced = dict.fromkeys(str(default_bus_port(view, tls=bus_has_tls(view))) for view in views)
     old = dict.fromkeys(map(str, ports.values()))
     message = (
-        f"{shortened(names)} still {agree('listens on its', names)} old bus port ({shortened([*old])}) but "
-        f"{agree('announces', names)} a new one ({shortened([*announced])}), because tls-cluster was "
+        f"{join_some(names)} still {inflect('listens on its', names)} old bus port ({join_some([*old])}) but "
+        f"{inflect('announces', names)} a new one ({join_some([*announced])}), because tls-cluster was "
         "changed without a restart."
     )
     hint = (
-        f"announce the old port with the commands below; {evidence.rerun}. Keep {BUS_PORT} out of the "
+        f"announce the old port with the commands below; {evidence.rerun}. Keep {ANNOUNCE_BUS_PORT} out of the "
         "config files, because a restart moves the bus to the new port. If you prefer to restart, first add "
         "the TLS settings to the config files and stop each server with 'SHUTDOWN SAVE', or it will lose "
         "unsaved keys and any settings made with CONFIG SET"
     )
-    commands = configure({name: {BUS_PORT: port} for name, port in ports.items()})
+    commands = config_set_lines({name: {ANNOUNCE_BUS_PORT: port} for name, port in ports.items()})
     return bus_problem(
-        "old-bus-port", message, names[0], hint=hint, commands=commands, lasting=Lasting.SETTING
+        "old-bus-port", message, names[0], hint=hint, commands=commands, lasting=Lasting.UNTIL_FIXED
     )
 
 
-def tls_differs(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
+def mixed_tls_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for a bus on which some nodes use TLS and some do not."""
     names = list(dict.fromkeys(name for gap in gaps for name in (gap.node, gap.peer)))
     with_tls = [name for name in names if evidence.tls[name]]
-    without = [name for name in names if not evidence.tls[name]]
+    plaintext = [name for name in names if not evidence.tls[name]]
     message = (
-        f"{clause(with_tls, 'uses')} TLS on the cluster bus but {clause(without, 'does')} not, so their "
+        f"{with_verb(with_tls, 'uses')} TLS on the cluster bus but {with_verb(plaintext, 'does')} not, so their "
         "handshake never completes (CONFIG GET tls-cluster on both)."
     )
-    remedy = _switch_together(bus, evidence)
-    return bus_problem("bus-tls-differs", message, with_tls[0], without[0], **remedy, lasting=Lasting.SETTING)
+    remedy = _enable_tls_remedy(bus, evidence)
+    return bus_problem(
+        "bus-tls-differs", message, with_tls[0], plaintext[0], **remedy, lasting=Lasting.UNTIL_FIXED
+    )
 
 
-def _switch_together(bus: BusView, evidence: Evidence) -> Remedy:
+def _enable_tls_remedy(bus: BusView, evidence: Evidence) -> Remedy:
     """Return the remedy that enables TLS on the bus on all nodes, without a restart."""
     views = {name: bus.views[name] for name in bus.names}
     with_tls = [name for name, view in views.items() if evidence.tls.get(name, bus_has_tls(view))]
-    without = {name: view for name, view in views.items() if name not in with_tls}
-    ports = {name: view.me.bus_port for name, view in without.items() if _derives_port(view)}
+    plaintext = {name: view for name, view in views.items() if name not in with_tls}
+    ports = {name: view.me.bus_port for name, view in plaintext.items() if _derives_port(view)}
     ports |= old_ports(bus, evidence)
     # Only Redis before 7.2 gets tls-replication at runtime. Newer servers would keep dialing their primary's
     # plaintext port, so they get the setting from their config file when they restart.
     replication = [
         name
         for name, view in views.items()
-        if replicates_by_bus_setting(view) and view.config.get("tls-replication") == "no"
+        if syncs_by_tls_cluster(view) and view.config.get("tls-replication") == "no"
     ]
     commands = (
-        *configure({name: {BUS_PORT: port} for name, port in ports.items()}),
-        *configure({name: {"tls-replication": "yes"} for name in replication}),
-        *configure({name: {"tls-cluster": "yes"} for name in without}),
+        *config_set_lines({name: {ANNOUNCE_BUS_PORT: port} for name, port in ports.items()}),
+        *config_set_lines({name: {"tls-replication": "yes"} for name in replication}),
+        *config_set_lines({name: {"tls-cluster": "yes"} for name in plaintext}),
     )
-    unless = None
+    server_steps = None
     if unprepared := [name for name, view in views.items() if not default_bus_port(view, tls=True)]:
-        unless = (
+        server_steps = (
             f"set tls-cert-file, tls-key-file, tls-ca-cert-file and tls-port on {join_words(unprepared)}, "
-            f"both with CONFIG SET and in {agree('its', unprepared)} config file"
+            f"both with CONFIG SET and in {inflect('its', unprepared)} config file"
         )
     hint = (
         "first switch all running nodes with the commands below, because the bus cannot move to TLS one "
         "restart at a time. Next, add 'tls-cluster yes' and 'tls-replication yes' to all config files (but "
-        f"not {BUS_PORT}, since a restart moves the bus to tls-port + 10000); {evidence.rerun}. If you do "
+        f"not {ANNOUNCE_BUS_PORT}, since a restart moves the bus to tls-port + 10000); {evidence.rerun}. If you do "
         f"not want TLS on the bus, set 'tls-cluster no' on {join_words(with_tls)} instead"
     )
-    return {"unless": unless, "hint": hint, "commands": commands}
+    return {"server_steps": server_steps, "hint": hint, "commands": commands}

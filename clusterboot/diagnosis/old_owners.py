@@ -10,33 +10,34 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from clusterboot.base.command_lines import call
-from clusterboot.base.wording import agree, clause, join_words
+from clusterboot.base.command_lines import call_line
+from clusterboot.base.wording import inflect, join_words, with_verb
 from clusterboot.diagnosis.reasons import Findings
 from clusterboot.errors import Problem, not_ready
-from clusterboot.nodes.views import grouped
+from clusterboot.nodes.views import group_pairs
 
 
-def old_owners(findings: Findings) -> Iterator[Problem]:
+def old_owner_problems(findings: Findings) -> Iterator[Problem]:
     """Yield a problem for each lost member that is still listed with slots that another node serves."""
-    views, members = findings.there, findings.judge.names
-    listers = grouped(
+    views, members = findings.usable_views, findings.judge.names
+    reporters = group_pairs(
         (peer.id, name)
         for name, health in findings.verdict.nodes.items()
         if health.stale and name in views
         for peer in views[name].peers
         # Consider only members that are waiting to be forgotten. Any other ID outside the topology is an
         # unlisted node, which may have keys and may come back.
-        if peer.id not in members and peer.id not in health.strangers
-        if peer.slots and not (peer.seen or peer.slots - views.served or views[name].me.primary == peer.id)
+        if peer.id not in members and peer.id not in health.unlisted
+        if peer.slots
+        and not (peer.healthy or peer.slots - views.served_slots or views[name].me.primary == peer.id)
     )
-    for lost_id, names in listers.items():
+    for lost_id, names in reporters.items():
         yield not_ready(
             "old-slot-owner",
-            f"{clause(names, 'lists')} a lost node (ID {lost_id}) as the owner of slots that another node "
+            f"{with_verb(names, 'lists')} a lost node (ID {lost_id}) as the owner of slots that another node "
             "now serves (CLUSTER NODES).",
             names[0],
-            hint=f"make {join_words(names)} forget the lost node ({agree('it keeps its', names)} keys):",
-            commands=(call(names, f"CLUSTER FORGET {lost_id}"),),
-            replaces=frozenset({"state-fail", *(("roles-disagree", name) for name in names)}),
+            hint=f"make {join_words(names)} forget the lost node ({inflect('it keeps its', names)} keys):",
+            commands=(call_line(names, f"CLUSTER FORGET {lost_id}"),),
+            hides=frozenset({"state-fail", *(("roles-disagree", name) for name in names)}),
         )

@@ -9,10 +9,10 @@ from collections.abc import Iterable
 
 from clusterboot.base.command_lines import UP
 from clusterboot.errors import Exit, Kind, Problem, Urgency
-from clusterboot.nodes.views import grouped
+from clusterboot.nodes.views import group_pairs
 
 
-def in_order(problems: Iterable[Problem]) -> tuple[Problem, ...]:
+def prioritize(problems: Iterable[Problem]) -> tuple[Problem, ...]:
     """Return the problems, most urgent first, omitting those that a more urgent problem replaces.
 
     Advice that would come too early is changed:
@@ -21,7 +21,7 @@ def in_order(problems: Iterable[Problem]) -> tuple[Problem, ...]:
     - While a server is down, the other problems offer no commands to paste, except for `up`.
     - While there is a refusal, `up` does nothing, so a hint to run it says to correct the refusal first.
     """
-    by_rank = grouped((_rank(problem), problem) for problem in dict.fromkeys(problems))
+    by_rank = group_pairs((_rank(problem), problem) for problem in dict.fromkeys(problems))
     shown: list[Problem] = []
     replaced: set[object] = set()
     for rank in sorted(by_rank):
@@ -30,17 +30,17 @@ def in_order(problems: Iterable[Problem]) -> tuple[Problem, ...]:
             for problem in by_rank[rank]
             if replaced.isdisjoint((problem.code, problem.exit, (problem.code, problem.node)))
         ]
-        replaced.update(*(problem.replaces for problem in by_rank[rank]))
+        replaced.update(*(problem.hides for problem in by_rank[rank]))
     first = _rank(shown[0]) if shown else Urgency.WARNING
     if any(problem.exit is Exit.NODE for problem in shown):
-        shown = [*map(_keep_holding, shown)]
+        shown = [*map(_without_release_advice, shown)]
     refused = any(_rank(problem) in (Urgency.CLONE, Urgency.REFUSAL) for problem in shown)
-    return tuple(_after(first, problem, refused=refused) for problem in shown)
+    return tuple(_defer_advice(first, problem, refused=refused) for problem in shown)
 
 
-def _keep_holding(problem: Problem) -> Problem:
+def _without_release_advice(problem: Problem) -> Problem:
     """Remove any advice to release held syncs, because an unreachable node may have newer data."""
-    releases = problem.kind is Kind.ENDS_HOLD
+    releases = problem.kind is Kind.RELEASES_HOLD
     keep = "keep full syncs on hold until each node answers or has been moved to 'retire'"
     return problem.with_hint(keep) if releases else problem
 
@@ -49,7 +49,7 @@ def _rank(problem: Problem) -> Urgency:
     return Urgency.WARNING if problem.exit is Exit.DONE else problem.urgency
 
 
-def _after(first: Urgency, problem: Problem, *, refused: bool) -> Problem:
+def _defer_advice(first: Urgency, problem: Problem, *, refused: bool) -> Problem:
     """Return a problem as it should appear below the first problem, whose urgency is `first`."""
     harmless = _rank(problem) is Urgency.WARNING and not problem.commands
     in_danger = first is Urgency.KEYS_IN_DANGER and not harmless
@@ -57,5 +57,5 @@ def _after(first: Urgency, problem: Problem, *, refused: bool) -> Problem:
     if (in_danger or too_early) and _rank(problem) is not first:
         return problem.with_hint(None)
     if refused and problem.commands == (UP,):
-        return problem._replace(unless="correct the problems above first")
+        return problem._replace(server_steps="correct the problems above first")
     return problem

@@ -10,19 +10,19 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple, Self
 
-from clusterboot.base.command_lines import call
+from clusterboot.base.command_lines import call_line
 from clusterboot.errors import Lasting, Problem, Remedy, not_ready
-from clusterboot.nodes.views import number
+from clusterboot.nodes.views import to_int
 
-LIMIT = "client-output-buffer-limit"
+LIMIT_SETTING = "client-output-buffer-limit"
 _COUNTER = "client_output_buffer_limit_disconnections"
-_OF_REPLICAS = re.compile(r"(?:slave|replica) (\d{1,19}) (\d{1,19}) ", re.ASCII)
+_REPLICA_LIMITS = re.compile(r"(?:slave|replica) (\d{1,19}) (\d{1,19}) ", re.ASCII)
 # The advice is to multiply the limit by _FACTOR, and to set at least _LEAST_MEGABYTES. Never advise removing
 # the limit. The primary could then run out of memory while it holds the only copy of a key.
-_FACTOR, _LEAST_MEGABYTES = 4, 1024
+_GROWTH_FACTOR, _MIN_MEGABYTES = 4, 1024
 
 
-class Buffer(NamedTuple):
+class BufferStats(NamedTuple):
     """One reading of a primary's output buffer limit for replicas, and of the related counters.
 
     `limit` is the larger of the hard and soft limits in bytes: 0 for no limit, None if CONFIG is refused.
@@ -36,18 +36,18 @@ class Buffer(NamedTuple):
     disconnections: int | None
 
     @classmethod
-    def of(cls, primary: str, stats: Mapping[str, str], setting: str) -> Self:
+    def parse(cls, primary: str, stats: Mapping[str, str], setting: str) -> Self:
         """Build a reading from the fields of INFO stats and the value of client-output-buffer-limit."""
-        limits = _OF_REPLICAS.search(setting)
+        limits = _REPLICA_LIMITS.search(setting)
         return cls(
             primary,
             max(map(int, limits.groups())) if limits else None,
-            number(stats.get("sync_full", "")),
-            number(stats[_COUNTER]) if _COUNTER in stats else None,
+            to_int(stats.get("sync_full", "")),
+            to_int(stats[_COUNTER]) if _COUNTER in stats else None,
         )
 
 
-def overflowed(before: Buffer, after: Buffer) -> bool:
+def has_overflowed(before: BufferStats, after: BufferStats) -> bool:
     """Whether a sync hit the limit and started over between two readings.
 
     The disconnection counter alone is not enough, because it also counts subscribers that hit their limit.
@@ -56,33 +56,37 @@ def overflowed(before: Buffer, after: Buffer) -> bool:
     return disconnected and after.syncs > max(1, before.syncs) and after.limit != 0
 
 
-def overflow(replica: str, before: Buffer, after: Buffer) -> Problem | None:
+def overflow_problem(replica: str, before: BufferStats, after: BufferStats) -> Problem | None:
     """Return a problem if the replica's sync hit the limit and started over between two readings."""
-    if not overflowed(before, after):
+    if not has_overflowed(before, after):
         return None
     primary = after.primary
     message = (
-        f"{replica} is not in sync with {primary}. Writes during each full sync exceed the {LIMIT} on "
+        f"{replica} is not in sync with {primary}. Writes during each full sync exceed the {LIMIT_SETTING} on "
         f"{primary}, so the sync starts over (sync_full and {_COUNTER} are rising in INFO stats)."
     )
     # Not SETTING, because a sync succeeds as soon as clients write less.
     lasting = Lasting.NETWORK
-    return not_ready("replica-out-of-sync", message, replica, primary, **raise_limit(after), lasting=lasting)
+    return not_ready(
+        "replica-out-of-sync", message, replica, primary, **raise_limit_remedy(after), lasting=lasting
+    )
 
 
-def raise_limit(buffer: Buffer) -> Remedy:
+def raise_limit_remedy(buffer: BufferStats) -> Remedy:
     """Return the remedy that gives a primary a larger buffer for its replicas."""
     primary = buffer.primary
     if buffer.limit is None:
-        return {"hint": f"raise the {LIMIT} for replicas on {primary}, or reduce client writes for a while"}
+        return {
+            "hint": f"raise the {LIMIT_SETTING} for replicas on {primary}, or reduce client writes for a while"
+        }
     hint = (
-        f"if {primary} has {_larger(buffer)} MB of memory to spare, raise its limit, both at runtime and in "
+        f"if {primary} has {_next_limit_mb(buffer)} MB of memory to spare, raise its limit, both at runtime and in "
         "its config file; otherwise reduce client writes for a while"
     )
-    return {"hint": hint, "commands": (_command(buffer),)}
+    return {"hint": hint, "commands": (_raise_command(buffer),)}
 
 
-def earlier_overflows(buffer: Buffer, replicas: int) -> str:
+def overflow_remark(buffer: BufferStats, replicas: int) -> str:
     """Return a remark if a primary's counters suggest that the buffer has overflowed in earlier syncs.
 
     This covers syncs that start over too rarely to be caught between two readings.
@@ -92,16 +96,18 @@ def earlier_overflows(buffer: Buffer, replicas: int) -> str:
         return ""
     counted = "" if buffer.disconnections is None else f", {_COUNTER}:{buffer.disconnections}"
     remark = (
-        f"if the sync keeps starting over, the {LIMIT} on {buffer.primary} may be too small (INFO stats: "
+        f"if the sync keeps starting over, the {LIMIT_SETTING} on {buffer.primary} may be too small (INFO stats: "
         f"sync_full:{buffer.syncs}{counted})"
     )
-    return remark if buffer.limit is None else f"{remark}. If it has enough memory, run {_command(buffer)}"
+    return (
+        remark if buffer.limit is None else f"{remark}. If it has enough memory, run {_raise_command(buffer)}"
+    )
 
 
-def _larger(buffer: Buffer) -> int:
+def _next_limit_mb(buffer: BufferStats) -> int:
     """Return the next limit to try, in megabytes."""
-    return max(_LEAST_MEGABYTES, _FACTOR * (buffer.limit or 0) // 2**20)
+    return max(_MIN_MEGABYTES, _GROWTH_FACTOR * (buffer.limit or 0) // 2**20)
 
 
-def _command(buffer: Buffer) -> str:
-    return call([buffer.primary], f"CONFIG SET {LIMIT} 'replica {_larger(buffer)}mb 0 0'")
+def _raise_command(buffer: BufferStats) -> str:
+    return call_line([buffer.primary], f"CONFIG SET {LIMIT_SETTING} 'replica {_next_limit_mb(buffer)}mb 0 0'")

@@ -11,51 +11,53 @@ from clusterboot.base.command_lines import UP
 from clusterboot.base.wording import duration
 from clusterboot.diagnosis.bus import Evidence
 from clusterboot.diagnosis.reasons import Findings
-from clusterboot.diagnosis.replica_buffer import earlier_overflows, overflow, raise_limit
-from clusterboot.errors import Cause, Kind, Lasting, Problem, Urgency, not_ready, steps
+from clusterboot.diagnosis.replica_buffer import overflow_problem, overflow_remark, raise_limit_remedy
+from clusterboot.errors import Cause, Kind, Lasting, Problem, Urgency, join_steps, not_ready
 from clusterboot.nodes.history import bytes_ahead
-from clusterboot.nodes.masterauth import give_masterauth
-from clusterboot.nodes.ports import dials_old_address, port, port_for
+from clusterboot.nodes.masterauth import masterauth_remedy
+from clusterboot.nodes.ports import dialed_port, dials_old_address, peer_port
 from clusterboot.nodes.versions import missing_modules, version_problem
-from clusterboot.nodes.views import View, Views, number
-from clusterboot.nodes.waiting_replicas import LONG_DELAY
-from clusterboot.safety.held_copies import copies_held, stop_with_data
+from clusterboot.nodes.views import View, Views, to_int
+from clusterboot.nodes.waiting_replicas import HOLD_MIN_SECONDS
+from clusterboot.safety.held_copies import hold_warnings, save_and_stop_step
 from clusterboot.topology import Node
 
-_LOAD = "make {0} load the same modules as the other nodes (loadmodule in its config), and start it again"
+_LOAD_MODULES_STEP = (
+    "make {0} load the same modules as the other nodes (loadmodule in its config), and start it again"
+)
 # The maximum uptime, in seconds, of a server that crashes on every sync and is restarted by its supervisor.
-_YOUNG = 10
+_CRASH_LOOP_SECONDS = 10
 
 
-def unsynced(findings: Findings, evidence: Evidence, nodes: Collection[Node]) -> Iterator[Problem]:
+def sync_problems(findings: Findings, evidence: Evidence, nodes: Collection[Node]) -> Iterator[Problem]:
     """Yield a problem for every replica that is out of sync. `nodes` are the nodes in the topology."""
-    views = findings.there
+    views = findings.usable_views
     cloned = {problem.node for problem in findings.causes if problem.urgency is Urgency.CLONE}
-    for name, primary in findings.out_of_sync():
+    for name, primary in findings.unsynced_replicas():
         replica = _Replica(views[name], primary, views, evidence, nodes)
         problem = next(chain.from_iterable(rule(replica) for rule in _RULES))
         # A sync cannot finish while another server has the primary's ID, and cannot start while the primary
         # is unable to save. Both are reported as problems of the primary.
-        waits = primary in cloned or (replica.source is not None and not replica.source.writable)
-        if problem.passes or not waits:
+        blocked = primary in cloned or (replica.source is not None and not replica.source.writable)
+        if problem.transient or not blocked:
             yield problem
 
 
-def ended(problem: Problem, views: Views) -> Problem:
+def with_sync_crash_advice(problem: Problem, views: Views) -> Problem:
     """Extend the problem of a node that stopped listening, if the node probably crashed in its first sync."""
     name = problem.node or ""
     view = views.get(name)
     down = problem.cause is Cause.NOT_LISTENING
-    if not down or view is None or view.me.slots or (view.me.replica and view.in_sync):
+    if not down or view is None or view.me.slots or (view.me.is_replica and view.in_sync):
         return problem
     message = f"{problem.message.removesuffix('.')}. Most likely it exited during its first sync"
     if modules := missing_modules(view, views.values()):
         message += f" because it lacks the {modules}."
-        return problem._replace(message=message).with_hint(unless=_LOAD.format(name))
-    if not view.me.replica:
+        return problem._replace(message=message).with_hint(server_steps=_LOAD_MODULES_STEP.format(name))
+    if not view.me.is_replica:
         return problem
     cause = f"fix the cause shown in the log of {name}, such as too little memory"
-    return problem._replace(message=f"{message}.").with_hint(unless=f"{cause}, and start {name} again")
+    return problem._replace(message=f"{message}.").with_hint(server_steps=f"{cause}, and start {name} again")
 
 
 class _Replica:
@@ -69,31 +71,35 @@ class _Replica:
         self.source = views.get(self.primary)  # its primary's view
         self.info = {**view.info, **evidence.replication.get(view.name, {})}
         self.link = self.info.get("master_link_status", "unknown")  # to its primary: up, down, …
-        where = Endpoint(self.info.get("master_host", ""), number(self.info.get("master_port", "")))
-        self.to = str(where) if all(where) else self.primary  # the address that it dials for its primary
-        of_primary = evidence.replication.get(self.primary, {})
-        self.state = sync_state(view, of_primary, views)  # its state according to its primary
+        address = Endpoint(self.info.get("master_host", ""), to_int(self.info.get("master_port", "")))
+        self.dialed = (
+            str(address) if all(address) else self.primary
+        )  # the address that it dials for its primary
+        primary_info = evidence.replication.get(self.primary, {})
+        self.state = sync_state(view, primary_info, views)  # its state according to its primary
         # A primary lists only the replicas that it has accepted. If it lists this replica, the errors that it
         # has counted came from another one.
         refused = self.link == "down" and not self.state
         self.denied = evidence.denied.get(self.primary, "") if refused else ""  # the error
-        self.refused = f". Its link to {self.to} is down (INFO replication), and {self.primary} has rejected"
+        self.rejected_prefix = (
+            f". Its link to {self.dialed} is down (INFO replication), and {self.primary} has rejected"
+        )
         # Whether full syncs keep restarting. One initial sync per replica is normal, even in parallel.
-        replicas = number(of_primary.get("connected_slaves", ""))
-        self.again = evidence.syncs.get(self.primary, 0) > max(1, replicas)
+        replicas = to_int(primary_info.get("connected_slaves", ""))
+        self.sync_repeats = evidence.syncs.get(self.primary, 0) > max(1, replicas)
         self.buffers = evidence.buffers.get(self.primary)
-        self.overflows = earlier_overflows(self.buffers[1], replicas) if self.buffers else ""  # a remark
+        self.overflow_remark = overflow_remark(self.buffers[1], replicas) if self.buffers else ""  # a remark
 
     def problem(self, code: str, message: str, hint: str | None, **fields: Any) -> Problem:
         return not_ready(code, message, self.name, self.peer, hint, **fields)
 
-    def because(self, code: str, why: str, hint: str | None, **fields: Any) -> Problem:
-        message = f"{self.name} is not in sync with {self.primary}{why}."
+    def sync_problem(self, code: str, detail: str, hint: str | None, **fields: Any) -> Problem:
+        message = f"{self.name} is not in sync with {self.primary}{detail}."
         return self.problem(code, message, hint, **fields)
 
-    def lags(self, why: str, hint: str | None, *, passes: bool = False, **fields: Any) -> Problem:
-        lasting = Lasting.PASSES if passes else Lasting.NETWORK
-        return self.because("replica-out-of-sync", why, hint, lasting=lasting, **fields)
+    def lag_problem(self, detail: str, hint: str | None, *, passes: bool = False, **fields: Any) -> Problem:
+        lasting = Lasting.TRANSIENT if passes else Lasting.NETWORK
+        return self.sync_problem("replica-out-of-sync", detail, hint, lasting=lasting, **fields)
 
 
 def _versions_differ(replica: _Replica) -> Iterator[Problem]:
@@ -101,33 +107,35 @@ def _versions_differ(replica: _Replica) -> Iterator[Problem]:
         yield problem
 
 
-def _takes_over(replica: _Replica) -> Iterator[Problem]:
-    above = replica.view.knows(replica.view.me.primary or "")
-    if above and above.id not in replica.views.names and above.ip and not above.seen:
+def _primary_lost(replica: _Replica) -> Iterator[Problem]:
+    primary = replica.view.line_for(replica.view.me.primary or "")
+    if primary and primary.id not in replica.views.names and primary.ip and not primary.healthy:
         message = (
-            f"{replica.name} has lost its primary, {above.address}, and should take over once a majority of "
+            f"{replica.name} has lost its primary, {primary.address}, and should take over once a majority of "
             "the primaries list that node as fail (CLUSTER NODES)."
         )
         wait = duration(replica.view.node_timeout)
         hint = f"check again in a little over {wait} (cluster-node-timeout)"
         replaces = frozenset({"state-fail", "slots-missing"})
-        yield replica.problem("replica-waits", message, hint, replaces=replaces)
+        yield replica.problem("replica-waits", message, hint, hides=replaces)
 
 
-def _is_in_sync_now(replica: _Replica) -> Iterator[Problem]:
+def _just_synced(replica: _Replica) -> Iterator[Problem]:
     if replica.link == "up" and replica.source:
         message = f"{replica.name} has just finished syncing with {replica.primary} (INFO replication)."
         yield replica.problem("replica-waits", message, "check again; this replica needs no action")
 
 
-def _has_old_address(replica: _Replica) -> Iterator[Problem]:
+def _old_primary_address(replica: _Replica) -> Iterator[Problem]:
     view, source = replica.view, replica.source
     if source is not None and view.me.primary == source.id:
         # Valkey may list a different address for clients.
         known = ("", None, source.ip, source.me.ip, source.config.get("cluster-announce-ip"))
         if replica.info.get("master_host") not in known or dials_old_address(view, source):
-            why = f" because it still connects to the primary's old address, {replica.to}"
-            yield replica.lags(why, f"run '{UP}' to give {replica.name} the new address", commands=(UP,))
+            detail = f" because it still connects to the primary's old address, {replica.dialed}"
+            yield replica.lag_problem(
+                detail, f"run '{UP}' to give {replica.name} the new address", commands=(UP,)
+            )
 
 
 def _dials_port_for_other_protocol(replica: _Replica) -> Iterator[Problem]:
@@ -139,101 +147,105 @@ def _dials_port_for_other_protocol(replica: _Replica) -> Iterator[Problem]:
     setting = replica.view.config.get("tls-replication")
     if source is None or setting is None or replica.view.kind != "valkey":
         return
-    tls, dialled = setting == "yes", number(replica.info.get("master_port", ""))
-    if port(source, tls=tls) != dialled == port(source, tls=not tls):
-        unless = steps(
+    tls, dialed = setting == "yes", to_int(replica.info.get("master_port", ""))
+    if peer_port(source, tls=tls) != dialed == peer_port(source, tls=not tls):
+        server_steps = join_steps(
             f"add the TLS settings of {name} to its config file, including 'tls-replication {setting}'",
-            stop_with_data([name], replica.views.values()),
+            save_and_stop_step([name], replica.views.values()),
             f"start {name} with its data",
         )
-        yield replica.because(
+        yield replica.sync_problem(
             "replica-out-of-sync",
             f". Its tls-replication was changed to {setting} without a restart, so it still connects to "
-            f"{replica.to}, the port {'without' if tls else 'with'} TLS",
+            f"{replica.dialed}, the port {'without' if tls else 'with'} TLS",
             replica.evidence.rerun.removeprefix("then "),
-            unless=unless,
-            lasting=Lasting.SETTING,
+            server_steps=server_steps,
+            lasting=Lasting.UNTIL_FIXED,
         )
 
 
 def _lacks_module(replica: _Replica) -> Iterator[Problem]:
     evidence, primary = replica.evidence, replica.primary
     modules = missing_modules(replica.view, [replica.source] if replica.source else [])
-    young = number(replica.info.get("uptime_in_seconds", "")) < _YOUNG + evidence.sync_delay.get(primary, 0)
-    syncs = replica.link == "down" and not replica.denied and primary not in evidence.unsaved
-    if modules and young and syncs:
-        why = f". It lacks the {modules}, and it exits whenever a sync includes data from such a module"
-        yield replica.lags(why, None, unless=_LOAD.format(replica.name))
+    restarted = to_int(
+        replica.info.get("uptime_in_seconds", "")
+    ) < _CRASH_LOOP_SECONDS + evidence.sync_delay.get(primary, 0)
+    can_sync = replica.link == "down" and not replica.denied and primary not in evidence.failed_saves
+    if modules and restarted and can_sync:
+        detail = f". It lacks the {modules}, and it exits whenever a sync includes data from such a module"
+        yield replica.lag_problem(detail, None, server_steps=_LOAD_MODULES_STEP.format(replica.name))
 
 
 def _primary_cannot_save(replica: _Replica) -> Iterator[Problem]:
-    primary, unsaved = replica.primary, replica.evidence.unsaved
+    primary, unsaved = replica.primary, replica.evidence.failed_saves
     if primary in unsaved and replica.link == "down":
-        why = (
+        detail = (
             f". Syncs fail because {primary} cannot save its data (rdb_last_bgsave_status:err in INFO "
             "persistence)"
         )
         hint = f"check the log of {primary}. Most likely its disk is full or it lacks file permissions"
-        yield replica.lags(why, hint, passes=unsaved[primary] and not replica.again)
+        yield replica.lag_problem(detail, hint, passes=unsaved[primary] and not replica.sync_repeats)
 
 
 def _buffer_overflows(replica: _Replica) -> Iterator[Problem]:
-    if replica.buffers and (problem := overflow(replica.name, *replica.buffers)):
+    if replica.buffers and (problem := overflow_problem(replica.name, *replica.buffers)):
         yield problem
 
 
 def _syncs_fail(replica: _Replica) -> Iterator[Problem]:
-    if not replica.again:
+    if not replica.sync_repeats:
         return
     name, primary = replica.name, replica.primary
-    why = f". Full syncs keep starting over and never finish (sync_full is rising in INFO stats on {primary})"
+    detail = (
+        f". Full syncs keep starting over and never finish (sync_full is rising in INFO stats on {primary})"
+    )
     log = f"check the log of {name} (most likely its disk is full, or it cannot read what {primary} sends)"
-    problem = replica.lags(why, log)
+    problem = replica.lag_problem(detail, log)
     buffer = replica.buffers[1] if replica.buffers else None
     # On a server that does not count disconnections, only its log shows whether the limit is the cause.
     if buffer and buffer.disconnections is None and buffer.limit != 0:
-        unless = (
+        server_steps = (
             f"the client-output-buffer-limit on {primary} may be too small. If its log does not mention "
             f"'output buffer limits', {log}, and stop here"
         )
-        problem = problem.with_hint(**raise_limit(buffer))._replace(unless=unless)
+        problem = problem.with_hint(**raise_limit_remedy(buffer))._replace(server_steps=server_steps)
     yield problem
 
 
-def _may_not_replicate(replica: _Replica) -> Iterator[Problem]:
+def _lacks_permission(replica: _Replica) -> Iterator[Problem]:
     if replica.denied == "NOPERM":
         user = replica.evidence.masteruser.get(replica.name) or "default"
-        yield replica.because(
+        yield replica.sync_problem(
             "replica-turned-away",
-            f"{replica.refused} replication commands with NOPERM (INFO errorstats). Most likely "
+            f"{replica.rejected_prefix} replication commands with NOPERM (INFO errorstats). Most likely "
             f"{replica.name} logs in as the user {user}, which is not allowed to replicate",
             f"run 'ACL SETUSER {user} +psync +replconf +ping' on {replica.primary} and on every node that "
             f"could become a primary; {replica.evidence.rerun}",
-            lasting=Lasting.SETTING,
+            lasting=Lasting.UNTIL_FIXED,
         )
 
 
 def _cannot_log_in(replica: _Replica) -> Iterator[Problem]:
     if replica.denied:
         # Set masterauth on all nodes. A primary with an old value could not replicate after a failover.
-        way_out = give_masterauth(replica.views, replica.nodes)
+        remedy = masterauth_remedy(replica.views, replica.nodes)
         if replica.evidence.masteruser.get(replica.name):
-            way_out = {"hint": f"set masterauth and masteruser on {replica.name}; {replica.evidence.rerun}"}
-        yield replica.because(
+            remedy = {"hint": f"set masterauth and masteruser on {replica.name}; {replica.evidence.rerun}"}
+        yield replica.sync_problem(
             "replica-turned-away",
-            f"{replica.refused} logins with {replica.denied} (INFO errorstats). Most likely masterauth or "
+            f"{replica.rejected_prefix} logins with {replica.denied} (INFO errorstats). Most likely masterauth or "
             f"masteruser on {replica.name} does not match what {replica.primary} expects",
-            **way_out,
-            lasting=Lasting.SETTING,
+            **remedy,
+            lasting=Lasting.UNTIL_FIXED,
         )
 
 
-def _syncs_now(replica: _Replica) -> Iterator[Problem]:
+def _sync_in_progress(replica: _Replica) -> Iterator[Problem]:
     if replica.info.get("master_sync_in_progress") == "1":
         log = f"If it is still not in sync after that, check the log of {replica.name}"
         hint = f"wait for the sync to finish, for example with --wait 60. {log}"
-        problem = replica.lags(" yet. A sync is in progress (INFO replication)", hint, passes=True)
-        yield problem.with_remarks(replica.overflows)
+        problem = replica.lag_problem(" yet. A sync is in progress (INFO replication)", hint, passes=True)
+        yield problem.with_remarks(replica.overflow_remark)
 
 
 def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
@@ -241,19 +253,19 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
         return
     name, primary, source = replica.name, replica.primary, replica.source
     # If there is no delay, the primary is waiting for another save to finish.
-    begins, sooner = "has not started the sync, which happens while another save is running", ""
+    cause, sooner = "has not started the sync, which happens while another save is running", ""
     if delay := replica.evidence.sync_delay.get(primary, 0):
-        begins = f"delays each sync by {delay} s (repl-diskless-sync-delay)"
+        cause = f"delays each sync by {delay} s (repl-diskless-sync-delay)"
         # Do not suggest an earlier sync if the replica is ahead of its primary, which may have come back with
         # less data. The sync would delete the replica's newer writes.
         if source and bytes_ahead(replica.view, source) <= 0:
             sooner = f", or start it immediately with CONFIG SET repl-diskless-sync-delay 0 on {primary}"
-    why = (
-        f" yet. It is waiting (state=wait_bgsave in INFO replication on {primary}) because {primary} {begins}"
+    detail = (
+        f" yet. It is waiting (state=wait_bgsave in INFO replication on {primary}) because {primary} {cause}"
     )
     log = f"If it is still waiting after that, check the log of {name}"
-    problem = replica.because(
-        "replica-waits", why, f"wait for the sync, for example with --wait 60{sooner}. {log}"
+    problem = replica.sync_problem(
+        "replica-waits", detail, f"wait for the sync, for example with --wait 60{sooner}. {log}"
     )
     if source is not None and not source.config:
         problem = problem.with_remarks(
@@ -261,40 +273,40 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
             f"up the data directory of {name}, then stop {primary} with 'SHUTDOWN SAVE' and start it without "
             "the extra options"
         )
-    problem = problem.with_remarks(replica.overflows)
+    problem = problem.with_remarks(replica.overflow_remark)
     # A delay as long as an hour means that the user has put full syncs on hold.
-    for held in copies_held(replica.views) if delay > LONG_DELAY else ():
-        problem = replica.because(
-            "replica-waits", why, **held.remedy, kind=held.kind, lasting=Lasting.SETTING
+    for held in hold_warnings(replica.views) if delay > HOLD_MIN_SECONDS else ():
+        problem = replica.sync_problem(
+            "replica-waits", detail, **held.remedy, kind=held.kind, lasting=Lasting.UNTIL_FIXED
         )
         # While the hold has to stay, other problems come first. Keys are compared once the cluster is up.
-        if held.kind is not Kind.ENDS_HOLD:
+        if held.kind is not Kind.RELEASES_HOLD:
             problem = problem._replace(urgency=Urgency.SYMPTOM)
     yield problem
 
 
 def _connections_rejected(replica: _Replica) -> Iterator[Problem]:
     if (primary := replica.primary) in replica.evidence.rejecting:
-        why = f"{replica.refused} connections (rejected_connections is rising in INFO stats)"
+        detail = f"{replica.rejected_prefix} connections (rejected_connections is rising in INFO stats)"
         hint = f"raise maxclients on {primary} or, if it is below that limit, check its protected-mode"
-        yield replica.lags(why, hint)
+        yield replica.lag_problem(detail, hint)
 
 
-def _has_no_link(replica: _Replica) -> Iterator[Problem]:
+def _link_down(replica: _Replica) -> Iterator[Problem]:
     never = " and has never been up" if replica.info.get("master_link_down_since_seconds") == "-1" else ""
-    yield replica.lags(
-        f". Its link to {replica.to} is {replica.link}{never}, and no sync is in progress (INFO replication)",
+    yield replica.lag_problem(
+        f". Its link to {replica.dialed} is {replica.link}{never}, and no sync is in progress (INFO replication)",
         f"check the log of {replica.name}, its masterauth and tls-replication settings, maxclients on "
-        f"{replica.primary}, and the network path to {replica.to}",
-    ).with_remarks(replica.overflows)
+        f"{replica.primary}, and the network path to {replica.dialed}",
+    ).with_remarks(replica.overflow_remark)
 
 
 # The first rule that applies explains why a replica is out of sync.
 _RULES: tuple[Callable[[_Replica], Iterator[Problem]], ...] = (
     _versions_differ,
-    _takes_over,
-    _is_in_sync_now,
-    _has_old_address,
+    _primary_lost,
+    _just_synced,
+    _old_primary_address,
     _dials_port_for_other_protocol,
     _lacks_module,
     # Must precede `_syncs_fail`. A primary without save points lets syncs start even though it cannot save.
@@ -302,33 +314,33 @@ _RULES: tuple[Callable[[_Replica], Iterator[Problem]], ...] = (
     _primary_cannot_save,
     _buffer_overflows,
     _syncs_fail,
-    _may_not_replicate,
+    _lacks_permission,
     _cannot_log_in,
     # Must follow the two rules above, because a rejected replica reports a sync in progress until it has read
     # the error.
-    _syncs_now,
+    _sync_in_progress,
     _waits_for_sync,
     _connections_rejected,
-    _has_no_link,
+    _link_down,
 )
 
 
-def sync_state(view: View, of_primary: Mapping[str, str], views: Views) -> str:
+def sync_state(view: View, primary_info: Mapping[str, str], views: Views) -> str:
     """Return the state that a primary reports for an out-of-sync replica, or an empty string.
 
-    `of_primary` is the primary's INFO replication. It may list the replica at a different address, as happens
+    `primary_info` is the primary's INFO replication. It may list the replica at a different address, as happens
     behind NAT. In that case, use the first replica line whose state is not online, provided that there are at
     least as many such lines as out-of-sync replicas.
     """
     waiting = []
-    for key, line in of_primary.items():
+    for key, line in primary_info.items():
         if key.startswith("slave") and key[5:].isdigit():
             fields = dict(field.split("=", 1) for field in line.split(",") if "=" in field)
             state = fields.get("state", "")
-            ports = view.me.port, port_for(view, view, "replication")
-            if number(fields.get("port", "")) in ports and fields.get("ip") in (view.ip, view.me.ip):
+            ports = view.me.port, dialed_port(view, view, "replication")
+            if to_int(fields.get("port", "")) in ports and fields.get("ip") in (view.ip, view.me.ip):
                 return state
             if state != "online":
                 waiting.append(state)
-    behind = sum(other.me.primary == view.me.primary and not other.in_sync for other in views.values())
-    return waiting[0] if len(waiting) >= behind > 0 else ""
+    unsynced = sum(other.me.primary == view.me.primary and not other.in_sync for other in views.values())
+    return waiting[0] if len(waiting) >= unsynced > 0 else ""

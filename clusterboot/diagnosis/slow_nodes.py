@@ -6,13 +6,13 @@ from collections.abc import Iterator, Mapping
 from statistics import median_low
 from typing import NamedTuple
 
-from clusterboot.base.command_lines import call
+from clusterboot.base.command_lines import call_line
 from clusterboot.base.wording import milliseconds
 from clusterboot.errors import Problem, warning
-from clusterboot.nodes.views import grouped
+from clusterboot.nodes.views import group_pairs
 
 # A reply is late if it takes at least FLOOR seconds and at least RATIO times the usual response time.
-FLOOR, RATIO = 0.05, 10
+MIN_LATE_SECONDS, LATE_RATIO = 0.05, 10
 # A single late reply may be due to a fork or a lost packet, so it takes this many to call a node slow.
 LATE_REPLIES = 3
 # The maximum number of nodes that get more samples. Sampling more in parallel would keep clusterboot busy.
@@ -23,7 +23,7 @@ class Timing(NamedTuple):
     """A node's timings, in seconds.
 
     `replies` has the time of each sampled reply. `look` is the total time for all of the look's queries.
-    `slow_command` is set if its slow log shows that a command recently blocked it for at least `FLOOR`.
+    `slow_command` is set if its slow log shows that a command recently blocked it for at least `MIN_LATE_SECONDS`.
     """
 
     replies: tuple[float, ...]
@@ -39,7 +39,7 @@ class Timing(NamedTuple):
         """
         return min(sorted(self.replies)[-LATE_REPLIES:])
 
-    def often_late(self, limit: float) -> bool:
+    def is_often_late(self, limit: float) -> bool:
         """Return whether at least `LATE_REPLIES` replies took `limit` seconds or longer."""
         return len(self.replies) >= LATE_REPLIES and self.response >= limit
 
@@ -49,7 +49,7 @@ def usual_times(timings: Mapping[str, Timing]) -> dict[str, float]:
     if not timings:
         return {}
     overall = median_low(timing.response for timing in timings.values())
-    by_zone = grouped((timing.zone, timing.response) for timing in timings.values() if timing.zone)
+    by_zone = group_pairs((timing.zone, timing.response) for timing in timings.values() if timing.zone)
     medians = {zone: median_low(responses) for zone, responses in by_zone.items() if len(responses) > 1}
 
     def usual(timing: Timing) -> float:
@@ -61,12 +61,12 @@ def usual_times(timings: Mapping[str, Timing]) -> dict[str, float]:
     return {name: usual(timing) for name, timing in timings.items()}
 
 
-def late_from(usual: float) -> float:
+def late_threshold(usual: float) -> float:
     """Return the threshold, in seconds, at which a reply counts as late."""
-    return max(FLOOR, RATIO * usual)
+    return max(MIN_LATE_SECONDS, LATE_RATIO * usual)
 
 
-def suspects(timings: Mapping[str, Timing]) -> dict[str, float]:
+def nodes_to_resample(timings: Mapping[str, Timing]) -> dict[str, float]:
     """Return the nodes that need more than one sample, each with its threshold for a late reply.
 
     The first sample is taken right after the node has sent other replies, so it tends to fall between two
@@ -74,30 +74,30 @@ def suspects(timings: Mapping[str, Timing]) -> dict[str, float]:
     """
     if len(timings) < 2:
         return {}
-    limits = {name: late_from(usual) for name, usual in usual_times(timings).items()}
+    limits = {name: late_threshold(usual) for name, usual in usual_times(timings).items()}
     usual_look = median_low(timing.look for timing in timings.values())
 
-    def suspect(name: str) -> bool:
+    def is_suspect(name: str) -> bool:
         timing = timings[name]
         # The first threshold excludes a node that is just far away: even with TLS and login, a look takes
-        # fewer than `RATIO` round trips. The second excludes a busy machine, where all looks are slow and
+        # fewer than `LATE_RATIO` round trips. The second excludes a busy machine, where all looks are slow and
         # vary widely.
-        held_up = timing.look - usual_look >= max(late_from(timing.response), 2 * usual_look)
-        return timing.response >= limits[name] or timing.slow_command or held_up
+        slow_look = timing.look - usual_look >= max(late_threshold(timing.response), 2 * usual_look)
+        return timing.response >= limits[name] or timing.slow_command or slow_look
 
-    slowest_first = sorted(filter(suspect, timings), key=lambda name: -timings[name].response)
+    slowest_first = sorted(filter(is_suspect, timings), key=lambda name: -timings[name].response)
     return {name: limits[name] for name in slowest_first[:_MAX_SUSPECTS]}
 
 
-def slow_nodes(timings: Mapping[str, Timing]) -> Iterator[Problem]:
+def slow_node_warnings(timings: Mapping[str, Timing]) -> Iterator[Problem]:
     """Yield a warning for each node that has answered late several times."""
     for name, usual in usual_times(timings).items():
         timing = timings[name]
-        if timing.often_late(late_from(usual)):
+        if timing.is_often_late(late_threshold(usual)):
             times = f"{milliseconds(timing.response)} instead of {milliseconds(usual)}"
             yield warning(
                 "node-slow",
                 f"{name} answers much more slowly than the other nodes: {times}.",
                 name,
-                hint=f"check for slow commands with '{call([name], 'SLOWLOG GET')}'",
+                hint=f"check for slow commands with '{call_line([name], 'SLOWLOG GET')}'",
             )

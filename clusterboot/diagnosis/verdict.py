@@ -13,28 +13,28 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from clusterboot.base.slots import COUNT, Slots, union
+from clusterboot.base.slots import SLOT_COUNT, Slots, union
 from clusterboot.errors import Cause, Problem
 from clusterboot.nodes.memory import is_full
 from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.plan.placement import Placement
 
-_MAX_LINES_KEPT = 100_000
+_MAX_CACHED_LINES = 100_000
 # If clusterboot cannot use a node for one of these causes, and no peer sees it either, it serves no clients.
-DEAF = Cause.SILENT | Cause.NOT_LISTENING
+UNRESPONSIVE = Cause.SILENT | Cause.NOT_LISTENING
 
 
 class NodeHealth(NamedTuple):
     """What is wrong with one node. With the default values, nothing is.
 
-    `unseen` names the nodes that it does not see. `strangers` holds the IDs that it lists but the topology
+    `unseen` names the nodes that it does not see. `unlisted` holds the IDs that it lists but the topology
     does not. `stale` names the nodes whose role, primary or slots it lists differently from the plan.
     `handshakes` counts its lines in handshake state. `serves` and `in_sync` come from the node's own report;
     `serves` is False if it rejects writes.
     """
 
     unseen: tuple[str, ...] = ()
-    strangers: tuple[str, ...] = ()
+    unlisted: tuple[str, ...] = ()
     stale: tuple[str, ...] = ()
     serves: bool = True
     in_sync: bool = True
@@ -43,7 +43,7 @@ class NodeHealth(NamedTuple):
     @property
     def meshed(self) -> bool:
         """Whether the node sees exactly the nodes in the topology."""
-        return not (self.unseen or self.strangers or self.handshakes)
+        return not (self.unseen or self.unlisted or self.handshakes)
 
     @property
     def ready(self) -> bool:
@@ -55,7 +55,7 @@ class Verdict(NamedTuple):
     """Whether the cluster is Ready or at least a mesh, and what is wrong with each node.
 
     `reasons` explain why it is not Ready, and are filled in by `diagnosis.reasons`. `links` counts the links
-    seen, out of `total` = N(N-1). `covered` holds the slots that have an owner, and `served` the slots for
+    seen, out of `total_links` = N(N-1). `covered` holds the slots that have an owner, and `served` the slots for
     which clients get replies (`served_slots`).
     """
 
@@ -63,13 +63,13 @@ class Verdict(NamedTuple):
     mesh: bool
     nodes: Mapping[str, NodeHealth]
     links: int
-    total: int
+    total_links: int
     covered: Slots
     reasons: tuple[Problem, ...] = ()
     served: Slots | None = None
 
     @property
-    def complete(self) -> int:
+    def ready_count(self) -> int:
         """The number of nodes with nothing wrong."""
         return sum(health.ready for health in self.nodes.values())
 
@@ -85,30 +85,30 @@ def served_slots(views: Views, nodes: Mapping[str, NodeHealth], away: Mapping[st
 
     It is uncertain if a node without a view may be serving clients, or if the nodes with views do not see
     each other. `away` has the ID of each node that clusterboot cannot use. Its value is True if the cause is
-    in `DEAF`, which means that the node is silent or not listening.
+    in `UNRESPONSIVE`, which means that the node is silent or not listening.
     """
     served = union(view.me.slots for view in views.values() if view.state_ok)
     if not views or (served and any(name in views for health in nodes.values() for name in health.unseen)):
         return None
     for view in views.values():
-        if view.lacks_replicas or is_full(view) or not (view.writable or view.me.replica):
+        if view.lacks_replicas or is_full(view) or not (view.writable or view.me.is_replica):
             return None  # only reads succeed
     for peer in views.lines:
-        dead = "fail" in peer.flags or (away.get(peer.id) and not peer.seen)
+        dead = "fail" in peer.flags or (away.get(peer.id) and not peer.healthy)
         if peer.slots and peer.id not in views.names and not dead:
             return None
     listed = {peer.id for peer in views.lines}
-    unknown = any(node_id not in listed and not deaf for node_id, deaf in away.items())
+    unknown = any(node_id not in listed and not unresponsive for node_id, unresponsive in away.items())
     return None if unknown else served
 
 
-def answers(served: Slots | None) -> str:
+def served_suffix(served: Slots | None) -> str:
     """Return the end of a headline, such as ", all slots served" or ", 5 slots not served". "" if unknown."""
     if served is None:
         return ""
-    missing = COUNT - len(served)
-    some = f"{missing:,} slot{'' if missing == 1 else 's'} not served"
-    return f", {'all slots served' if not missing else some if served else 'no slots served'}"
+    missing = SLOT_COUNT - len(served)
+    partly = f"{missing:,} slot{'' if missing == 1 else 's'} not served"
+    return f", {'all slots served' if not missing else partly if served else 'no slots served'}"
 
 
 class _Line(NamedTuple):
@@ -149,7 +149,7 @@ class Judge:
         self._lines: dict[int, _Line] = {}
         self._latest: dict[str, tuple[tuple[Peer, ...], NodeHealth]] = {}
 
-    def node(self, view: View) -> NodeHealth:
+    def health(self, view: View) -> NodeHealth:
         """Return what is wrong with one node, based only on its own view."""
         peers, health = self._latest.get(view.name, ((), None))
         if health is None or peers is not view.peers:
@@ -162,49 +162,49 @@ class Judge:
 
     def _compare(self, view: View) -> NodeHealth:
         lines = self._lines
-        if len(lines) > _MAX_LINES_KEPT:
+        if len(lines) > _MAX_CACHED_LINES:
             # Limits memory use when lines change with every reply.
             lines.clear()
-        odd: list[_Line] = []
+        wrong: list[_Line] = []
         peers = view.peers
         if self._gone:
             peers = tuple(peer for peer in peers if peer.id not in self._gone)
         for peer in peers:
             line = lines.get(id(peer))
             if line is None:
-                line = lines[id(peer)] = self._line(peer)
+                line = lines[id(peer)] = self._compare_line(peer)
             if not line.fine:
-                odd.append(line)
-        if not odd and len(peers) == len(self.ids):
+                wrong.append(line)
+        if not wrong and len(peers) == len(self.ids):
             return NodeHealth()
         seen = {line.name for peer in peers if (line := lines[id(peer)]).seen}
-        stale = {line.name for line in odd if not line.agrees}
-        unknown = [line.peer for line in odd if line.name is None]
+        stale = {line.name for line in wrong if not line.agrees}
+        unknown = [line.peer for line in wrong if line.name is None]
         return NodeHealth(
             unseen=tuple(name for name in self.ids if name not in seen),
             # Sorted, because servers list nodes in arbitrary order.
-            strangers=tuple(sorted(peer.id for peer in unknown if not peer.handshake)),
+            unlisted=tuple(sorted(peer.id for peer in unknown if not peer.handshake)),
             stale=tuple(name for name in self.ids if name in stale) if stale else (),
             handshakes=sum(peer.handshake for peer in unknown),
         )
 
-    def _line(self, peer: Peer) -> _Line:
+    def _compare_line(self, peer: Peer) -> _Line:
         name = self.names.get(peer.id)
         if name is None:
             return _Line(peer, None, seen=False, agrees=False, fine=False)
-        spot = self.target.spots[name]
+        place = self.target.places[name]
         agrees = self.mesh_only or (
-            peer.replica == (spot.role == "replica")
-            and (spot.primary is None or peer.primary == self.ids.get(spot.primary))
-            and peer.slots == spot.slots
+            peer.is_replica == (place.role == "replica")
+            and (place.primary is None or peer.primary == self.ids.get(place.primary))
+            and peer.slots == place.slots
         )
-        return _Line(peer, name, peer.seen, agrees, fine=peer.seen and agrees)
+        return _Line(peer, name, peer.healthy, agrees, fine=peer.healthy and agrees)
 
     def verdict(self, views: Views, away: Collection[str] = ()) -> Verdict:
         """Return the verdict on `views`, without reasons. `away` holds the nodes that did not answer."""
-        nodes = {name: self.node(view) for name, view in views.items() if name in self.ids}
+        nodes = {name: self.health(view) for name, view in views.items() if name in self.ids}
         others = len(self.ids) - 1
-        links = sum(others - len(h.unseen) + (me in h.unseen) for me, h in nodes.items())
-        mesh = not away and len(nodes) == len(self.ids) and all(h.meshed for h in nodes.values())
+        links = sum(others - len(node.unseen) + (name in node.unseen) for name, node in nodes.items())
+        mesh = not away and len(nodes) == len(self.ids) and all(node.meshed for node in nodes.values())
         ready = mesh and all(health.ready for health in nodes.values())
-        return Verdict(ready, mesh, nodes, links, len(self.ids) * others, views.served)
+        return Verdict(ready, mesh, nodes, links, len(self.ids) * others, views.served_slots)

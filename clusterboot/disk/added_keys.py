@@ -10,20 +10,20 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from clusterboot.disk.kept_values import append_lines
-from clusterboot.disk.records import explained, private_folder
+from clusterboot.disk.records import explain_os_errors, private_directory
 from clusterboot.errors import Refused
 
 
-def list_added(node_id: str, keys: Sequence[Mapping[str, object]]) -> str | None:
+def record_added_keys(node_id: str, keys: Sequence[Mapping[str, object]]) -> str | None:
     """Append `keys` to a node's list so that they survive a crash. Returns its path, or None if it is empty.
 
     Raises Refused if the state directory is not safe to use, and UsageError if it is not writable.
     """
     name = f"{node_id}.jsonl"
     if keys:
-        with explained():
-            append_lines(private_folder("added", create=True) / name, keys)
+        with explain_os_errors():
+            append_lines(private_directory("added", create=True) / name, keys)
     with suppress(OSError, Refused):
-        path = private_folder("added", create=False) / name
+        path = private_directory("added", create=False) / name
         return str(path) if path.exists() else None
     return None

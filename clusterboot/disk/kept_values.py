@@ -15,8 +15,8 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from clusterboot.base.wording import count
-from clusterboot.disk.records import explained, private_folder
+from clusterboot.base.wording import count_of
+from clusterboot.disk.records import explain_os_errors, private_directory
 from clusterboot.errors import Problem, Refused, warning
 
 
@@ -26,25 +26,25 @@ class KeptValues:
     def __init__(self) -> None:
         self._path: Path | None = None
 
-    def earlier(self) -> tuple[Problem, ...]:
+    def old_file_warnings(self) -> tuple[Problem, ...]:
         """Return a warning about files from earlier runs, which may have crashed before reporting them."""
         with suppress(OSError, Refused):
-            path = private_folder("kept", create=False)
+            path = private_directory("kept", create=False)
             if files := [*path.iterdir()]:
-                message = f"{path} has {count(len(files), 'file')} with values that earlier runs removed."
+                message = f"{path} has {count_of(len(files), 'file')} with values that earlier runs removed."
                 hint = "check whether your application needs any of these values, then delete the files"
                 return (warning("values-kept", message, hint=hint),)
         return ()
 
-    def keep(self, value: Mapping[str, object]) -> str:
+    def save(self, value: Mapping[str, object]) -> str:
         """Append `value` to the file so that it survives a crash, and return the file's path.
 
         Raises Refused if the state directory is not safe to use, and UsageError if it is not writable.
         """
-        with explained():
+        with explain_os_errors():
             if self._path is None:
                 name = f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{os.getpid()}.jsonl"
-                self._path = private_folder("kept", create=True) / name
+                self._path = private_directory("kept", create=True) / name
             append_lines(self._path, [value])
         return str(self._path)
 

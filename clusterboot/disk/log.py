@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from clusterboot import __version__
-from clusterboot.base.wording import beginning, defused, system_reason
-from clusterboot.disk.records import private_folder
+from clusterboot.base.wording import escape_ci_commands, os_error_text, truncate_with_note
+from clusterboot.disk.records import private_directory
 from clusterboot.errors import ClusterbootError, Problem, usage_error
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 # The maximum number of characters logged per reply. This is enough for all of INFO, and for CLUSTER NODES
 # with 90 nodes. With 2,000 nodes, CLUSTER NODES has 250,000 characters.
-MAX_REPLY = 10_000
+MAX_REPLY_LENGTH = 10_000
 
 
 class LogFile:
@@ -38,57 +38,59 @@ class LogFile:
     def __init__(self, path: Path, run: int) -> None:
         """`run` is the run's process ID, which distinguishes its lines from those of other runs."""
         self._path = path
-        self._run = run
+        self._run_pid = run
         self._file: int | None = None
         self._error: OSError | None = None
         # The prefix for the next line: a newline if the previous line was truncated.
-        self._gap = b""
+        self._line_prefix = b""
 
     def __reduce__(self) -> tuple[type[LogFile], tuple[Path, int]]:
-        return type(self), (self._path, self._run)
+        return type(self), (self._path, self._run_pid)
 
-    def start(self, arguments: Sequence[str]) -> None:
+    def log_start(self, arguments: Sequence[str]) -> None:
         """Log the arguments, which contain no secrets. Raises UsageError if the file is not writable."""
         self._write(clusterboot=__version__, arguments=arguments)
         if self._error is not None:
-            raise usage_error(f"--log {self.lost()}.", "choose another file") from self._error
+            raise usage_error(f"--log {self.loss_reason()}.", "choose another file") from self._error
 
     def __call__(self, exchange: Exchange) -> None:
         """Log a command and its reply."""
-        reply = {"error" if exchange.failed else "reply": beginning(exchange.reply, MAX_REPLY)}
+        reply = {
+            "error" if exchange.failed else "reply": truncate_with_note(exchange.reply, MAX_REPLY_LENGTH)
+        }
         self._write(node=exchange.node, command=exchange.command, **reply, seconds=round(exchange.seconds, 6))
 
-    def failed(self, problems: Iterable[Problem]) -> None:
+    def log_failure(self, problems: Iterable[Problem]) -> None:
         """Log why the run failed. Only codes are logged, because a message may contain a key name."""
         for problem in problems:
             self._write(node=problem.node, problem=problem.code)
 
-    def end(self, status: int) -> None:
+    def log_exit(self, status: int) -> None:
         """Log the run's exit status."""
         self._write(exit=int(status))
 
-    def lost(self) -> str:
+    def loss_reason(self) -> str:
         """Return why lines were lost, or an empty string if none were."""
-        return f"{self._path} cannot be written: {system_reason(self._error)}" if self._error else ""
+        return f"{self._path} cannot be written: {os_error_text(self._error)}" if self._error else ""
 
     def _write(self, **fields: object) -> None:
         time = datetime.now(UTC).isoformat(timespec="milliseconds")
-        line = defused(json.dumps({"time": time, "run": self._run, **fields})).encode() + b"\n"
+        line = escape_ci_commands(json.dumps({"time": time, "run": self._run_pid, **fields})).encode() + b"\n"
         try:
             if self._file is None:
                 # A pipe without a reader must not block the run.
                 flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK
                 self._file = os.open(self._path, flags, 0o600)
-                self._gap = b"\n" if self._cut_short() else b""
-            data = self._gap + line
+                self._line_prefix = b"\n" if self._ends_mid_line() else b""
+            data = self._line_prefix + line
             written = data[: os.write(self._file, data)]
-            self._gap = b"" if written.endswith(b"\n") else b"\n"
+            self._line_prefix = b"" if written.endswith(b"\n") else b"\n"
             if len(written) < len(data):
                 raise OSError("not enough space for a whole line")
         except OSError as error:
             self._error = self._error or error
 
-    def _cut_short(self) -> bool:
+    def _ends_mid_line(self) -> bool:
         """Return whether the file ends in the middle of a line, because an earlier run ran out of space."""
         if self._path.is_file():  # do not open a pipe, because this process would become one of its readers
             with suppress(OSError), self._path.open("rb") as file:
@@ -97,20 +99,20 @@ class LogFile:
         return False
 
 
-def report(error: BaseException) -> str:
+def write_bug_report(error: BaseException) -> str:
     """Write the bug report, and return the hint for the user."""
     versions = f"clusterboot {__version__}, Python {platform.python_version()}, {platform.platform()}\n"
     try:
-        file = private_folder(create=True) / "defect.txt"
+        file = private_directory(create=True) / "defect.txt"
         descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600)
         with os.fdopen(descriptor, "w", encoding="utf-8", errors="backslashreplace") as stream:
-            stream.writelines((versions, *_places(error)))
+            stream.writelines((versions, *_traceback_lines(error)))
     except (OSError, ClusterbootError):
         return "rerun with --debug, save the output, and report the bug where you got clusterboot"
     return f"save {file}, and report the bug where you got clusterboot"
 
 
-def _places(error: BaseException) -> Iterator[str]:
+def _traceback_lines(error: BaseException) -> Iterator[str]:
     """Yield the type and traceback of an error and its causes. Messages are omitted to protect passwords."""
     errors = [error]
     for error in errors:

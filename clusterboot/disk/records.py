@@ -29,22 +29,22 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from clusterboot.base.wording import system_reason
+from clusterboot.base.wording import os_error_text
 from clusterboot.errors import ClusterbootError, Problem, Refused, UsageError
 from clusterboot.topology import Topology
 
-Data = dict[str, Any]
-_OWN_NAMES = {"borrowed", "defect.txt", "kept", "servers", "spawned"}
+RecordData = dict[str, Any]
+_KNOWN_ENTRIES = {"borrowed", "defect.txt", "kept", "servers", "spawned"}
 
 _SCHEMA = 1
 MAX_BYTES = 16 << 20  # 2,000 nodes need about 1 MiB
 _RETRY_LOCK_SECONDS = 0.02
-_LOWERED = "borrowed"
+_BORROWED = "borrowed"
 # Seconds to wait for the lock on a record in borrowed/, which an earlier clusterboot version may be writing.
 _LOCK_SECONDS = 2.0
 
 
-def folder() -> Path:
+def state_directory() -> Path:
     """Return the state directory, which may not exist yet. Raises UsageError if its location is unknown."""
     if chosen := os.environ.get("CLUSTERBOOT_STATE"):
         return Path(chosen).absolute()
@@ -59,27 +59,27 @@ def folder() -> Path:
         raise UsageError.of("state-folder", message, hint=hint) from None
 
 
-def private_folder(*names: str, create: bool) -> Path:
+def private_directory(*names: str, create: bool) -> Path:
     """Check and return the state directory's subdirectory at the path `names`. With `create`, create it.
 
-    Raises Refused if it is not safe to use. Also raises OSError, which callers can convert with `explained`.
+    Raises Refused if it is not safe to use. Also raises OSError, which callers can convert with `explain_os_errors`.
     """
-    path = folder()
+    path = state_directory()
     if create:
-        _make(path)
+        _make_with_parents(path)
     _check_root(path)
     for name in names:
         path /= name
         if create:
-            with suppress(FileExistsError):  # not `_make`, which follows symlinks
+            with suppress(FileExistsError):  # not `_make_with_parents`, which follows symlinks
                 path.mkdir(0o700)
-        _check_inside(path)
+        _check_subdirectory(path)
     return path
 
 
-def _make(path: Path) -> None:
+def _make_with_parents(path: Path) -> None:
     if not path.exists():
-        _make(path.parent)
+        _make_with_parents(path.parent)
         with suppress(FileExistsError):
             path.mkdir(0o700)
 
@@ -87,59 +87,61 @@ def _make(path: Path) -> None:
 def _check_root(root: Path) -> None:
     info = root.stat()
     if info.st_uid != os.geteuid():
-        raise _unsafe(f"it belongs to another user (uid {info.st_uid})")
+        raise _unsafe_error(f"it belongs to another user (uid {info.st_uid})")
     if info.st_mode & 0o077:
         # Other users have access. If the directory has only our files, the user probably created it for
         # clusterboot with 'mkdir', so make it private. Never do that to a home directory or /tmp.
-        if not {entry.name for entry in root.iterdir()} <= _OWN_NAMES:
-            raise _unsafe("other users can access it, and it contains unrelated files")
+        if not {entry.name for entry in root.iterdir()} <= _KNOWN_ENTRIES:
+            raise _unsafe_error("other users can access it, and it contains unrelated files")
         root.chmod(0o700)
 
 
-def _check_inside(path: Path) -> None:
+def _check_subdirectory(path: Path) -> None:
     info = path.lstat()
     if not stat.S_ISDIR(info.st_mode):
-        raise _unsafe(f"its entry {path.name} is a link or a file, not a directory")
+        raise _unsafe_error(f"its entry {path.name} is a link or a file, not a directory")
     if info.st_uid != os.geteuid():
-        raise _unsafe(f"its subdirectory {path.name} belongs to another user (uid {info.st_uid})")
+        raise _unsafe_error(f"its subdirectory {path.name} belongs to another user (uid {info.st_uid})")
     if info.st_mode & 0o077:
         path.chmod(0o700)
 
 
-def _unsafe(why: str) -> Refused:
+def _unsafe_error(reason: str) -> Refused:
     hint = "set CLUSTERBOOT_STATE to a new directory that you own"
-    return Refused.of("state-unsafe", f"the state directory {folder()} is not safe to use: {why}.", hint=hint)
+    return Refused.of(
+        "state-unsafe", f"the state directory {state_directory()} is not safe to use: {reason}.", hint=hint
+    )
 
 
 @contextmanager
-def explained() -> Iterator[None]:
+def explain_os_errors() -> Iterator[None]:
     """Turn an OSError into a UsageError that names the state directory and the next step."""
     try:
         yield
     except OSError as error:
-        message = f"the state directory {folder()} cannot be used: {system_reason(error)}."
+        message = f"the state directory {state_directory()} cannot be used: {os_error_text(error)}."
         hint = "free up space, fix its permissions, or choose another with 'export CLUSTERBOOT_STATE=DIR'"
         raise UsageError.of("state-folder", message, hint=hint) from error
 
 
-def path(key: str, kind: str = "spawned") -> Path:
+def record_path(key: str, kind: str = "spawned") -> Path:
     """Return the path of the record for `key`, which may not exist."""
-    return folder() / kind / f"{_name(key)}.json"
+    return state_directory() / kind / f"{_file_stem(key)}.json"
 
 
-def servers_folder(key: str) -> Path:
+def servers_directory(key: str) -> Path:
     """Return the real path of the directory for the servers of `key`, which may not exist."""
-    return Path(os.path.realpath(folder())) / "servers" / _name(key)
+    return Path(os.path.realpath(state_directory())) / "servers" / _file_stem(key)
 
 
-def make_servers_folder(key: str) -> Path:
+def make_servers_directory(key: str) -> Path:
     """Create the directory for the servers of `key` if necessary, and return its real path."""
-    with explained():
-        private_folder("servers", _name(key), create=True)
-    return servers_folder(key)
+    with explain_os_errors():
+        private_directory("servers", _file_stem(key), create=True)
+    return servers_directory(key)
 
 
-def _name(key: str) -> str:
+def _file_stem(key: str) -> str:
     readable = re.sub(r"[^A-Za-z0-9._-]+", "-", key).strip(".-")[-60:]
     # The digest distinguishes a/b from a-b, and A from a on case-insensitive file systems.
     digest = hashlib.sha256(key.encode(errors="surrogateescape")).hexdigest()[:12]
@@ -147,7 +149,7 @@ def _name(key: str) -> str:
 
 
 class Record(NamedTuple):
-    """A record whose lock is held. `locked` creates it, and lists the errors that its methods raise."""
+    """A record whose lock is held. `lock_record` creates it, and lists the errors that its methods raise."""
 
     key: str
     kind: str = "spawned"
@@ -155,9 +157,9 @@ class Record(NamedTuple):
     def write(self, data: Mapping[str, Any]) -> None:
         """Replace the record with `data` atomically."""
         content = {"schema": _SCHEMA, "kind": self.kind, "key": self.key, "data": dict(data)}
-        file = path(self.key, self.kind)
+        file = record_path(self.key, self.kind)
         new = file.with_suffix(".tmp")
-        with explained():
+        with explain_os_errors():
             new.unlink(missing_ok=True)  # we hold the lock, so this can only be left over from a crash
             try:
                 descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -172,13 +174,13 @@ class Record(NamedTuple):
 
     def delete(self) -> None:
         """Remove the record, if there is one."""
-        with explained():
-            for ending in (".json", ".tmp"):
-                path(self.key, self.kind).with_suffix(ending).unlink(missing_ok=True)
+        with explain_os_errors():
+            for suffix in (".json", ".tmp"):
+                record_path(self.key, self.kind).with_suffix(suffix).unlink(missing_ok=True)
 
 
 @contextmanager
-def locked(key: str, kind: str = "spawned", *, wait: float) -> Iterator[Record]:
+def lock_record(key: str, kind: str = "spawned", *, wait: float) -> Iterator[Record]:
     """Lock the record for `key`, waiting up to `wait` seconds for another process to release it.
 
     The operating system releases the lock if the process dies. Raises Refused if another process still holds
@@ -186,12 +188,12 @@ def locked(key: str, kind: str = "spawned", *, wait: float) -> Iterator[Record]:
     be created, read or written.
     """
     end = time.monotonic() + wait
-    file = path(key, kind).with_suffix(".lock")
-    with explained():
-        private_folder(kind, create=True)
+    file = record_path(key, kind).with_suffix(".lock")
+    with explain_os_errors():
+        private_directory(kind, create=True)
         while (lock := _try_lock(file)) is None:
             if time.monotonic() >= end:
-                message = f"{key} is in use by another clusterboot process ({_holder(file)})."
+                message = f"{key} is in use by another clusterboot process ({_lock_owner(file)})."
                 raise Refused.of("state-busy", message, hint="wait for that process to finish, then retry")
             time.sleep(_RETRY_LOCK_SECONDS)
     try:
@@ -204,22 +206,22 @@ def locked(key: str, kind: str = "spawned", *, wait: float) -> Iterator[Record]:
         os.close(lock)
 
 
-def read(key: str, kind: str = "spawned") -> Data | None:
-    """Return the record for `key`, or None if there is none. Takes no lock. For errors, see `locked`."""
-    with explained(), suppress(FileNotFoundError):
-        private_folder(kind, create=False)
-        return _parse(path(key, kind))[1]
+def read(key: str, kind: str = "spawned") -> RecordData | None:
+    """Return the record for `key`, or None if there is none. Takes no lock. For errors, see `lock_record`."""
+    with explain_os_errors(), suppress(FileNotFoundError):
+        private_directory(kind, create=False)
+        return _read_file(record_path(key, kind))[1]
     return None
 
 
-def read_all(kind: str = "spawned") -> tuple[dict[str, Data], tuple[Problem, ...]]:
+def read_all(kind: str = "spawned") -> tuple[dict[str, RecordData], tuple[Problem, ...]]:
     """Return all records by key, and a problem for each invalid record."""
-    data_by_key: dict[str, Data] = {}
+    data_by_key: dict[str, RecordData] = {}
     problems: list[Problem] = []
-    with explained(), suppress(FileNotFoundError):
-        for file in sorted(private_folder(kind, create=False).glob("*.json")):
+    with explain_os_errors(), suppress(FileNotFoundError):
+        for file in sorted(private_directory(kind, create=False).glob("*.json")):
             try:
-                data_by_key.update([_parse(file)])
+                data_by_key.update([_read_file(file)])
             except FileNotFoundError:
                 continue  # removed after it was listed
             except Refused as error:
@@ -227,54 +229,54 @@ def read_all(kind: str = "spawned") -> tuple[dict[str, Data], tuple[Problem, ...
     return data_by_key, tuple(problems)
 
 
-def corrupt(file: Path, why: str) -> Refused:
+def corrupt_error(file: Path, reason: str) -> Refused:
     """Return the error for an invalid record."""
     hint = "stop its servers manually if they are still running, then remove the file"
-    return Refused.of("state-record", f"the record {file} cannot be used: {why}.", hint=hint)
+    return Refused.of("state-record", f"the record {file} cannot be used: {reason}.", hint=hint)
 
 
-def _parse(file: Path) -> tuple[str, Data]:
+def _read_file(file: Path) -> tuple[str, RecordData]:
     """Return the key and the data in a record file. Raises FileNotFoundError if it does not exist."""
     try:
         # Without O_NONBLOCK, opening a FIFO would block. FIFOs are rejected below.
         descriptor = os.open(file, os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW)
     except OSError as error:
         if error.errno == errno.ELOOP:
-            raise corrupt(file, "it is a symbolic link") from None
+            raise corrupt_error(file, "it is a symbolic link") from None
         raise
     with os.fdopen(descriptor, "rb") as stream:
         info = os.fstat(descriptor)
         if not stat.S_ISREG(info.st_mode) or info.st_uid != os.geteuid():
-            raise corrupt(file, "it is not a regular file that you own")
+            raise corrupt_error(file, "it is not a regular file that you own")
         raw = stream.read(MAX_BYTES + 1)
     try:
         content = json.loads(raw)
     except (ValueError, RecursionError):
-        raise corrupt(file, "it is not JSON") from None
+        raise corrupt_error(file, "it is not JSON") from None
     match content:
         case {"schema": int(schema)} if schema > _SCHEMA:
-            raise corrupt(file, "it was written by a newer version of clusterboot")
+            raise corrupt_error(file, "it was written by a newer version of clusterboot")
         case {"schema": int(), "key": str(key), "data": dict(data)}:
             return key, data
-    raise corrupt(file, "it is not a clusterboot record")
+    raise corrupt_error(file, "it is not a clusterboot record")
 
 
 def _try_lock(file: Path) -> int | None:
     """Try to take the lock. Return the open lock file, or None if another process holds it."""
     lock = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
-    with ExitStack() as not_held, suppress(BlockingIOError, FileNotFoundError):
-        not_held.callback(os.close, lock)
+    with ExitStack() as cleanup, suppress(BlockingIOError, FileNotFoundError):
+        cleanup.callback(os.close, lock)
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         # If the previous holder removed the file after we opened it, it is no longer the lock file.
         if os.path.samestat(file.lstat(), os.fstat(lock)):
             os.ftruncate(lock, 0)
             os.pwrite(lock, str(os.getpid()).encode(), 0)
-            not_held.pop_all()
+            cleanup.pop_all()
             return lock
     return None
 
 
-def _holder(file: Path) -> str:
+def _lock_owner(file: Path) -> str:
     with suppress(OSError):
         return file.read_text(errors="replace")[:20] or "unknown"
     return "unknown"
@@ -284,24 +286,24 @@ def lowered_settings(topology: Topology) -> dict[str, Mapping[str, str]]:
     """Return the settings in borrowed/ by node name. Empty if the state directory is unusable."""
     lowered: dict[str, Mapping[str, str]] = {}
     with suppress(ClusterbootError):
-        for record in read_all(_LOWERED)[0].values():
+        for record in read_all(_BORROWED)[0].values():
             for address, settings in record.items():
                 if isinstance(settings, dict):
                     lowered[address] = {name: str(value) for name, value in settings.items()}
-    return {node.name: lowered[node.address] for node in topology.reached if node.address in lowered}
+    return {node.name: lowered[node.address] for node in topology.all_nodes if node.address in lowered}
 
 
 def forget_lowered_settings(topology: Topology, names: Iterable[str]) -> None:
     """Remove the nodes in `names` from the records in borrowed/, and delete any records that become empty."""
-    restored = set(names)
-    addresses = {node.address for node in topology.reached if node.name in restored}
+    reverted = set(names)
+    addresses = {node.address for node in topology.all_nodes if node.name in reverted}
     # Ignore errors such as a read-only disk. The next run finds that the settings are already restored.
     with suppress(ClusterbootError):
-        for key, record in read_all(_LOWERED)[0].items():
+        for key, record in read_all(_BORROWED)[0].items():
             if not addresses.isdisjoint(record):
-                with locked(key, _LOWERED, wait=_LOCK_SECONDS) as file:
-                    record = read(key, _LOWERED) or {}
-                    if others := {node: own for node, own in record.items() if node not in addresses}:
+                with lock_record(key, _BORROWED, wait=_LOCK_SECONDS) as file:
+                    record = read(key, _BORROWED) or {}
+                    if others := {node: values for node, values in record.items() if node not in addresses}:
                         file.write(others)
                     else:
                         file.delete()

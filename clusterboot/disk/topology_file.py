@@ -14,8 +14,8 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from clusterboot.base.background import within
-from clusterboot.base.wording import system_reason
+from clusterboot.base.background import call_with_timeout
+from clusterboot.base.wording import os_error_text
 from clusterboot.errors import Exit, Location, OutOfTime, Problem, TopologyError, UsageError, warning
 from clusterboot.topology import Auth, Credential, Tls, Topology
 
@@ -24,9 +24,9 @@ STDIN = "-"  # the argument that stands for stdin
 MAX_BYTES = 1024 * 1024 + 1
 _MAX_PASSWORD_BYTES = 64 * 1024
 T = TypeVar("T")
-_NO_FILE = (errno.ENOENT, errno.ENOTDIR)
-_REASONS = {
-    **dict.fromkeys(_NO_FILE, "there is no such file"),
+_NOT_FOUND = (errno.ENOENT, errno.ENOTDIR)
+_REASON_BY_ERRNO = {
+    **dict.fromkeys(_NOT_FOUND, "there is no such file"),
     errno.EISDIR: "it is a directory; pass a file inside it",
     **dict.fromkeys((errno.EACCES, errno.EPERM), "you do not have permission to read it"),
     errno.ELOOP: "its symbolic links form a loop",
@@ -41,9 +41,9 @@ def read(path: str | os.PathLike[str], seconds: float | None = None) -> Topology
     """
     from clusterboot.topology.loader import load
 
-    file = label(path)
-    read = _read_stdin if os.fspath(path) == STDIN else partial(_read, file)
-    return load(_in_time(seconds, f"the topology file {file}", read), file)
+    file = display_name(path)
+    read = _read_stdin if os.fspath(path) == STDIN else partial(_read_file, file)
+    return load(_read_in_time(seconds, f"the topology file {file}", read), file)
 
 
 def refuse_existing(path: str | os.PathLike[str]) -> None:
@@ -64,23 +64,23 @@ def write(path: str | os.PathLike[str], text: str, *, replace: bool) -> None:
     target = os.path.realpath(file) if replace else file
     new = f"{target}.{os.getpid()}.new" if replace else target
     try:
-        with open(new, "x", encoding="utf-8") as stream, ExitStack() as failed:  # noqa: PTH123
-            failed.callback(os.unlink, new)
+        with open(new, "x", encoding="utf-8") as stream, ExitStack() as cleanup:  # noqa: PTH123
+            cleanup.callback(os.unlink, new)
             stream.write(text)
             stream.flush()
             with suppress(FileNotFoundError):
                 os.chmod(new, stat.S_IMODE(os.stat(target).st_mode))  # noqa: PTH101, PTH116
             os.replace(new, target)  # noqa: PTH105
-            failed.pop_all()
+            cleanup.pop_all()
     except FileExistsError:
         refuse_existing(file)
         raise
     except (OSError, ValueError) as error:
-        message, hint = f"cannot write {file}: {system_reason(error)}.", "choose a file in another directory"
+        message, hint = f"cannot write {file}: {os_error_text(error)}.", "choose a file in another directory"
         raise UsageError.of("file-unwritable", message, hint=hint) from None
 
 
-def label(path: str | os.PathLike[str]) -> str:
+def display_name(path: str | os.PathLike[str]) -> str:
     """Return the name that messages use for the topology file at `path`."""
     file = os.fspath(path)
     return "<stdin>" if file == STDIN else file
@@ -90,13 +90,13 @@ def _read_stdin() -> bytes:
     try:
         data = sys.stdin.buffer.read(MAX_BYTES)
     except OSError as error:
-        raise _unreadable(label(STDIN), system_reason(error)) from None
+        raise _read_error(display_name(STDIN), os_error_text(error)) from None
     if data is None:  # a non-blocking stream
-        raise _unreadable(label(STDIN), "it is non-blocking, and there is nothing to read yet")
+        raise _read_error(display_name(STDIN), "it is non-blocking, and there is nothing to read yet")
     return data
 
 
-def _read(file: str) -> bytes:
+def _read_file(file: str) -> bytes:
     def opener(path: str, flags: int) -> int:
         # Without O_NONBLOCK, opening a FIFO that has no writer would block.
         return os.open(path, flags | os.O_NONBLOCK | os.O_NOCTTY)
@@ -104,18 +104,20 @@ def _read(file: str) -> bytes:
     try:
         with open(file, "rb", opener=opener) as stream:
             if not stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
-                raise _unreadable(
+                raise _read_error(
                     file, "it is not a regular file; save the topology to a file, or pipe it to -"
                 )
             return stream.read(MAX_BYTES)
     except OSError as error:
-        reason = _REASONS.get(error.errno or 0) or str(error.strerror)
-        raise _unreadable(file, reason, _hint_to_find(file) if error.errno in _NO_FILE else None) from None
+        reason = _REASON_BY_ERRNO.get(error.errno or 0) or str(error.strerror)
+        raise _read_error(
+            file, reason, _not_found_hint(file) if error.errno in _NOT_FOUND else None
+        ) from None
     except ValueError:
-        raise _unreadable(file, "its name contains characters that are not allowed in file names") from None
+        raise _read_error(file, "its name contains characters that are not allowed in file names") from None
 
 
-def _hint_to_find(file: str) -> str:
+def _not_found_hint(file: str) -> str:
     """Return the hint for a missing file, which may exist with the other YAML extension."""
     stem = file.removesuffix(".yaml").removesuffix(".yml")
     for path in (f"{stem}.yml", f"{stem}.yaml"):
@@ -124,27 +126,27 @@ def _hint_to_find(file: str) -> str:
     return "check the path, or create a new file with 'clusterboot init'"
 
 
-def _unreadable(file: str, reason: str, hint: str | None = None) -> TopologyError:
+def _read_error(file: str, reason: str, hint: str | None = None) -> TopologyError:
     message = f"cannot read the topology file: {reason}"
     problem = Problem("topology-unreadable", message, hint=hint, exit=Exit.USAGE, location=Location(file))
     return TopologyError(problem)
 
 
 def read_passwords(
-    topology: Topology, typed: str | None = None, left: Callable[[], float | None] = lambda: None
+    topology: Topology, typed: str | None = None, time_left: Callable[[], float | None] = lambda: None
 ) -> Mapping[str, Credential]:
     """Return the username and password by node name. Both are None for a node without `auth`.
 
-    `typed` is the password from the prompt, used for all nodes that have no other source. `left` returns the
+    `typed` is the password from the prompt, used for all nodes that have no other source. `time_left` returns the
     seconds until the deadline. Raises UsageError with a problem for each password that is unset or
     unreadable, and OutOfTime if reading a file takes too long.
     """
-    auths = {node.name: node.auth or Auth() for node in topology.reached}
+    auths = {node.name: node.auth or Auth() for node in topology.all_nodes}
     credentials: dict[Auth, Credential] = {}
     problems: list[Problem] = []
     for auth in dict.fromkeys(auths.values()):
         try:
-            credentials[auth] = (auth.username, _password(auth, typed, left))
+            credentials[auth] = (auth.username, _resolve_password(auth, typed, time_left))
         except UsageError as error:
             problems += error.problems
     if problems:
@@ -153,13 +155,13 @@ def read_passwords(
     for path in filter(None, (tls.ca, tls.cert, tls.key)):
         # Read these files here first, with a timeout. `wire.tls` reads them in the event loop, which would
         # block if the file system hangs.
-        _in_time(left(), f"the file {path}", partial(_read_any, path))
+        _read_in_time(time_left(), f"the file {path}", partial(_try_read, path))
     return {name: credentials[auth] for name, auth in auths.items()}
 
 
 def security_warnings(topology: Topology, file: str | os.PathLike[str]) -> tuple[Problem, ...]:
     """Return warnings about passwords that other users can read and certificates that are not verified."""
-    auths = [node.auth for node in topology.reached if node.auth]
+    auths = [node.auth for node in topology.all_nodes if node.auth]
     paths = {auth.password_file for auth in auths if auth.password_file}
     if any(auth.password for auth in auths):
         paths.add(Path(file))
@@ -177,17 +179,17 @@ def security_warnings(topology: Topology, file: str | os.PathLike[str]) -> tuple
     return tuple(warnings)
 
 
-def _in_time(seconds: float | None, source: str, read: Callable[[], T]) -> T:
+def _read_in_time(seconds: float | None, source: str, read: Callable[[], T]) -> T:
     """Return the result of `read`. After `seconds`, raise OutOfTime with a message that names `source`."""
     try:
-        return within(seconds, read)
+        return call_with_timeout(seconds, read)
     except TimeoutError:
         hint = "check the process that writes to it, or increase --timeout"
         message = f"timed out while reading {source}."
         raise OutOfTime.of("out-of-time", message, hint=hint) from None
 
 
-def _read_any(path: Path) -> None:
+def _try_read(path: Path) -> None:
     """Read a file and ignore errors, because `wire.tls` reports unusable files."""
     with suppress(OSError):
         if path.is_file():
@@ -205,7 +207,7 @@ def _read_password(path: Path) -> bytes:
     return data.removesuffix(b"\n").removesuffix(b"\r")
 
 
-def _password(auth: Auth, typed: str | None, left: Callable[[], float | None]) -> str | None:
+def _resolve_password(auth: Auth, typed: str | None, time_left: Callable[[], float | None]) -> str | None:
     if auth.password is not None:
         return auth.password.value
     if auth.password_env is not None:
@@ -214,27 +216,27 @@ def _password(auth: Auth, typed: str | None, left: Callable[[], float | None]) -
         if not data and name != name.upper():
             # Probably the password itself, as with '--password-env $REDIS_PASSWORD'. Keep it out of logs.
             hint = "set the variable; if you passed the password itself, pass a variable name instead"
-            raise _missing("the password environment variable *** is not set", hint)
+            raise _password_error("the password environment variable *** is not set", hint)
         source = f"the password environment variable {name}"
         if not data:
             hint = f"run 'export {name}=…', or set another password source in the topology"
-            raise _missing(f"{source} is not set", hint)
+            raise _password_error(f"{source} is not set", hint)
     elif auth.password_file is not None:
         source = f"the password file {auth.password_file}"
         try:
-            data = _in_time(left(), source, partial(_read_password, auth.password_file))
+            data = _read_in_time(time_left(), source, partial(_read_password, auth.password_file))
         except OSError as error:
             hint = "check password_file in the topology; the path is relative to the topology's directory"
-            raise _missing(f"{source} cannot be read: {error.strerror}", hint) from None
+            raise _password_error(f"{source} cannot be read: {error.strerror}", hint) from None
         if not data:
-            raise _missing(f"{source} is empty", "write the password to it")
+            raise _password_error(f"{source} is empty", "write the password to it")
     else:
         return typed
     try:
         return data.decode()
     except UnicodeDecodeError:  # do not chain the exception, because it contains the password
-        raise _missing(f"{source} is not UTF-8 text", "store the password as UTF-8 text") from None
+        raise _password_error(f"{source} is not UTF-8 text", "store the password as UTF-8 text") from None
 
 
-def _missing(message: str, hint: str) -> UsageError:
+def _password_error(message: str, hint: str) -> UsageError:
     return UsageError.of("no-password", f"{message}.", hint=hint)

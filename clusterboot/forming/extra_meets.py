@@ -19,7 +19,7 @@ from collections import Counter
 from collections.abc import Container, Iterable, Mapping
 
 from clusterboot.diagnosis.verdict import NodeHealth, Verdict
-from clusterboot.nodes.addressing import meeting_point
+from clusterboot.nodes.addressing import meet_address
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import Meet
 from clusterboot.topology import Node, Topology
@@ -33,19 +33,21 @@ MAX_MEETS_PER_ROUND = 16
 _MEETS_BEFORE_DOUBLING, _MAX_DOUBLINGS = 4, 5
 
 
-def newcomers(views: Views) -> frozenset[str]:
+def joining_nodes(views: Views) -> frozenset[str]:
     """Return the nodes that are joining a live cluster: they know fewer nodes than its primaries do.
 
     A killed run may have left them at any point between the first MEET and the last link.
     """
-    serving = [len(view.peers) for view in views.values() if view.state_ok and view.me.slots]
-    if not serving:
+    peer_counts = [len(view.peers) for view in views.values() if view.state_ok and view.me.slots]
+    if not peer_counts:
         return frozenset()
-    few = max(2, min(serving))
-    return frozenset(name for name, view in views.items() if len(view.peers) < few and not view.me.slots)
+    min_peers = max(2, min(peer_counts))
+    return frozenset(
+        name for name, view in views.items() if len(view.peers) < min_peers and not view.me.slots
+    )
 
 
-def pause(seconds: float, count: int) -> float:
+def backoff_seconds(seconds: float, count: int) -> float:
     """Return the seconds to wait before the next extra MEET for a pair that has already had `count` of them.
 
     The pause is `seconds` at first, and grows later. If a few MEETs did not help, the cause is not slow
@@ -61,7 +63,7 @@ def newcomer_meets(
     verdict: Verdict,
     views: Views,
     attaching: Mapping[str, str] | None = None,
-    resting: Container[Pair] = (),
+    delayed: Container[Pair] = (),
 ) -> tuple[Meet, ...]:
     """Return MEETs between the newcomers in `joining` and other nodes, where either side is out of date.
 
@@ -70,50 +72,50 @@ def newcomer_meets(
     whose own state does not match the plan yet sends no MEET to advertise that state.
 
     `attaching` maps newcomers that have yet to become replicas to their primaries. These newcomers meet only
-    their primaries, because any other node would have to learn their new role afterward anyway. `resting` has
+    their primaries, because any other node would have to learn their new role afterward anyway. `delayed` has
     the (sender, receiver) pairs to skip because they had a MEET too recently.
     """
     attaching = attaching or {}
     differing = {name for name, health in verdict.nodes.items() if name in health.stale}
     meets: list[Meet] = []
     for name in joining:
-        news = name not in differing
+        matches_plan = name not in differing
         behind = {
             peer: (name, peer)
             for peer, health in verdict.nodes.items()
-            if peer != name and (name in health.unseen or (news and name in health.stale))
+            if peer != name and (name in health.unseen or (matches_plan and name in health.stale))
         }
         own = verdict.nodes.get(name, NodeHealth())
         for peer in (*own.unseen, *(peer for peer in own.stale if peer not in differing)):
             if peer != name:
                 behind.setdefault(peer, (peer, name))
         allowed = (pair for peer, pair in behind.items() if attaching.get(name, peer) == peer)
-        pairs = [pair for pair in allowed if pair not in resting]
+        pairs = [pair for pair in allowed if pair not in delayed]
         meets += [
-            Meet(sender, receiver, *meeting_point(nodes[receiver], views[receiver]))
+            Meet(sender, receiver, *meet_address(nodes[receiver], views[receiver]))
             for sender, receiver in pairs[:MAX_MEETS_PER_ROUND]
         ]
     return tuple(meets)
 
 
-def moved_meets(nodes: Mapping[str, Node], views: Views) -> tuple[Meet, ...]:
+def new_address_meets(nodes: Mapping[str, Node], views: Views) -> tuple[Meet, ...]:
     """Return a MEET for every pair with no link in either direction, if one side lists an old address."""
-    points = {name: meeting_point(nodes[name], view) for name, view in views.items()}
+    addresses = {name: meet_address(nodes[name], view) for name, view in views.items()}
     lost = {
         (name, views.names[peer.id]): peer
         for name, view in views.items()
         for peer in view.peers
         # A link to an address that drops all packets is listed as connected, with the flag fail?.
-        if not peer.seen and peer.id in views.names
+        if not peer.healthy and peer.id in views.names
     }
     meets: dict[Pair, Meet] = {}
     sent_by: Counter[str] = Counter()
     for (name, other), peer in lost.items():
         host = views[other].config.get("cluster-announce-ip")  # a hostname is resolved for each link
-        stale = peer.port != points[other][1] or peer.ip not in (points[other][0], host)
+        stale = peer.port != addresses[other][1] or peer.ip not in (addresses[other][0], host)
         needed = stale and (other, name) in lost and (other, name) not in meets
         if needed and sent_by[name] < MAX_MEETS_PER_ROUND:
-            meets[name, other] = Meet(name, other, *points[other])
+            meets[name, other] = Meet(name, other, *addresses[other])
             sent_by[name] += 1
     return tuple(meets.values())
 
@@ -127,4 +129,4 @@ def one_sided_meets(topology: Topology, views: Views, unlisted: Iterable[Pair]) 
     senders: dict[str, str] = {}
     for node, peer in unlisted:
         senders.setdefault(node, peer)
-    return tuple(Meet(peer, node, *meeting_point(nodes[node], views[node])) for node, peer in senders.items())
+    return tuple(Meet(peer, node, *meet_address(nodes[node], views[node])) for node, peer in senders.items())

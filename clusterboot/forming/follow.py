@@ -8,9 +8,9 @@ from typing import Literal, Protocol
 
 from clusterboot.base.deadline import Deadline
 from clusterboot.events import Looked, Phase, PhaseName
-from clusterboot.forming.extra_meets import moved_meets, newcomer_meets, newcomers
-from clusterboot.forming.meets import PAIR_SECONDS
-from clusterboot.forming.new_primaries import Newcomers
+from clusterboot.forming.extra_meets import joining_nodes, new_address_meets, newcomer_meets
+from clusterboot.forming.meets import BACKOFF_SECONDS
+from clusterboot.forming.new_primaries import NewPrimaries
 from clusterboot.forming.nudges import Nudges
 from clusterboot.forming.run import Run
 from clusterboot.forming.slow_syncs import SlowSyncs
@@ -24,87 +24,89 @@ from clusterboot.wire.ask import ANSWER_SECONDS, now
 
 # Bounds, in seconds, for the pause between rounds. The pause is as long as the round took, or twice as long
 # in a large cluster, so that the nodes get time for their own work instead of answering polls.
-_MIN_PAUSE, _MAX_PAUSE = 0.02, 0.5
+_MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.02, 0.5
 # Seconds between extra MEETs for two nodes that list old addresses, in a large cluster. The pause is long
 # because views of a large cluster lag behind, and the two nodes have most likely connected already.
-_LARGE_PAIR_SECONDS = 60.0
+_LARGE_BACKOFF_SECONDS = 60.0
 # How many nodes of a large cluster are read in full per round while a node is joining.
-_SAMPLE = 32
+_JOIN_SAMPLE_SIZE = 32
 
-Followed = Literal["ready", "stuck", "changed"]
-"""Why `follow` returned: the cluster is Ready, progress stalled, or a node is back or has changed role."""
+StopReason = Literal["ready", "stuck", "changed"]
+"""Why `follow_plan` returned: the cluster is Ready, progress stalled, or a node is back or has changed role."""
 
 
-async def follow(
-    run: Run, goal: Goal, patience: float, joining: Newcomers, standstill: Standstill
-) -> Followed:
-    """Poll until a look shows a Ready cluster. After each look, let each `Helper` act.
+async def follow_plan(
+    run: Run, goal: Goal, max_idle: float, new_primaries: NewPrimaries, standstill: Standstill
+) -> StopReason:
+    """Poll until a look shows a Ready cluster. After each look, let each `LookHook` act.
 
-    Returns early if nothing has changed for `patience` seconds, if a node that was away is back, or if a live
+    Returns early if nothing has changed for `max_idle` seconds, if a node that was away is back, or if a live
     node takes an unplanned role. `run.views` and `run.verdict` come from the last look.
     """
     watch = Watch(run.fleet, goal.views, goal.judge)
-    serving = _serving(watch)
-    attaching = Attaching(run, goal)
-    helpers: list[Helper] = [attaching, joining, SlowSyncs(run)]
+    was_replica = _is_replica_by_node(watch)
+    attacher = ReplicaAttacher(run, goal)
+    hooks: list[LookHook] = [attacher, new_primaries, SlowSyncs(run)]
     # Fresh nodes have no old addresses, and no existing cluster for newcomers to join.
     if run.topology.extra_meets and not goal.views.fresh:
-        helpers.append(ExtraMeets(run, attaching, watch))
-    helpers.append(Nudges(run.boost))
-    deadline = Deadline(patience, bounded=False)
+        hooks.append(ExtraMeets(run, attacher, watch))
+    hooks.append(Nudges(run.boost))
+    deadline = Deadline(max_idle, bounded=False)
     phases: set[PhaseName] = set()
     while True:
         away = set(watch.away)
         # While hundreds of nodes on one host are establishing links, a reply can take ten seconds.
-        watch.timeout = max(ANSWER_SECONDS, run.boost.high / 2000)
-        await watch.look(may_end=not attaching.pending)
-        _report(run, watch, phases, attaching=bool(attaching.pending))
+        watch.timeout = max(ANSWER_SECONDS, run.boost.high_timeout_ms / 2000)
+        await watch.look(may_be_ready=not attacher.pending)
+        _report(run, watch, phases, attaching=bool(attacher.pending))
         if watch.verdict.ready:
             return "ready"
         returned = away - watch.away.keys()
-        if returned or (not watch.away and _role_changed(serving, watch)):
+        if returned or (not watch.away and _has_role_changed(was_replica, watch)):
             return "changed"
-        acted = [await helper.after_look(watch) for helper in helpers]
-        reached = watch.verdict.links, watch.verdict.complete, -len(attaching.pending), watch.known
-        deadline.seconds = run.boost.handshake_seconds(patience)
-        deadline.progress(*reached)
-        await standstill.check(reached)
-        if deadline.over:
+        acted = [await hook.after_look(watch) for hook in hooks]
+        progress = watch.verdict.links, watch.verdict.ready_count, -len(attacher.pending), watch.known_total
+        deadline.seconds = run.boost.handshake_seconds(max_idle)
+        deadline.note_progress(*progress)
+        await standstill.check(progress)
+        if deadline.expired:
             return "stuck"
         if not any(acted):
-            took = now() - watch.began
-            await asyncio.sleep(min(_MAX_PAUSE, max(_MIN_PAUSE, took * (1 if watch.small else 2))))
+            took = now() - watch.started_at
+            await asyncio.sleep(
+                min(_MAX_POLL_SECONDS, max(_MIN_POLL_SECONDS, took * (1 if watch.is_small else 2)))
+            )
 
 
 def _report(run: Run, watch: Watch, phases: set[PhaseName], *, attaching: bool) -> None:
     """Store the last look in `run`, and report the nodes' progress to the user."""
     verdict = watch.verdict
-    run.looked(watch.views, watch.away, verdict)
+    run.record_look(watch.views, watch.away, verdict)
     links = verdict.links
-    if watch.small:
+    if watch.is_small:
         for name, health in verdict.nodes.items():
             if health.handshakes:
                 run.handshakes[name] |= handshake_addresses(watch.views[name].peers)
     else:
         # Not every node has been read in full yet, but each has reported how many nodes it knows.
-        links = max(links, watch.known - len(watch.views))
-    run.report(Looked(verdict._replace(links=min(links, verdict.total)), tuple(watch.away)))
+        links = max(links, watch.known_total - len(watch.views))
+    run.report(Looked(verdict._replace(links=min(links, verdict.total_links)), tuple(watch.away)))
     phase: PhaseName = "mesh" if not verdict.mesh else "replicate" if attaching else "ready"
     if phase not in phases and (phase == "mesh" or not run.mesh_only):
         phases.add(phase)
         run.report(Phase(phase))
 
 
-def _serving(watch: Watch) -> dict[str, bool]:
+def _is_replica_by_node(watch: Watch) -> dict[str, bool]:
     """Map each live node that matches the plan to whether it is a replica."""
     return {
-        name: watch.views[name].me.replica
+        name: watch.views[name].me.is_replica
         for name, health in watch.verdict.nodes.items()
         if watch.views[name].state_ok and name not in health.stale
     }
 
 
-def _role_changed(serving: Mapping[str, bool], watch: Watch) -> bool:
+def _has_role_changed(was_replica: Mapping[str, bool], watch: Watch) -> bool:
     """Whether a node that matched the plan reports a different role, and its failover has finished.
 
     If so, a new plan is needed, because the node would reject its planned steps. The failover has to finish
@@ -112,20 +114,20 @@ def _role_changed(serving: Mapping[str, bool], watch: Watch) -> bool:
     not need a new plan.
     """
     verdict, views = watch.verdict, watch.views
-    stale = (name for name in serving if (health := verdict.nodes.get(name)) and name in health.stale)
-    if not any(views[name].me.replica != serving[name] for name in stale):
+    stale = (name for name in was_replica if (health := verdict.nodes.get(name)) and name in health.stale)
+    if not any(views[name].me.is_replica != was_replica[name] for name in stale):
         return False
     return sum(len(view.me.slots) for view in views.values()) == len(verdict.covered)
 
 
-class Helper(Protocol):
+class LookHook(Protocol):
     """Helps nodes find each other faster than by gossip alone."""
 
     async def after_look(self, watch: Watch) -> bool:
         """Send any commands that are due; return whether looking again immediately may show their effect."""
 
 
-class Attaching:
+class ReplicaAttacher:
     """Sends REPLICATE to each replica once it probably knows its primary. `pending` has the unsent steps."""
 
     def __init__(self, run: Run, goal: Goal) -> None:
@@ -134,15 +136,17 @@ class Attaching:
         self._target, self._ids = goal.target, goal.judge.ids
         self._planned = {step for step in goal.plan.steps if isinstance(step, Replicate)}
         self.pending = set(self._planned)
-        self._unknown: dict[str, int] = {}  # how many nodes each replica did not know at the last attempt
+        self._unknown_count: dict[
+            str, int
+        ] = {}  # how many nodes each replica did not know at the last attempt
 
     async def after_look(self, watch: Watch) -> bool:
         """Send the steps that are now likely to succeed; return whether any node accepted one."""
         actor = self._run.actor
-        if watch.small and not self._run.mesh_only:
+        if watch.is_small and not self._run.mesh_only:
             # Point each replica to its primary's new address, but only once.
             # In a large cluster, the next plan includes these steps instead.
-            moved = {*self._dialling_old_addresses(watch.views)} - self._planned
+            moved = {*self._new_address_steps(watch.views)} - self._planned
             self._planned |= moved
             self.pending |= moved
         ready = [step for step in self.pending if self._knows_primary(step, watch)]
@@ -150,10 +154,10 @@ class Attaching:
         attached = {step for step in ready if step not in refused and step.node not in actor.failures}
         if attached:
             self.pending -= attached
-            watch.roles_changed()
+            watch.reset_completed()
         return bool(attached)
 
-    def _dialling_old_addresses(self, views: Views) -> Iterator[Replicate]:
+    def _new_address_steps(self, views: Views) -> Iterator[Replicate]:
         """Yield the steps that point replicas to their primaries' new addresses."""
         for name, primary in self._target.primary_of.items():
             if dials_old_address(views[name], views[primary]):
@@ -168,62 +172,72 @@ class Attaching:
         it only with the next ping.
         """
         view = watch.views[step.node]
-        if watch.small:
-            peer = view.knows(self._ids[step.primary])
+        if watch.is_small:
+            peer = view.line_for(self._ids[step.primary])
             return peer is not None and not peer.handshake
         # Retry once the replica has learned a quarter of the nodes that it did not know last time.
-        unknown = len(self._ids) - view.known
-        if unknown > 0.75 * self._unknown.get(step.node, len(self._ids)) and unknown > 0:
+        unknown = len(self._ids) - view.known_nodes
+        if unknown > 0.75 * self._unknown_count.get(step.node, len(self._ids)) and unknown > 0:
             return False
-        self._unknown[step.node] = unknown
+        self._unknown_count[step.node] = unknown
         return True
 
 
 class ExtraMeets:
     """Sends the extra MEETs of one plan, round by round."""
 
-    def __init__(self, run: Run, attaching: Attaching, watch: Watch) -> None:
+    def __init__(self, run: Run, attacher: ReplicaAttacher, watch: Watch) -> None:
         self._nodes = {node.name: node for node in run.topology.nodes}
         self._sent = sent = run.meets
         self._actor = run.actor
-        self._attaching = attaching
+        self._attacher = attacher
         # Nodes that joined before the last plan may not be known to all their peers yet.
-        self._joining = sent.joining = sent.joining | newcomers(watch.views)
-        self._moved = bool(moved_meets(self._nodes, watch.views))
+        self._joining = sent.joining = sent.joining | joining_nodes(watch.views)
+        self._has_old_addresses = bool(new_address_meets(self._nodes, watch.views))
         self._connected = False
         if self._joining:
             # No other links are forming, so read more nodes to find those that do not know a newcomer.
-            watch.sample_at_least(_SAMPLE)
+            watch.sample_at_least(_JOIN_SAMPLE_SIZE)
 
     async def after_look(self, watch: Watch) -> bool:
         """Send the extra MEETs that are due."""
-        meets = [*self._for_newcomers(watch), *self._for_moved(watch)]
-        self._sent.note_extra(meets)
+        meets = [*self._newcomer_meets(watch), *self._new_address_meets(watch)]
+        self._sent.record_extra(meets)
         await self._actor.send(meets, watch.views, extra=True)
         return False
 
-    def _for_moved(self, watch: Watch) -> list[Meet]:
+    def _new_address_meets(self, watch: Watch) -> list[Meet]:
         # In a large cluster, checking every round is too expensive, so stop once no such pair is left.
         # The next plan finds any links that are lost later.
-        lost = moved_meets(self._nodes, watch.views) if self._moved or watch.small else ()
-        self._moved = bool(lost)
-        return self._sent.rested(lost, PAIR_SECONDS if watch.small else _LARGE_PAIR_SECONDS) if lost else []
+        meets = (
+            new_address_meets(self._nodes, watch.views) if self._has_old_addresses or watch.is_small else ()
+        )
+        self._has_old_addresses = bool(meets)
+        return (
+            self._sent.due_extra(meets, BACKOFF_SECONDS if watch.is_small else _LARGE_BACKOFF_SECONDS)
+            if meets
+            else []
+        )
 
-    def _for_newcomers(self, watch: Watch) -> Iterator[Meet]:
+    def _newcomer_meets(self, watch: Watch) -> Iterator[Meet]:
         if not self._joining:
             return
         views, verdict = watch.views, watch.verdict
         if not self._connected:
             self._connected = len(connected_groups(views)) == 1
             # The planned MEETs are still forming links, and extra MEETs would abort their handshakes.
-            self._sent.let_rest((peer, name) for name in self._joining for peer in views if peer != name)
+            self._sent.delay_extra((peer, name) for name in self._joining for peer in views if peer != name)
         # On Redis, start before the planned MEETs are done, so that newcomers learn the slots sooner.
         # Valkey is fast enough without that, and would drop links.
         if self._connected or all(view.kind == "redis" for view in views.values()):
-            resting = self._sent.resting()
-            attaching = {step.node: step.primary for step in self._attaching.pending}
-            for meet in newcomer_meets(self._nodes, self._joining, verdict, views, attaching, resting):
+            delayed = self._sent.delayed_pairs()
+            attaching = {step.node: step.primary for step in self._attacher.pending}
+            for meet in newcomer_meets(self._nodes, self._joining, verdict, views, attaching, delayed):
                 health, receiver = verdict.nodes[meet.peer], views[meet.peer]
                 # In a large cluster, a peer's view may be stale, but its count of known nodes is current.
-                if watch.small or meet.node not in health.unseen or receiver.known < len(self._nodes):
+                if (
+                    watch.is_small
+                    or meet.node not in health.unseen
+                    or receiver.known_nodes < len(self._nodes)
+                ):
                     yield meet

@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from clusterboot.base.wording import count
-from clusterboot.errors import from_problems
+from clusterboot.base.wording import count_of
+from clusterboot.errors import error_from
 from clusterboot.events import Phase
-from clusterboot.forming.follow import follow
-from clusterboot.forming.new_primaries import Newcomers
+from clusterboot.forming.follow import follow_plan
+from clusterboot.forming.new_primaries import NewPrimaries
 from clusterboot.forming.run import Run, next_goal
 from clusterboot.forming.standstill import Standstill
-from clusterboot.goal.examine import Goal, during_run
-from clusterboot.nodes.borrowed import handshake_seconds, why_no_boost
+from clusterboot.goal.examine import Goal, mid_run_problems
+from clusterboot.nodes.borrowed import handshake_seconds, no_boost_reason
 from clusterboot.observe.clone_search import find_clones
 from clusterboot.observe.look import restarted_since
 from clusterboot.plan.steps import Meet, MoveSlots, Plan, Replicate
@@ -26,39 +26,39 @@ async def form(run: Run, goal: Goal) -> Goal:
 
     Raises the problems that block the run, or OutOfTime once only the user can fix the remaining problems.
     """
-    boost, skipped = run.boost, no_boost(run, goal)
-    if skipped is None:
-        run.report(Phase("lower", count(len(run.names), "node")))
+    boost, skip_reason = run.boost, boost_skip_reason(run, goal)
+    if skip_reason is None:
+        run.report(Phase("lower", count_of(len(run.names), "node")))
         wait = handshake_seconds(await boost.lower(goal.views))
     else:
-        wait = handshake_seconds(await boost.skip(skipped, goal.views))
+        wait = handshake_seconds(await boost.skip(skip_reason, goal.views))
     members = [name for name, view in goal.views.items() if len(view.peers) > 1]
-    newcomers = Newcomers(run, goal)
-    await newcomers.lower()
+    new_primaries = NewPrimaries(run, goal)
+    await new_primaries.lower_timers()
     again, stuck = False, True
     standstill = Standstill(run, wait)
     while True:
         views = goal.views
         local_steps = [step for step in goal.plan.steps if not isinstance(step, Meet | Replicate | MoveSlots)]
         await run.actor.send(local_steps, views)
-        if meets := run.meets.not_recently_sent(
+        if meets := run.meets.take_due_planned(
             goal.plan.meets, 0.0 if stuck else boost.handshake_seconds(wait)
         ):
             run.report(Phase("meet", _describe(meets)))
             await run.actor.send(meets, views, again=again)
         # Sends REPLICATE to each replica as soon as it knows its primary.
-        followed = await follow(run, goal, wait, newcomers, standstill)
+        stop_reason = await follow_plan(run, goal, wait, new_primaries, standstill)
         # A clone may have appeared since the first look. Check only the nodes that were already members: new
         # nodes have no clones, and their new links would look suspicious.
-        doubtful = members and followed != "changed"
-        if doubtful and (clones := await find_clones(run.fleet, run.topology, run.views.only(members))):
-            raise from_problems(during_run({}, views, clones, acted=bool(run.actor.done)))
-        if followed == "ready":
-            run.follow(goal._replace(views=run.views))
+        check_clones = members and stop_reason != "changed"
+        if check_clones and (clones := await find_clones(run.fleet, run.topology, run.views.only(members))):
+            raise error_from(mid_run_problems({}, views, clones, acted=bool(run.actor.done)))
+        if stop_reason == "ready":
+            run.set_goal(goal._replace(views=run.views))
             return goal._replace(views=run.views, plan=Plan((), goal.plan.groups))
         # "stuck" means that steps were lost: they had no effect within a handshake's lifetime. "changed"
         # means that a role has changed, or that a node is back and may have been replaced. Replan either way.
-        stuck = followed == "stuck"
+        stuck = stop_reason == "stuck"
         if not stuck:
             standstill = Standstill(run, wait)
         goal, again = await next_goal(run, stuck=stuck), True
@@ -68,18 +68,18 @@ async def form(run: Run, goal: Goal) -> Goal:
         # If links are still missing, raise the low timeouts, because the nodes may be too slow for them. With
         # all links up, the nodes may simply have just started, and reject writes for two seconds.
         assert run.verdict is not None, "assess has judged"
-        eased = await boost.ease() if stuck and not run.verdict.mesh else None
-        wait = wait if eased is None else handshake_seconds(eased)
+        relaxed = await boost.relax_timeouts() if stuck and not run.verdict.mesh else None
+        wait = wait if relaxed is None else handshake_seconds(relaxed)
 
 
-def no_boost(run: Run, goal: Goal) -> str | None:
+def boost_skip_reason(run: Run, goal: Goal) -> str | None:
     """Return why timers must not be lowered, or None if they may be."""
-    replicas = not run.mesh_only and any(spot.primary is not None for spot in goal.target.spots.values())
-    return why_no_boost(run.topology, goal.views, wanted=run.request.boost, replicas=replicas)
+    replicas = not run.mesh_only and any(spot.primary is not None for spot in goal.target.places.values())
+    return no_boost_reason(run.topology, goal.views, wanted=run.request.boost, replicas=replicas)
 
 
 def _describe(meets: Sequence[Meet]) -> str:
     """Return a short description of MEETs, such as "5 MEETs around a"."""
     hubs = {step.node for step in meets}
     around = f" around {next(iter(hubs))}" if len(hubs) == 1 else ""
-    return f"{count(len(meets), 'MEET')}{around}"
+    return f"{count_of(len(meets), 'MEET')}{around}"

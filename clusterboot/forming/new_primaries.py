@@ -17,10 +17,10 @@ from clusterboot.nodes.borrowed import REJOIN_SECONDS
 from clusterboot.observe.watch import Watch
 from clusterboot.wire.ask import now
 
-_MIN_SERVING = 3
+_MIN_SERVING_PRIMARIES = 3
 
 
-class Newcomers:
+class NewPrimaries:
     """Shortens the wait for the new primaries that join in one stage of a rebalance."""
 
     def __init__(self, run: Run, goal: Goal) -> None:
@@ -28,36 +28,36 @@ class Newcomers:
         views = goal.views
         primaries = [
             views[name]
-            for name, spot in goal.target.spots.items()
+            for name, spot in goal.target.places.items()
             if spot.role == "primary" and not (spot.slots or views[name].state_ok or views[name].keys)
         ]
         serving = sum(view.state_ok and bool(view.me.slots) for view in views.values())
         allowed = run.rebalance.has_stages and run.request.boost and run.topology.boost
         self._boost = run.boost
-        self._new = primaries if allowed and serving >= _MIN_SERVING else []
-        self._since: dict[str, float] = {}
+        self._primaries = primaries if allowed and serving >= _MIN_SERVING_PRIMARIES else []
+        self._waiting_since: dict[str, float] = {}
 
-    async def lower(self) -> None:
+    async def lower_timers(self) -> None:
         """Lower all timers on the new primaries except the timeout, so that their replicas sync sooner."""
-        lowered = await self._boost.lower_newcomers(self._new)
-        self._since = dict.fromkeys(lowered, now())
+        lowered = await self._boost.lower_new_primaries(self._primaries)
+        self._waiting_since = dict.fromkeys(lowered, now())
 
     async def after_look(self, watch: Watch) -> bool:
         """Make one new primary serve clients now, if any has waited long enough; return whether one had."""
-        if not self._since:
+        if not self._waiting_since:
             return False
         views = watch.views
-        calm = not any(peer.flags & {"fail", "fail?"} for view in views.values() for peer in view.peers)
-        for name, since in tuple(self._since.items()):
+        stable = not any(peer.flags & {"fail", "fail?"} for view in views.values() for peer in view.peers)
+        for name, since in tuple(self._waiting_since.items()):
             if views[name].state_ok:
-                del self._since[name]
-            elif not any(peer.seen and peer.slots for peer in views[name].peers):
-                self._since[name] = watch.began
-            elif now() - since > REJOIN_SECONDS and calm and not watch.verdict.nodes[name].unseen:
-                if not await self._boost.serve_now(name):
+                del self._waiting_since[name]
+            elif not any(peer.healthy and peer.slots for peer in views[name].peers):
+                self._waiting_since[name] = watch.started_at
+            elif now() - since > REJOIN_SECONDS and stable and not watch.verdict.nodes[name].unseen:
+                if not await self._boost.end_rejoin_delay(name):
                     # This node may still have the low timeout. Two such nodes could fail over a slow primary.
-                    self._since.clear()
-                elif name in self._since:
-                    self._since[name] = now()
+                    self._waiting_since.clear()
+                elif name in self._waiting_since:
+                    self._waiting_since[name] = now()
                 return True
         return False

@@ -21,15 +21,15 @@ from clusterboot.wire.ask import now
 
 # Nudging starts once the fraction _KNOWN_FIRST of all pairs know each other, or when that fraction has not
 # grown for _STALLED seconds. Until then, nudges are not needed, because each new link spreads the changes.
-_KNOWN_FIRST, _STALLED = 0.9, 1.0
+_START_FRACTION, _STALL_SECONDS = 0.9, 1.0
 # Pings in the first batch. Two cores can answer them in a fifth of a second.
 _FIRST_PINGS = 2_000
 # The nodes count as busy if they reply more than _MAX_DELAY seconds slower than usual. "Usual" is the fastest
 # response time in the last _LOOKS looks.
-_MAX_DELAY, _LOOKS = 0.25, 5
+_BUSY_SECONDS, _RECENT_LOOKS = 0.25, 5
 # Min seconds between nudges of one node. A node that is nudged sooner skips the peers that it should ping,
 # because gossip from other nodes has just confirmed that those peers are alive.
-_BETWEEN_NUDGES = 1.5
+_COOLDOWN_SECONDS = 1.5
 
 
 class Nudges:
@@ -39,38 +39,42 @@ class Nudges:
         self._boost = boost
         self._pings = float(_FIRST_PINGS)  # in the next batch
         self._nudged_at: dict[str, float] = {}
-        self._answer_seconds: deque[float] = deque(maxlen=_LOOKS)
+        self._answer_seconds: deque[float] = deque(maxlen=_RECENT_LOOKS)
         self._known, self._grew_at = 0, now()
 
     async def after_look(self, watch: Watch) -> bool:
         """Nudge the next batch unless the nodes are busy; return whether any node was nudged."""
-        await self._boost.keep_up(watch.answer_seconds, watch.away)
+        await self._boost.adapt_timeouts(watch.answer_seconds, watch.away)
         self._answer_seconds.append(watch.answer_seconds)
         usual, count = min(self._answer_seconds), len(watch.views)
-        if self._linking(watch) or watch.away or watch.answer_seconds > usual + _MAX_DELAY:
+        if self._is_linking(watch) or watch.away or watch.answer_seconds > usual + _BUSY_SECONDS:
             return False
-        batch = self._due(watch)[: max(1, round(self._pings / count))]
+        batch = self._due_nodes(watch)[: max(1, round(self._pings / count))]
         seconds = await self._boost.nudge(batch)
         if seconds is None:
             return False
         self._nudged_at |= dict.fromkeys(batch, now())
-        allowed = NUDGE_SECONDS + _MAX_DELAY + 2 * min(usual, _MAX_DELAY)  # a nudge ends with two round trips
+        allowed = (
+            NUDGE_SECONDS + _BUSY_SECONDS + 2 * min(usual, _BUSY_SECONDS)
+        )  # a nudge ends with two round trips
         if seconds > allowed or len(batch) * count >= self._pings / 2:
             self._pings *= allowed / seconds
         return True
 
-    def _linking(self, watch: Watch) -> bool:
+    def _is_linking(self, watch: Watch) -> bool:
         """Return whether the nodes are still finding each other."""
-        if watch.known > self._known:
-            self._known, self._grew_at = watch.known, now()
-        return self._known < _KNOWN_FIRST * len(watch.views) ** 2 and now() < self._grew_at + _STALLED
+        if watch.known_total > self._known:
+            self._known, self._grew_at = watch.known_total, now()
+        return (
+            self._known < _START_FRACTION * len(watch.views) ** 2 and now() < self._grew_at + _STALL_SECONDS
+        )
 
-    def _due(self, watch: Watch) -> list[str]:
+    def _due_nodes(self, watch: Watch) -> list[str]:
         """Return the nodes to nudge, longest wait first, and replicas before primaries.
 
         Replicas come first because their roles are the most recent change, so nudging them is often enough.
         """
         behind = [name for name, health in watch.verdict.nodes.items() if not health.ready]
         last = {name: self._nudged_at.get(name, -inf) for name in behind}
-        due = [name for name in behind if now() - last[name] >= _BETWEEN_NUDGES]
-        return sorted(due, key=lambda name: (last[name], not watch.views[name].me.replica))
+        due = [name for name in behind if now() - last[name] >= _COOLDOWN_SECONDS]
+        return sorted(due, key=lambda name: (last[name], not watch.views[name].me.is_replica))

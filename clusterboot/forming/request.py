@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from clusterboot.results import Keep, ListAdded
+from clusterboot.results import RecordAddedKeys, SaveValue
 
 if TYPE_CHECKING:
     from clusterboot.base.deadline import Deadline
@@ -20,16 +20,16 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Request:
+class UpRequest:
     """The parameters of an `up` run.
 
     `wait`: max seconds to wait for nodes that are not usable yet. The wait never extends past `deadline`.
     `helper`: the process that restores settings if this run is killed. Without it, the next run does.
     `take_over`: the nodes that the user declared permanently lost.
     `warnings`: warnings to report before anything else.
-    `keep`: saves a key's conflicting value to a file before the value is deleted.
+    `save_value`: saves a key's conflicting value to a file before the value is deleted.
     `list_added`: lists keys in a file before a merge adds them to the cluster.
-    `recorded`: the original settings of nodes that an earlier version of clusterboot left lowered
+    `recorded_settings`: the original settings of nodes that an earlier version of clusterboot left lowered
         (`borrowed.with_marks`). A dry run warns about these nodes.
     `lock`: the cluster's lock, if the caller already holds it.
     """
@@ -45,7 +45,7 @@ class Request:
     rebalance: bool = False
     take_over: tuple[str, ...] = ()
     warnings: tuple[Problem, ...] = ()
-    keep: Keep | None = None
-    list_added: ListAdded | None = None
-    recorded: Mapping[str, Settings] = field(default_factory=dict)
+    save_value: SaveValue | None = None
+    list_added: RecordAddedKeys | None = None
+    recorded_settings: Mapping[str, Settings] = field(default_factory=dict)
     lock: Lock | None = None

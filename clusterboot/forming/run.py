@@ -11,24 +11,24 @@ from clusterboot import events
 from clusterboot.base.addresses import Endpoint
 from clusterboot.control.act import Actor
 from clusterboot.control.boost import Boost
-from clusterboot.control.lock import find_other_run, hold
+from clusterboot.control.lock import cluster_lock, find_other_run
 from clusterboot.diagnosis.verdict import Verdict
 from clusterboot.errors import NodeFailed, Problem, raise_problems
 from clusterboot.events import Event
 from clusterboot.forming.extra_meets import one_sided_meets
 from clusterboot.forming.meets import SentMeets
-from clusterboot.forming.request import Request
-from clusterboot.goal.examine import Goal, during_run, examine
-from clusterboot.keys.unserved_keys import unserved
+from clusterboot.forming.request import UpRequest
+from clusterboot.goal.examine import Goal, examine, mid_run_problems
+from clusterboot.keys.unserved_keys import count_unserved_keys
 from clusterboot.nodes.borrowed import lowered_nodes
-from clusterboot.nodes.leftover_settings import changed_by_users
-from clusterboot.nodes.memory import uneven_memory
-from clusterboot.nodes.views import View, Views, number
+from clusterboot.nodes.leftover_settings import unmarked_setting_warnings
+from clusterboot.nodes.memory import uneven_memory_warnings
+from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.observe.look import look_at
 from clusterboot.observe.members import Members, find_members
 from clusterboot.plan.contents import Contents
 from clusterboot.plan.steps import Plan
-from clusterboot.results import MoveReport, Transfer, UpResult, rows
+from clusterboot.results import MoveReport, PlannedMove, UpResult, node_rows
 from clusterboot.safety import preflight
 from clusterboot.topology import Topology
 from clusterboot.wire.replies import Command
@@ -36,7 +36,7 @@ from clusterboot.wire.replies import Command
 # Seconds before retrying a node that is away.
 RETRY_SECONDS = 0.2
 # Max seconds to check for other runs when this run stops early. This must fit within `control.grace.GRACE`.
-_OTHERS_SECONDS = 0.25
+_OTHER_RUNS_SECONDS = 0.25
 
 
 Work = Callable[[Goal], Awaitable[Goal]]
@@ -50,7 +50,7 @@ class NoRebalance:
     `gone`: the IDs of the nodes that the user declared permanently lost.
     `taken_over`: the state of the cluster after replicas have replaced those nodes.
     `contents`: what each slot contains, once that is known.
-    `transfers`: the most recently measured moves.
+    `planned_moves`: the most recently measured moves.
     `unfinished`: during a stage, the problem that describes the remaining work.
     `all_moved`: all slots have moved, and the members only have to agree on the new owners.
     `new_ids`: the nodes that get a new ID because this run resets them and joins them again.
@@ -64,7 +64,7 @@ class NoRebalance:
         self.gone: frozenset[str] = frozenset()
         self.taken_over: UpResult | None = None
         self.contents: Contents | None = None
-        self.transfers: tuple[Transfer, ...] = ()
+        self.planned_moves: tuple[PlannedMove, ...] = ()
         self.moved = MoveReport()
         self.repaired = False
         self.retired: tuple[str, ...] = ()
@@ -81,7 +81,7 @@ class NoRebalance:
         return warnings
 
     def gets_slots_back(self, view: View, lost: Mapping[str, int]) -> bool:
-        """Return whether a node is first given the unassigned slots of its keys. `lost`: see `unserved`."""
+        """Return whether a node is first given the unassigned slots of its keys. `lost`: see `count_unserved`."""
         return False
 
     async def take_over_goal(self) -> Goal | None:
@@ -91,16 +91,16 @@ class NoRebalance:
     async def finish_half_moved(self) -> None:
         """Finish interrupted moves even though some members are away."""
 
-    async def unserved(self, goal: Goal) -> Mapping[str, int]:
+    async def count_unserved(self, goal: Goal) -> Mapping[str, int]:
         """Return the number of keys that clients cannot reach, for each primary that may delete such keys."""
-        deleting = (view for view in goal.views.primaries if view.deletes_keys and not view.copy_of)
-        return await unserved(self._run.fleet, deleting)
+        deleting = (view for view in goal.views.primaries if view.deletes_unowned_keys and not view.copy_of)
+        return await count_unserved_keys(self._run.fleet, deleting)
 
-    async def others_at_work(self, goal: Goal) -> list[Problem]:
+    async def other_run_refusals(self, goal: Goal) -> list[Problem]:
         """Return refusals for other runs or jobs that are moving slots right now."""
         return []
 
-    def rights(self, goal: Goal) -> Iterable[tuple[str, Command]]:
+    def permission_probes(self, goal: Goal) -> Iterable[tuple[str, Command]]:
         """Return harmless commands that test the ACL permissions needed on each member."""
         return ()
 
@@ -127,7 +127,7 @@ class Run:
     `members` holds the topology, including retiring members.
     """
 
-    def __init__(self, request: Request, *, dry_run: bool = False) -> None:
+    def __init__(self, request: UpRequest, *, dry_run: bool = False) -> None:
         """Start a run for `request`; a `dry_run` changes nothing."""
         self.request = request
         self.dry_run = dry_run
@@ -142,11 +142,11 @@ class Run:
         self.away: Mapping[str, Problem] = {}
         self.verdict: Verdict | None = None
         self.goal: Goal | None = None
-        self.missing = Plan((), 1)  # the steps that were missing at the start
+        self.initial_plan = Plan((), 1)  # the steps that were missing at the start
         self.rebalance = NoRebalance(self)
         self.lock = request.lock  # set once this run or its caller has locked the cluster
-        self.at_end = AsyncExitStack()  # resources to release after the settings are restored
-        self.last: Event | None = None  # the last event that shows what the run is doing
+        self.exit_stack = AsyncExitStack()  # resources to release after the settings are restored
+        self.last_event: Event | None = None  # the last event that shows what the run is doing
         self.warnings = events.Warnings(self.report)
         self.warn = self.warnings.add
         self.warn(request.warnings)
@@ -168,35 +168,37 @@ class Run:
 
     def report(self, event: Event) -> None:
         """Report an event to the user. Some events also count as progress for the deadline."""
-        if not isinstance(event, events.Done | events.Warned):
-            self.last = event
+        if not isinstance(event, events.StepDone | events.Warned):
+            self.last_event = event
         match event:
-            case events.Done(again=False, extra=False):
-                self.deadline.progress(1, of=event.step)
-            case events.Moved():
-                self.deadline.progress(event.slots, event.keys, of="moves")
+            case events.StepDone(resent=False, extra=False):
+                self.deadline.note_progress(1, key=event.step)
+            case events.MoveProgress():
+                self.deadline.note_progress(event.slots, event.keys, key="moves")
             case events.Looked():
                 for view in self.views.values():
-                    if synced := number(view.info.get("master_sync_read_bytes", "")):
-                        self.deadline.progress(synced, of=(view.id, view.me.primary))
+                    if synced := to_int(view.info.get("master_sync_read_bytes", "")):
+                        self.deadline.note_progress(synced, key=(view.id, view.me.primary))
         self.request.report(event)
 
-    async def hold(self, views: Views) -> bool:
+    async def acquire_lock(self, views: Views) -> bool:
         """Lock the cluster, unless it is already locked; return whether this had to wait for another run."""
         if self.lock is not None:
             return False
-        leaving = views.keys() - {*self.members.own.names}
-        self.lock = await self.at_end.enter_async_context(hold(self.fleet, views, self.warn, leaving))
+        leaving = views.keys() - {*self.members.listed.names}
+        self.lock = await self.exit_stack.enter_async_context(
+            cluster_lock(self.fleet, views, self.warn, leaving)
+        )
         return self.lock.waited
 
-    def looked(self, views: Views, away: Mapping[str, Problem], verdict: Verdict | None = None) -> None:
+    def record_look(self, views: Views, away: Mapping[str, Problem], verdict: Verdict | None = None) -> None:
         """Store the results of the last look."""
         self.views, self.away, self.verdict = views, away, verdict
 
-    def follow(self, goal: Goal | None) -> None:
+    def set_goal(self, goal: Goal | None) -> None:
         """Make `goal` the current goal."""
         if self.goal is None and goal is not None:
-            self.missing = goal.everything
+            self.initial_plan = goal.full_plan
         self.goal = goal
 
 
@@ -204,12 +206,12 @@ async def look_again(run: Run) -> Views:
     """Poll until all nodes answer in the same look, which waits out restarts. The caller limits the time."""
     assert run.goal is not None, "there was a first look"
     while True:
-        own = run.members.own
-        look = await look_at(run.fleet, own.names)
+        listed = run.members.listed
+        look = await look_at(run.fleet, listed.names)
         if not look.away:
             away = run.members.away
             members, views = await find_members(
-                run.fleet, own, look.views, away=away, gone=run.rebalance.gone
+                run.fleet, listed, look.views, away=away, gone=run.rebalance.gone
             )
             # Wait for a retiring member that has just stopped answering, as for any other node.
             if not members.away - away:
@@ -217,25 +219,27 @@ async def look_again(run: Run) -> Views:
                 return views
         # Keep the last views of nodes that are away. Without them, the other nodes would seem to lack peers.
         verdict = run.goal.judge.verdict(look.views, look.away)
-        run.looked(run.views.updated(look.views), look.away, verdict)
+        run.record_look(run.views.with_views(look.views), look.away, verdict)
         run.report(events.Looked(verdict, tuple(look.away)))
         await asyncio.sleep(RETRY_SECONDS)
 
 
 async def next_goal(run: Run, *, stuck: bool = False) -> Goal:
     """Return the goal from a new look. Raises all problems that prevent the run from continuing."""
-    return assess(run, examined(run, await look_again(run)), stuck=stuck)
+    return accept_goal(run, goal_for(run, await look_again(run)), stuck=stuck)
 
 
-def examined(run: Run, views: Views, before: Collection[Problem] = ()) -> Goal:
+def goal_for(run: Run, views: Views, before: Collection[Problem] = ()) -> Goal:
     """Return this run's goal for `views`. `before` has the previous look's unconfirmed refusals."""
     rebalance, mesh_only = run.rebalance.has_stages, run.mesh_only
     topology, leaving = run.topology, run.members.leaving
-    known = run.rebalance.contents
-    return examine(topology, views, leaving, known, rebalance=rebalance, mesh_only=mesh_only, before=before)
+    contents = run.rebalance.contents
+    return examine(
+        topology, views, leaving, contents, rebalance=rebalance, mesh_only=mesh_only, seen_before=before
+    )
 
 
-def assess(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
+def accept_goal(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
     """Adopt the result of a full look as the next goal, and return it.
 
     `stuck` means that nothing has changed for so long that gossip alone will not help. Raises all problems
@@ -243,32 +247,32 @@ def assess(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
     """
     views, leaving, first = goal.views, run.members.leaving, run.goal is None
     if first:
-        run.warn((*changed_by_users(views), *leaving.warnings))
+        run.warn((*unmarked_setting_warnings(views), *leaving.warnings))
         # Warn only once, because memory use fluctuates.
-        run.rebalance.suggest(uneven_memory(run.topology, views))
+        run.rebalance.suggest(uneven_memory_warnings(run.topology, views))
     ids = run.goal.judge.ids if run.goal is not None else {}
     ids = {name: node_id for name, node_id in ids.items() if name not in run.rebalance.new_ids}
-    raise_problems(during_run(ids, views, goal.refusals, acted=bool(run.actor.done)))
+    raise_problems(mid_run_problems(ids, views, goal.refusals, acted=bool(run.actor.done)))
     run.warn(run.rebalance.unfixed(goal.warnings))
     if leaving.leavers:
-        run.rebalance.suggest(leaving.pending())
+        run.rebalance.suggest(leaving.pending_warnings())
     if stuck and goal.plan.groups == 1:
         # All nodes are already connected, directly or indirectly, so the minimal plan has no MEETs. Add MEETs
         # for the pairs in which only one node knows the other.
         from clusterboot.diagnosis.bus import BusView
 
-        unlisted = BusView(run.topology, views).unlisted()
-        more = one_sided_meets(run.topology, views, unlisted)
-        raise_problems(preflight.met_at_loopback(run.topology, more, views))
-        goal = goal._replace(plan=Plan((*goal.plan.steps, *more), 1))
+        unlisted = BusView(run.topology, views).one_sided_pairs()
+        meets = one_sided_meets(run.topology, views, unlisted)
+        raise_problems(preflight.loopback_refusals(run.topology, meets, views))
+        goal = goal._replace(plan=Plan((*goal.plan.steps, *meets), 1))
     if first or goal.plan.steps:
-        run.report(events.Planned(goal.target, goal.everything if first else goal.plan))
-    run.looked(views, {}, goal.judge.verdict(views))
-    run.follow(goal)
+        run.report(events.Planned(goal.target, goal.full_plan if first else goal.plan))
+    run.record_look(views, {}, goal.judge.verdict(views))
+    run.set_goal(goal)
     return goal
 
 
-async def find_lowered(run: Run, seconds: float | None = _OTHERS_SECONDS) -> None:
+async def adopt_lowered(run: Run, seconds: float | None = _OTHER_RUNS_SECONDS) -> None:
     """Record the nodes that a killed run left lowered, so that this run restores them.
 
     If another run is active, the lowered settings are in use and must not be restored. If the check for
@@ -278,13 +282,13 @@ async def find_lowered(run: Run, seconds: float | None = _OTHERS_SECONDS) -> Non
         with suppress(NodeFailed, TimeoutError):
             async with asyncio.timeout(seconds):
                 if await find_other_run(run.fleet, run.views, run.lock) is None:
-                    run.boost.find_lowered(run.views)
+                    run.boost.adopt_lowered(run.views)
 
 
-def outcome(run: Run, plan: Plan | None = None) -> UpResult:
+def result_so_far(run: Run, plan: Plan | None = None) -> UpResult:
     """Return what the run did and the state of the cluster, whether or not the goal was reached.
 
-    `plan` has the steps that were missing at the start. Call this only after `assess` has set a goal.
+    `plan` has the steps that were missing at the start. Call this only after `accept_goal` has set a goal.
     """
     goal, boost, rebalance = run.goal, run.boost.report(), run.rebalance
     assert goal is not None, "there is no outcome before the first look"
@@ -294,15 +298,15 @@ def outcome(run: Run, plan: Plan | None = None) -> UpResult:
         target=goal.target,
         plan=plan or goal.plan,
         verdict=run.verdict,
-        nodes=rows(run.topology, goal.views, run.verdict, goal.judge.ids),
+        nodes=node_rows(run.topology, goal.views, run.verdict, goal.judge.ids),
         steps=tuple(run.actor.done),
         boost=boost if boost.used or boost.reason else None,
-        seconds=run.deadline.spent,
+        seconds=run.deadline.elapsed,
         dry_run=run.dry_run,
         mesh_only=run.mesh_only,
         warnings=tuple(run.warnings),
         moved=rebalance.moved,
         retired=rebalance.retired,
         repaired=rebalance.repaired or bool(boost.restored),
-        transfers=rebalance.transfers if run.dry_run else (),
+        planned_moves=rebalance.planned_moves if run.dry_run else (),
     )

@@ -8,17 +8,17 @@ from clusterboot.errors import NodeFailed
 from clusterboot.forming.run import Run
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.saves import save_progress
-from clusterboot.nodes.views import number
+from clusterboot.nodes.views import to_int
 from clusterboot.nodes.waiting_replicas import waiting_replicas
 from clusterboot.observe.watch import Watch
 from clusterboot.wire.ask import PERSISTENCE
 
 # The nodes are asked only once the run has used up this share of its time without any other progress.
-_IDLE_SHARE = 0.25
+_IDLE_FRACTION = 0.25
 
 
 class SlowSyncs:
-    """A `follow.Helper` that reads INFO persistence, which the ordinary polls leave out."""
+    """A `follow.LookHook` that reads INFO persistence, which the ordinary polls leave out."""
 
     def __init__(self, run: Run) -> None:
         self._run = run
@@ -26,7 +26,7 @@ class SlowSyncs:
     async def after_look(self, watch: Watch) -> bool:
         """Report how far the syncs of waiting replicas have got. Returns False: nothing is changed."""
         run, deadline = self._run, self._run.deadline
-        if deadline.bounded or deadline.idle < _IDLE_SHARE * deadline.seconds:
+        if deadline.bounded or deadline.idle_seconds < _IDLE_FRACTION * deadline.seconds:
             return False
         for primary, replicas in waiting_replicas(watch.views).items():
             # A sync may first wait for another save, and then counts from zero again.
@@ -34,6 +34,8 @@ class SlowSyncs:
             for view in (watch.views[primary], *replicas):
                 with suppress(NodeFailed):  # the next look reports it
                     fields = parse_fields(*await run.fleet.ask(view.name, PERSISTENCE))
-                    loaded = number(fields.get("loading_loaded_bytes", ""))
-                    deadline.progress(*save_progress(view, fields), loaded, of=("sync", view.id, started))
+                    loaded = to_int(fields.get("loading_loaded_bytes", ""))
+                    deadline.note_progress(
+                        *save_progress(view, fields), loaded, key=("sync", view.id, started)
+                    )
         return False

@@ -10,23 +10,23 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from clusterboot.base.addresses import Endpoint
-from clusterboot.diagnosis.priority import in_order
+from clusterboot.diagnosis.priority import prioritize
 from clusterboot.diagnosis.verdict import Judge
 from clusterboot.errors import Exit, Problem, Remedy, Urgency, node_problem
-from clusterboot.goal.adopt import Adopted, adopt
-from clusterboot.nodes.masterauth import primary_of
-from clusterboot.nodes.versions import failover_warnings, formats
+from clusterboot.goal.adopt import Adoption, adopt_cluster
+from clusterboot.nodes.masterauth import primary_by_replica
+from clusterboot.nodes.versions import failover_warnings, mixed_formats
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.contents import Contents
-from clusterboot.plan.placement import Placement, place
-from clusterboot.plan.steps import Plan, Step, plan
+from clusterboot.plan.placement import Placement, place_nodes
+from clusterboot.plan.steps import Plan, Step, plan_steps
 from clusterboot.safety import preflight, rescue
-from clusterboot.safety.absent_nodes import retire
+from clusterboot.safety.absent_nodes import retire_remedy
 from clusterboot.safety.leaving import Leaving
-from clusterboot.safety.separate_clusters import announcing_merge, without_copies
+from clusterboot.safety.separate_clusters import plan_slot_drops, with_merge_caution
 from clusterboot.topology import Topology
 
-_NOBODY = Leaving()
+_NO_LEAVERS = Leaving()
 
 
 class Goal(NamedTuple):
@@ -35,7 +35,7 @@ class Goal(NamedTuple):
     `target` is the layout to reach next, and `plan` has the steps to get there. `judge` decides whether later
     looks show a Ready cluster. `stages` has the steps that `--rebalance` takes afterward, stage by stage.
 
-    It is safe to proceed if there are no `refusals`. The refusals in `doubtful` count only if a second look
+    It is safe to proceed if there are no `refusals`. The refusals in `unconfirmed` count only if a second look
     confirms them. `clones` has the problems of nodes that share their ID with another server, if a search for
     such servers has run.
     """
@@ -46,12 +46,12 @@ class Goal(NamedTuple):
     plan: Plan = Plan((), 1)
     stages: tuple[tuple[Step, ...], ...] = ()
     refusals: tuple[Problem, ...] = ()
-    doubtful: frozenset[Problem] = frozenset()
+    unconfirmed: frozenset[Problem] = frozenset()
     warnings: tuple[Problem, ...] = ()
     clones: tuple[Problem, ...] = ()
 
     @property
-    def everything(self) -> Plan:
+    def full_plan(self) -> Plan:
         """The whole plan, with the steps of all stages."""
         later = (step for stage in self.stages for step in stage)
         return Plan((*self.plan.steps, *later), self.plan.groups)
@@ -60,63 +60,65 @@ class Goal(NamedTuple):
 def examine(
     topology: Topology,
     views: Views,
-    leaving: Leaving = _NOBODY,
+    leaving: Leaving = _NO_LEAVERS,
     contents: Contents | None = None,
     *,
     away: Mapping[str, str] = MappingProxyType({}),
     rebalance: bool = False,
     mesh_only: bool = False,
-    before: Collection[Problem] = (),
+    seen_before: Collection[Problem] = (),
 ) -> Goal:
     """Return the goal that follows from `views`. `topology` must include the retiring members in `leaving`.
 
     `away` has the IDs of nodes that did not answer, by name. If there are any, some roles are unknown, so the
-    goal only checks that the nodes see each other (the mesh). `before` has the doubtful refusals from the
+    goal only checks that the nodes see each other (the mesh). `seen_before` has the doubtful refusals from the
     previous look. `contents` describes what all slots contain, if known.
     """
     mesh_only = mesh_only or topology.slots == "none"
-    views, drops = without_copies(views) if rebalance else (views, ())
+    views, drops = plan_slot_drops(views) if rebalance else (views, ())
     if away:
-        adopted = Adopted(place(topology))
+        adopted = Adoption(place_nodes(topology))
     elif topology.retire or not views.fresh:
-        adopted = adopt(topology, views, leaving.leavers, contents, rebalance=rebalance)
+        adopted = adopt_cluster(topology, views, leaving.leavers, contents, rebalance=rebalance)
     else:
-        adopted = _fresh(topology, views)
+        adopted = _adopt_fresh_nodes(topology, views)
     target = adopted.target
-    pairs = primary_of(views) if away else target.primary_of
+    pairs = primary_by_replica(views) if away else target.primary_of
     refusals = preflight.node_refusals(topology, views, (*away.values(), *topology.gone))
-    refusals += (*leaving.refusals, *(leaving.maybe_alive if rebalance else ()))
-    doubtful = adopted.doubtful
+    refusals += (*leaving.refusals, *(leaving.removal_refusals if rebalance else ()))
+    unconfirmed = adopted.unconfirmed
     # A node that is listed twice also looks like two clusters, so report only the cause.
     if not any(problem.urgency is Urgency.CLONE for problem in refusals):
         refusals += tuple(
-            problem for problem in adopted.refusals if problem in before or problem not in doubtful
+            problem for problem in adopted.refusals if problem in seen_before or problem not in unconfirmed
         )
         if away or not mesh_only:
             refusals += preflight.replication_refusals(pairs, views, topology.nodes)
     if not (away or views.fresh):
         # If a replica is about to take over, wait for it.
-        urgent = (problem for problem in rescue.urgent_problems(views, {}) if not problem.passes)
-        refusals = in_order((*urgent, *refusals))
-    refusals = tuple(announcing_merge(problem, views) for problem in refusals)
+        urgent = (problem for problem in rescue.urgent_problems(views, {}) if not problem.transient)
+        refusals = prioritize((*urgent, *refusals))
+    refusals = tuple(with_merge_caution(problem, views) for problem in refusals)
     ids = {**views.ids, **away}
     steps = Plan((), 1)
     if not (refusals or away):
-        steps = plan(topology, target, views)
+        steps = plan_steps(topology, target, views)
         steps = steps._replace(steps=steps.meets if mesh_only else (*drops, *steps.steps))
-        refusals = preflight.met_at_loopback(topology, steps.meets, views)
+        refusals = preflight.loopback_refusals(topology, steps.meets, views)
     judge = Judge(target, ids, mesh_only=mesh_only or bool(away), gone=topology.gone)
-    warnings = (*topology.warnings, *preflight.warnings(views, pairs, topology.nodes), *target.warnings)
-    return Goal(views, target, judge, steps, adopted.stages, refusals, doubtful, warnings)
+    warnings = (*topology.warnings, *preflight.node_warnings(views, pairs, topology.nodes), *target.warnings)
+    return Goal(views, target, judge, steps, adopted.stages, refusals, unconfirmed, warnings)
 
 
-def _fresh(topology: Topology, views: Views) -> Adopted:
+def _adopt_fresh_nodes(topology: Topology, views: Views) -> Adoption:
     """Return the target for empty nodes that know no other node, so that there is nothing to keep."""
-    target = place(topology, formats=formats(views))
-    return Adopted(target._replace(warnings=(*target.warnings, *failover_warnings(target.primary_of, views))))
+    target = place_nodes(topology, formats=mixed_formats(views))
+    return Adoption(
+        target._replace(warnings=(*target.warnings, *failover_warnings(target.primary_of, views)))
+    )
 
 
-def during_run(
+def mid_run_problems(
     ids: Mapping[str, str], views: Views, problems: Iterable[Problem], *, acted: bool
 ) -> tuple[Problem, ...]:
     """Return the problems that forbid continuing in the middle of a run.
@@ -128,20 +130,22 @@ def during_run(
     because a refusal's exit status promises that nothing was changed.
     """
     replaced = {name: view for name, view in views.items() if ids.get(name, view.id) != view.id}
-    problems = in_order((*(_replaced(view, ids[name], views) for name, view in replaced.items()), *problems))
+    problems = prioritize(
+        (*(_replaced_problem(view, ids[name], views) for name, view in replaced.items()), *problems)
+    )
     return tuple(problem._replace(exit=Exit.NODE) if acted else problem for problem in problems)
 
 
-def _replaced(view: View, former: str, views: Views) -> Problem:
+def _replaced_problem(view: View, old_id: str, views: Views) -> Problem:
     remedy: Remedy = {
         "hint": "if it was meant to leave, remove it from 'nodes'; otherwise rerun the same command to add it"
     }
     return node_problem(
         "node-replaced",
         f"{view.name} was replaced during this run. {Endpoint(view.ip, view.me.port)} now answers with "
-        f"node ID {view.id} instead of {former}.",
+        f"node ID {view.id} instead of {old_id}.",
         view.name,
         urgency=Urgency.CLONE,
-        replaces=frozenset({"ghost", "stranger"}),
-        **(retire([former]) if views.lines_about(former) else remedy),
+        hides=frozenset({"ghost", "stranger"}),
+        **(retire_remedy([old_id]) if views.lines_about(old_id) else remedy),
     )

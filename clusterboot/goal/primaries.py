@@ -12,58 +12,62 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from clusterboot.base.slots import ALL, COUNT, NONE, union
-from clusterboot.plan.placement import Pins, Spot, called_primaries, primary_count, spelled_role
-from clusterboot.plan.spread import pick
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, SLOT_COUNT, union
+from clusterboot.plan.placement import Place, Places, declared_primaries, declared_role, primary_count
+from clusterboot.plan.spread import pick_evenly
 from clusterboot.topology import Node, Topology
 
 
-def additional_primaries(topology: Topology, pins: Pins, shards: int) -> list[str]:
+def additional_primaries(topology: Topology, current: Places, shards: int) -> list[str]:
     """Return the replicas that the topology lists as primaries and that can each start a new shard.
 
     `shards` is the current number of shards, which limits how many can be added. A replica is left out if the
     topology gives it most of its primary's slots, because it should take over by failover instead.
     """
-    called = called_primaries(topology) if topology.primaries else set()
-    room = primary_count(topology) - shards - len(called - pins.keys())
-    replicas = (node for node in topology.nodes if node.name in called and node.name in pins)
-    served = {node: pins[primary].slots for node in replicas if (primary := pins[node.name].primary)}
+    declared = declared_primaries(topology) if topology.primaries else set()
+    room = primary_count(topology) - shards - len(declared - current.keys())
+    replicas = (node for node in topology.nodes if node.name in declared and node.name in current)
+    served = {node: current[primary].slots for node in replicas if (primary := current[node.name].primary)}
     names = [
-        node.name for node, slots in served.items() if 2 * len(slots & (node.slots or NONE)) <= len(slots)
+        node.name for node, slots in served.items() if 2 * len(slots & (node.slots or NO_SLOTS)) <= len(slots)
     ]
     return names[: max(0, room)]
 
 
 def surplus_primaries(
-    topology: Topology, pins: Pins, successors: Mapping[str, str], planned: Collection[str]
+    topology: Topology, current: Places, successors: Mapping[str, str], planned: Collection[str]
 ) -> list[str]:
     """Return the primaries that have to become replicas because there are too many.
 
     `successors` maps each current primary to the node that will lead its shard, which may be itself. It omits
     shards that are being dissolved anyway. `planned` has the primaries in the layout for fresh nodes.
     """
-    called = called_primaries(topology)
-    too_many = len(successors) + len(_named_replicas(topology, pins, successors)) - primary_count(topology)
-    unnamed = [head for head, successor in successors.items() if successor not in called]
+    declared = declared_primaries(topology)
+    too_many = (
+        len(successors) + len(_replicas_to_promote(topology, current, successors)) - primary_count(topology)
+    )
+    undeclared = [name for name, successor in successors.items() if successor not in declared]
     # A primary without slots gives way to a new node that is listed as a primary, even without `primaries`.
-    waiting = len(called - pins.keys())
-    giving_way = max(0, min(waiting, too_many + waiting), too_many if topology.primaries else 0)
-    empty = [head for head in unnamed if not pins[head].slots][:giving_way]
+    waiting = len(declared - current.keys())
+    to_demote = max(0, min(waiting, too_many + waiting), too_many if topology.primaries else 0)
+    empty = [name for name in undeclared if not current[name].slots][:to_demote]
     if not topology.primaries or too_many <= len(empty):
         return empty
-    serving = [head for head in unnamed if head not in empty]
+    serving = [name for name in undeclared if name not in empty]
     # Primaries that have already given up most of their slots are the first to be demoted.
-    few = COUNT // len(successors) // 2
+    half_share = SLOT_COUNT // len(successors) // 2
     nodes = {node.name: node for node in topology.nodes}
-    serving.sort(key=lambda head: (len(pins[head].slots) < few, _rank(nodes[successors[head]], planned)))
-    named = [node for node in topology.nodes if node.name in called]
-    keep = pick([nodes[successors[head]] for head in serving], named, len(unnamed) - too_many)
+    serving.sort(
+        key=lambda name: (len(current[name].slots) < half_share, _rank(nodes[successors[name]], planned))
+    )
+    fixed = [node for node in topology.nodes if node.name in declared]
+    keep = pick_evenly([nodes[successors[name]] for name in serving], fixed, len(undeclared) - too_many)
     kept = {node.name for node in keep}
-    return [*empty, *(head for head in serving if successors[head] not in kept)]
+    return [*empty, *(name for name in serving if successors[name] not in kept)]
 
 
 def spare_replicas(
-    topology: Topology, pins: Pins, successors: Mapping[str, str], planned: Collection[str]
+    topology: Topology, current: Places, successors: Mapping[str, str], planned: Collection[str]
 ) -> list[str]:
     """Return the replicas that become additional primaries, in order. New nodes are used before replicas.
 
@@ -71,41 +75,41 @@ def spare_replicas(
     """
     if not topology.primaries:
         return []
-    named = _named_replicas(topology, pins, successors)
-    leading = {*successors.values(), *named}
-    able = [node for node in topology.nodes if spelled_role(node) != "replica"]
-    taken = [node for node in able if node.name in leading or node.name not in pins]
-    spare = [node for node in able if node.name in pins and pins[node.name].primary]
-    spare = sorted((node for node in spare if node.name not in leading), key=lambda n: _rank(n, planned))
-    following = pins.keys() - leading
-    replicas = Counter(pins[node.name].primary for node in topology.nodes if node.name in following)
-    return [*named, *_spread(spare, taken, primary_count(topology) - len(taken), pins, replicas)]
+    fixed = _replicas_to_promote(topology, current, successors)
+    primaries = {*successors.values(), *fixed}
+    eligible = [node for node in topology.nodes if declared_role(node) != "replica"]
+    taken = [node for node in eligible if node.name in primaries or node.name not in current]
+    spare = [node for node in eligible if node.name in current and current[node.name].primary]
+    spare = sorted((node for node in spare if node.name not in primaries), key=lambda n: _rank(n, planned))
+    others = current.keys() - primaries
+    replicas = Counter(current[node.name].primary for node in topology.nodes if node.name in others)
+    return [*fixed, *_pick_spares(spare, taken, primary_count(topology) - len(taken), current, replicas)]
 
 
-def primaries_key(topology: Topology, spots: Pins) -> str:
-    """Return text such as "'primaries: 3' in the topology", for the number of primaries in `spots`.
+def primaries_key_text(topology: Topology, places: Places) -> str:
+    """Return text such as "'primaries: 3' in the topology", for the number of primaries in `places`.
 
     If that number is not valid for this topology, the nearest valid value is used.
     """
-    primaries = sum(spot.role == "primary" for spot in spots.values())
-    return f"'primaries: {with_slots(topology, primaries)}' in the topology"
+    primaries = sum(place.role == "primary" for place in places.values())
+    return f"'primaries: {primaries_value(topology, primaries)}' in the topology"
 
 
-def one_more_primary(topology: Topology, spots: Pins) -> str:
+def more_primaries_hint(topology: Topology, places: Places) -> str:
     """Return the topology edit that lets --rebalance promote the replicas that are listed as primaries."""
-    called = dict.fromkeys(called_primaries(topology), Spot("primary"))
-    return f"set {primaries_key(topology, {**spots, **called})}"
+    declared = dict.fromkeys(declared_primaries(topology), Place("primary"))
+    return f"set {primaries_key_text(topology, {**places, **declared})}"
 
 
-def with_slots(topology: Topology, primaries: int) -> int:
+def primaries_value(topology: Topology, primaries: int) -> int:
     """Return the value of the `primaries` key for this many primaries, or the nearest valid value."""
-    most = sum(spelled_role(node) != "replica" for node in topology.nodes)
-    called = called_primaries(topology)
+    maximum = sum(declared_role(node) != "replica" for node in topology.nodes)
+    declared = declared_primaries(topology)
     given = [node.slots for node in topology.nodes if node.slots is not None]
     # Some primary has to take the slots that the topology does not assign.
-    least = len(called) + (len(given) == len(called) and union(given) != ALL)
-    valid = min(max(primaries, least), most)
-    return max(1, valid - sum(node.slots == NONE for node in topology.nodes))
+    minimum = len(declared) + (len(given) == len(declared) and union(given) != ALL_SLOTS)
+    valid = min(max(primaries, minimum), maximum)
+    return max(1, valid - sum(node.slots == NO_SLOTS for node in topology.nodes))
 
 
 def _rank(node: Node, planned: Collection[str]) -> tuple[float, bool]:
@@ -113,14 +117,14 @@ def _rank(node: Node, planned: Collection[str]) -> tuple[float, bool]:
     return -node.weight, node.name not in planned
 
 
-def _named_replicas(topology: Topology, pins: Pins, successors: Mapping[str, str]) -> list[str]:
+def _replicas_to_promote(topology: Topology, current: Places, successors: Mapping[str, str]) -> list[str]:
     """Return the replicas that the topology lists as primaries and that do not take over a shard."""
-    names = called_primaries(topology) - {*successors.values()} if topology.primaries else set()
-    return [name for name, pin in pins.items() if pin.primary and name in names]
+    names = declared_primaries(topology) - {*successors.values()} if topology.primaries else set()
+    return [name for name, place in current.items() if place.primary and name in names]
 
 
-def _spread(
-    spare: list[Node], taken: Sequence[Node], count: int, pins: Pins, replicas: Counter[str | None]
+def _pick_spares(
+    spare: list[Node], taken: Sequence[Node], count: int, current: Places, replicas: Counter[str | None]
 ) -> Iterator[str]:
     """Yield the names of `count` replicas from `spare` to promote.
 
@@ -129,7 +133,7 @@ def _spread(
     zones = Counter(node.zone for node in taken)
     hosts = Counter((node.zone, node.host) for node in taken)
     for _ in range(min(count, len(spare))):
-        ranks = [(zones[n.zone], hosts[n.zone, n.host], -replicas[pins[n.name].primary]) for n in spare]
+        ranks = [(zones[n.zone], hosts[n.zone, n.host], -replicas[current[n.name].primary]) for n in spare]
         lowest = min(ranks)
         best = [node for node, rank in zip(spare, ranks, strict=True) if rank == lowest]
         # Pick from the host with the fewest candidates first, because later picks may leave it with none.
@@ -138,5 +142,5 @@ def _spread(
         spare.remove(node)
         zones[node.zone] += 1
         hosts[node.zone, node.host] += 1
-        replicas[pins[node.name].primary] -= 1
+        replicas[current[node.name].primary] -= 1
         yield node.name

@@ -15,100 +15,114 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from clusterboot.base.slots import ALL, COUNT, NONE, Slots, union
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, SLOT_COUNT, Slots, union
 from clusterboot.goal.primaries import additional_primaries, spare_replicas, surplus_primaries
-from clusterboot.nodes.versions import Formats, reads
+from clusterboot.nodes.versions import RdbFormats, is_readable
 from clusterboot.nodes.views import Views
 from clusterboot.plan.contents import Contents, moves_by_contents
 from clusterboot.plan.placement import (
-    Pins,
+    Place,
     Placement,
-    Spot,
-    called_primaries,
+    Places,
+    declared_primaries,
+    declared_role,
     fresh_primaries,
-    place,
+    place_nodes,
     primary_count,
-    spelled_role,
 )
-from clusterboot.plan.shares import Wanted, moves, wants_of
+from clusterboot.plan.shares import SlotsOrWeights, plan_moves, slots_or_weights
 from clusterboot.plan.spread import improved_pairs
-from clusterboot.plan.steps import Failover, Forget, MoveSlots, Replicate, Reset, Step, detaching
+from clusterboot.plan.steps import Failover, Forget, MoveSlots, Replicate, Reset, Step, detach_step
 from clusterboot.safety.leaving import Leaver
 from clusterboot.topology import Topology
 
 
-class Future(NamedTuple):
+class FinalTarget(NamedTuple):
     """The final roles of the nodes that stay, and how they get there.
 
-    `heirs` maps primaries to the replicas that replace them. `emptied` has the primaries that give up all
+    `successors` maps primaries to the replicas that replace them. `drained` has the primaries that give up all
     their slots, and `promoted` the replicas that become additional primaries, in order. `placement` has the
     slots as they are currently served.
     """
 
     placement: Placement
-    heirs: Mapping[str, str]
-    emptied: frozenset[str]
+    successors: Mapping[str, str]
+    drained: frozenset[str]
     promoted: tuple[str, ...] = ()
 
 
-def final_target(topology: Topology, pins: Pins, formats: Formats, *, rebalance: bool) -> Future:
-    """Return the final places of the nodes that stay, given `pins` (the current places of all nodes).
+def final_target(topology: Topology, current: Places, formats: RdbFormats, *, rebalance: bool) -> FinalTarget:
+    """Return the final places of the nodes that stay, given `current` (the current places of all nodes).
 
     A replica replaces its primary if the primary is retiring and there would otherwise be too few primaries.
     Without `rebalance`, all other roles are kept. With `rebalance`, a replica also replaces a primary if the
     topology swaps their roles, even between shards, and the number of primaries changes to match the
     topology.
     """
-    staying = topology.staying
-    replicas = {node.name for node in staying.nodes if spelled_role(node) == "replica"}
-    ended = topology.leaving | replicas if rebalance else topology.leaving
-    ending = [name for name, pin in pins.items() if pin.role == "primary" and name in ended]
-    heirs = _heirs(topology, pins, formats, ending, rebalance=rebalance)
-    surplus, spares = _resized(staying, pins, heirs, ending, formats) if rebalance else ([], [])
-    heirs = {head: heir for head, heir in heirs.items() if head not in surplus}
-    demoted = {*ending, *surplus} - topology.leaving
-    succeeds = {heir: head for head, heir in heirs.items()}
-    emptied = {name for name in topology.leaving | demoted if name not in heirs and pins.get(name, NEW).slots}
-    unplaced = topology.leaving | (demoted - heirs.keys())
-    spots: dict[str, Spot] = {}
-    for name, pin in pins.items():
-        head = pin.primary or name
-        heir = heirs.get(head, head)
+    staying = topology.without_leaving
+    replicas = {node.name for node in staying.nodes if declared_role(node) == "replica"}
+    ineligible = topology.leaving | replicas if rebalance else topology.leaving
+    outgoing = [name for name, place in current.items() if place.role == "primary" and name in ineligible]
+    successors = _choose_successors(topology, current, formats, outgoing, rebalance=rebalance)
+    surplus, spares = (
+        _role_changes(staying, current, successors, outgoing, formats) if rebalance else ([], [])
+    )
+    successors = {old: new for old, new in successors.items() if old not in surplus}
+    demoted = {*outgoing, *surplus} - topology.leaving
+    replaces = {new: old for old, new in successors.items()}
+    drained = {
+        name
+        for name in topology.leaving | demoted
+        if name not in successors and current.get(name, FRESH).slots
+    }
+    unplaced = topology.leaving | (demoted - successors.keys())
+    places: dict[str, Place] = {}
+    for name, place in current.items():
+        old = place.primary or name
+        new = successors.get(old, old)
         if name in unplaced:
             continue
-        if name in succeeds or name == heir:
-            spots[name] = Spot("primary", None, pins[succeeds.get(name, name)].slots)
-        elif heir not in unplaced:
-            spots[name] = Spot("replica", heir)
+        if name in replaces or name == new:
+            places[name] = Place("primary", None, current[replaces.get(name, name)].slots)
+        elif new not in unplaced:
+            places[name] = Place("replica", new)
     if rebalance:
-        spots |= dict.fromkeys(spares, NEW)
-        spots |= _spelled_replicas(staying, spots)
-    elsewhere = union(pins[name].slots for name in emptied)
-    placed = place(staying, spots, formats, elsewhere)
+        places |= dict.fromkeys(spares, FRESH)
+        places |= _reassigned_replicas(staying, places)
+    elsewhere = union(current[name].slots for name in drained)
+    placed = place_nodes(staying, places, formats, elsewhere)
     if rebalance:
-        placed = _spread(staying, placed, formats)
-    # The replicas of a dissolved shard had no fixed place, so `place` may have made some of them primaries.
-    former_replicas = (name for name in placed.spots if pins.get(name, NEW).primary and name not in succeeds)
-    promoted = (name for name in former_replicas if placed.spots[name].role == "primary")
-    return Future(placed, heirs, frozenset(emptied), tuple(dict.fromkeys((*spares, *promoted))))
+        placed = _spread_replicas(staying, placed, formats)
+    # The replicas of a dissolved shard had no fixed place, so `place_nodes` may have made some of them primaries.
+    former_replicas = (
+        name for name in placed.places if current.get(name, FRESH).primary and name not in replaces
+    )
+    promoted = (name for name in former_replicas if placed.places[name].role == "primary")
+    return FinalTarget(placed, successors, frozenset(drained), tuple(dict.fromkeys((*spares, *promoted))))
 
 
-NEW = Spot("primary")
+FRESH = Place("primary")
 
 
-def _resized(
-    topology: Topology, pins: Pins, heirs: Mapping[str, str], ending: Sequence[str], formats: Formats
+def _role_changes(
+    topology: Topology,
+    current: Places,
+    successors: Mapping[str, str],
+    outgoing: Sequence[str],
+    formats: RdbFormats,
 ) -> tuple[list[str], list[str]]:
     """Return the primaries to demote and the replicas to promote to reach the wanted number of primaries."""
-    heads = (name for name, pin in pins.items() if pin.role == "primary")
-    successors = {head: heirs.get(head, head) for head in heads if head in heirs or head not in ending}
+    primaries = (name for name, place in current.items() if place.role == "primary")
+    leaders = {
+        name: successors.get(name, name) for name in primaries if name in successors or name not in outgoing
+    }
     planned = fresh_primaries(topology, formats) if topology.primaries else set()
-    surplus = surplus_primaries(topology, pins, successors, planned)
-    return surplus, spare_replicas(topology, pins, successors, planned)
+    surplus = surplus_primaries(topology, current, leaders, planned)
+    return surplus, spare_replicas(topology, current, leaders, planned)
 
 
-def _heirs(
-    topology: Topology, pins: Pins, formats: Formats, ending: Sequence[str], *, rebalance: bool
+def _choose_successors(
+    topology: Topology, current: Places, formats: RdbFormats, outgoing: Sequence[str], *, rebalance: bool
 ) -> dict[str, str]:
     """Return the replicas that replace primaries, keyed by the primary's name.
 
@@ -117,157 +131,171 @@ def _heirs(
     in another shard, because a former primary that comes back replicates the owner of its last slot
     (clusterUpdateSlotsConfigWith), and so may have changed shards.
 
-    Other replicas replace only primaries that are retiring or being demoted (`ending`), and only if there
+    Other replicas replace only primaries that are retiring or being demoted (`outgoing`), and only if there
     would otherwise be too few primaries.
     """
     nodes = {node.name: node for node in topology.nodes}
-    staying, leaving = topology.staying, topology.leaving
-    called = called_primaries(staying)
-    heads = [name for name, pin in pins.items() if pin.role == "primary"]
-    additional = additional_primaries(staying, pins, len(heads)) if rebalance else ()
-    able = {
-        node.name: pins[node.name].primary
+    staying, leaving = topology.without_leaving, topology.leaving
+    declared = declared_primaries(staying)
+    primaries = [name for name, place in current.items() if place.role == "primary"]
+    additional = additional_primaries(staying, current, len(primaries)) if rebalance else ()
+    candidates = {
+        node.name: current[node.name].primary
         for node in staying.nodes
-        if pins.get(node.name, NEW).primary
-        and spelled_role(node) != "replica"
+        if current.get(node.name, FRESH).primary
+        and declared_role(node) != "replica"
         and node.name not in additional
     }
-    followers = Counter(pin.primary for pin in pins.values())
-    new = sum(node.name not in pins and spelled_role(node) == "primary" for node in staying.nodes)
-    missing = primary_count(staying) - new - len(additional) - (len(heads) - len(ending))
-    by_need = sorted(ending, key=lambda head: (head in leaving, head not in able.values()))
+    replicas = Counter(place.primary for place in current.values())
+    joining = sum(node.name not in current and declared_role(node) == "primary" for node in staying.nodes)
+    missing = primary_count(staying) - joining - len(additional) - (len(primaries) - len(outgoing))
+    by_need = sorted(outgoing, key=lambda primary: (primary in leaving, primary not in candidates.values()))
     # These primaries need no replacement, because their slots can go to the other primaries.
     spare = set(by_need[max(0, missing) :])
-    open_heads = [head for head in heads if head not in called] if rebalance else ending
+    replaceable = [primary for primary in primaries if primary not in declared] if rebalance else outgoing
     ranks: dict[tuple[str, str], tuple[int, ...]] = {}
-    for heir, primary in able.items():
-        for head in open_heads if heir in called else ending:
-            own, slots = head == primary, pins[head].slots
-            if not slots and not (own and heir in called and head not in leaving):
+    for replica, its_primary in candidates.items():
+        for primary in replaceable if replica in declared else outgoing:
+            same_shard, slots = primary == its_primary, current[primary].slots
+            if not slots and not (same_shard and replica in declared and primary not in leaving):
                 continue  # the replicas of a shard without slots are free to take any place
-            if not own and not (rebalance and reads(formats.get(head), formats.get(heir))):
+            if not same_shard and not (rebalance and is_readable(formats.get(primary), formats.get(replica))):
                 continue
-            if not own and head in leaving and heir not in called:
+            if not same_shard and primary in leaving and replica not in declared:
                 continue  # a new node may take these slots
-            ranks[heir, head] = (
-                heir not in called,
-                -len((nodes[heir].slots or NONE) & slots),
-                nodes[head].replica_of != heir,
-                head in spare,
-                not own,
-                followers[head] - own,
+            ranks[replica, primary] = (
+                replica not in declared,
+                -len((nodes[replica].slots or NO_SLOTS) & slots),
+                nodes[primary].replica_of != replica,
+                primary in spare,
+                not same_shard,
+                replicas[primary] - same_shard,
             )
-    heirs: dict[str, str] = {}
-    for heir, head in sorted(ranks, key=ranks.__getitem__):
+    successors: dict[str, str] = {}
+    for replica, primary in sorted(ranks, key=ranks.__getitem__):
         # With `primaries`, this shard may be surplus, in which case `missing` decides.
-        swapped = able.get(heir) == head and head not in leaving and not topology.primaries
-        if heir in able and head not in heirs and (heir in called or swapped or missing > 0):
-            heirs[head] = heir
-            del able[heir]
-            missing -= head in ending
-    return heirs
+        swapped = candidates.get(replica) == primary and primary not in leaving and not topology.primaries
+        if (
+            replica in candidates
+            and primary not in successors
+            and (replica in declared or swapped or missing > 0)
+        ):
+            successors[primary] = replica
+            del candidates[replica]
+            missing -= primary in outgoing
+    return successors
 
 
-def _spelled_replicas(topology: Topology, pins: Pins) -> dict[str, Spot]:
+def _reassigned_replicas(topology: Topology, current: Places) -> dict[str, Place]:
     """Return the replicas whose primary in the topology differs from their current one."""
-    replicas: dict[str, Spot] = {}
+    replicas: dict[str, Place] = {}
     for node in topology.nodes:
-        primary, wanted = pins.get(node.name, NEW).primary, node.replica_of
+        primary, wanted = current.get(node.name, FRESH).primary, node.replica_of
         if primary is not None and wanted is not None:
-            head = pins.get(wanted, NEW).primary or wanted
-            if head not in (primary, node.name):
-                replicas[node.name] = Spot("replica", head)
+            new_primary = current.get(wanted, FRESH).primary or wanted
+            if new_primary not in (primary, node.name):
+                replicas[node.name] = Place("replica", new_primary)
     return replicas
 
 
-def _spread(topology: Topology, placed: Placement, formats: Formats) -> Placement:
+def _spread_replicas(topology: Topology, placed: Placement, formats: RdbFormats) -> Placement:
     """Return the placement with replicas spread evenly, away from their primary's zone and host.
 
     A replica moves only if the topology does not name its primary, and only if that improves the placement.
     """
     nodes = {node.name: node for node in topology.nodes}
-    primaries = [nodes[name] for name, spot in placed.spots.items() if spot.role == "primary"]
+    primaries = [nodes[name] for name, place in placed.places.items() if place.role == "primary"]
     free = {name: primary for name, primary in placed.primary_of.items() if nodes[name].replica_of is None}
     fixed = Counter(primary for name, primary in placed.primary_of.items() if name not in free)
     pairs = [(nodes[name], nodes[primary]) for name, primary in free.items()]
     best = improved_pairs(pairs, primaries, fixed, formats)
-    spots = {name: spot._replace(primary=best.get(name, spot.primary)) for name, spot in placed.spots.items()}
-    return placed._replace(spots=spots)
+    places = {
+        name: place._replace(primary=best.get(name, place.primary)) for name, place in placed.places.items()
+    }
+    return placed._replace(places=places)
 
 
-def next_target(topology: Topology, pins: Pins, to_be: Future) -> Placement:
+def next_target(topology: Topology, current: Places, final: FinalTarget) -> Placement:
     """Return the next target: existing nodes keep their places, and new nodes go to their final places."""
-    served = union(pin.slots for pin in pins.values())
-    final = to_be.placement.spots
-    head_now = {heir: head for head, heir in to_be.heirs.items()}
-    unserved = {head_now.get(name, name): spot.slots - served for name, spot in final.items() if spot.slots}
-    spots: dict[str, Spot] = {}
+    served = union(place.slots for place in current.values())
+    final_places = final.placement.places
+    replaces = {new: old for old, new in final.successors.items()}
+    unserved = {
+        replaces.get(name, name): place.slots - served for name, place in final_places.items() if place.slots
+    }
+    places: dict[str, Place] = {}
     for node in topology.nodes:
         name = node.name
-        spot = pins.get(name) or (NEW if name in topology.leaving else final[name])
-        if name not in pins and spot.primary is not None:
+        place = current.get(name) or (FRESH if name in topology.leaving else final_places[name])
+        if name not in current and place.primary is not None:
             # If a new replica's final primary has yet to take over, attach it to the shard's current primary.
-            head = head_now.get(spot.primary, spot.primary)
-            spot = Spot("replica", pins.get(head, NEW).primary or head)
-        if spot.role == "primary":
-            spot = spot._replace(slots=pins.get(name, NEW).slots | unserved.get(name, NONE))
-        spots[name] = spot
-    return Placement(spots, to_be.placement.warnings)
+            old = replaces.get(place.primary, place.primary)
+            place = Place("replica", current.get(old, FRESH).primary or old)
+        if place.role == "primary":
+            place = place._replace(slots=current.get(name, FRESH).slots | unserved.get(name, NO_SLOTS))
+        places[name] = place
+    return Placement(places, final.placement.warnings)
 
 
-def stages(
+def plan_stages(
     topology: Topology,
-    pins: Pins,
-    to_be: Future,
+    current: Places,
+    final: FinalTarget,
     leavers: Sequence[Leaver],
     views: Views,
     contents: Contents | None = None,
 ) -> tuple[tuple[Step, ...], ...]:
-    """Return the steps that lead to `to_be`, stage by stage, omitting empty stages.
+    """Return the steps that lead to `final`, stage by stage, omitting empty stages.
 
     If slots are balanced by their `contents` and those are not yet known, the plan ends before slots move.
     """
-    ready = {head: heir for head, heir in to_be.heirs.items() if pins[heir].primary == head}
-    failovers = tuple((Failover(heir, head),) for head, heir in ready.items() if pins[head].slots)
-    coming = tuple(Replicate(heir, head) for head, heir in to_be.heirs.items() if head not in ready)
-    if coming:
+    ready = {old: new for old, new in final.successors.items() if current[new].primary == old}
+    failovers = tuple((Failover(new, old),) for old, new in ready.items() if current[old].slots)
+    syncs = tuple(Replicate(new, old) for old, new in final.successors.items() if old not in ready)
+    if syncs:
         # Nothing else can be planned until these replicas have synced from the primaries that they replace.
-        return (*failovers, coming)
+        return (*failovers, syncs)
     # Servers hold no election for a primary without slots, so its replica is detached instead. TAKEOVER is
     # not safe: by then the replica may follow another shard, and would take its slots without the keys.
-    promoted = (*(heir for head, heir in ready.items() if not pins[head].slots), *to_be.promoted)
-    detaches = tuple(detaching(name, pins[name].primary or "", views) for name in promoted)
-    first, later = _attaches(pins, to_be)
-    owned, wants = owned_and_wanted(topology, pins, to_be)
+    promoted = (*(new for old, new in ready.items() if not current[old].slots), *final.promoted)
+    detaches = tuple(detach_step(name, current[name].primary or "", views) for name in promoted)
+    first, later = _replicate_steps(current, final)
+    owned, wanted = slots_owned_and_wanted(topology, current, final)
     steps: tuple[tuple[Step, ...], ...] = (*failovers, detaches, tuple(first))
-    if contents is not None or not by_contents(topology, views):
-        moving = _moves(owned, wants, contents) if owned else ()
-        later += _demotions(pins, to_be) if owned else ()
-        steps += (*_in_halves(moving, owned, to_be.emptied), tuple(later), _leave(topology, leavers, views))
+    if contents is not None or not balances_by_contents(topology, views):
+        moving = _move_steps(owned, wanted, contents) if owned else ()
+        later += _demotions(current, final) if owned else ()
+        steps += (
+            *_move_stages(moving, owned, final.drained),
+            tuple(later),
+            _retire_steps(topology, leavers, views),
+        )
     return tuple(stage for stage in steps if stage)
 
 
-def by_contents(topology: Topology, views: Views) -> bool:
+def balances_by_contents(topology: Topology, views: Views) -> bool:
     """Whether slots are balanced by their contents; an empty cluster is balanced by slot count."""
     return topology.balance != "slots" and any(view.keys for view in views.primaries)
 
 
-def _moves(owned: Mapping[str, Slots], wants: Wanted, contents: Contents | None) -> tuple[MoveSlots, ...]:
-    if contents is None or not contents.of(ALL):
-        return moves(owned, wants)
-    weights = {name: want for name, want in wants.items() if not isinstance(want, Slots)}
+def _move_steps(
+    owned: Mapping[str, Slots], wanted: SlotsOrWeights, contents: Contents | None
+) -> tuple[MoveSlots, ...]:
+    if contents is None or not contents.total(ALL_SLOTS):
+        return plan_moves(owned, wanted)
+    weights = {name: want for name, want in wanted.items() if not isinstance(want, Slots)}
     return moves_by_contents(owned, weights, contents)
 
 
-def _in_halves(
-    steps: Sequence[MoveSlots], owned: Mapping[str, Slots], emptied: Collection[str]
+def _move_stages(
+    steps: Sequence[MoveSlots], owned: Mapping[str, Slots], drained: Collection[str]
 ) -> Iterator[tuple[Step, ...]]:
     """Yield the moves in stages, each draining at most half of the primaries that own slots at that point.
 
     Only primaries with slots vote, and the remaining ones must be able to keep the cluster up on their own.
     """
     owners = sum(map(bool, owned.values()))
-    waiting = [name for name in owned if name in emptied]
+    waiting = [name for name in owned if name in drained]
     while steps:
         half = max(1, owners // 2)
         waiting, owners = waiting[half:], owners - half
@@ -275,62 +303,66 @@ def _in_halves(
         steps = [step for step in steps if step.node in waiting]
 
 
-def _demotions(pins: Pins, to_be: Future) -> list[Replicate]:
+def _demotions(current: Places, final: FinalTarget) -> list[Replicate]:
     """Return the steps that turn drained primaries into replicas, without a failover."""
     return [
         Replicate(name, primary)
-        for name, primary in to_be.placement.primary_of.items()
-        if name in pins and pins[name].role == "primary" and not (name in to_be.heirs and pins[name].slots)
+        for name, primary in final.placement.primary_of.items()
+        if name in current
+        and current[name].role == "primary"
+        and not (name in final.successors and current[name].slots)
     ]
 
 
-def _attaches(pins: Pins, to_be: Future) -> tuple[list[Replicate], list[Replicate]]:
+def _replicate_steps(current: Places, final: FinalTarget) -> tuple[list[Replicate], list[Replicate]]:
     """Return the steps for replicas that change primary, as two lists: before and after slots move.
 
     A replica waits for the second list if its current primary is being drained. The first list starts with
     the shard that has the most replicas, so that no shard lacks a replica for longer than necessary. On a
     tie, the replica that joins the smallest shard goes first, so that even an interrupted run makes progress.
     """
-    counts = Counter(pin.primary for pin in pins.values())
+    counts = Counter(place.primary for place in current.values())
     first: list[Replicate] = []
     later: list[Replicate] = []
-    for name, primary in to_be.placement.primary_of.items():
-        before = pins.get(name, NEW).primary
-        if before is not None and primary != to_be.heirs.get(before, before):
-            (later if before in to_be.emptied else first).append(Replicate(name, primary))
-    return sorted(first, key=lambda step: (-counts[pins[step.node].primary], counts[step.primary])), later
+    for name, primary in final.placement.primary_of.items():
+        before = current.get(name, FRESH).primary
+        if before is not None and primary != final.successors.get(before, before):
+            (later if before in final.drained else first).append(Replicate(name, primary))
+    return sorted(first, key=lambda step: (-counts[current[step.node].primary], counts[step.primary])), later
 
 
-def owned_and_wanted(topology: Topology, pins: Pins, to_be: Future) -> tuple[dict[str, Slots], Wanted]:
+def slots_owned_and_wanted(
+    topology: Topology, current: Places, final: FinalTarget
+) -> tuple[dict[str, Slots], SlotsOrWeights]:
     """Return the slots that each primary owns and wants; both are empty if that cannot be known.
 
     That happens in the middle of a failover, when two nodes own the same slot. It also happens if the
     topology leaves some slots unassigned and no primary is there to take them.
     """
-    spots = to_be.placement.spots
-    stay = [node for node in topology.staying.nodes if spots[node.name].role == "primary"]
-    owned = {node.name: spots[node.name].slots for node in stay}
-    owned |= {node.name: pins[node.name].slots for node in topology.nodes if node.name in to_be.emptied}
-    wants = wants_of(stay)
-    for node in topology.staying.nodes:
-        if node.slots is not None and (head := spots[node.name].primary) is not None:
+    places = final.placement.places
+    primaries = [node for node in topology.without_leaving.nodes if places[node.name].role == "primary"]
+    owned = {node.name: places[node.name].slots for node in primaries}
+    owned |= {node.name: current[node.name].slots for node in topology.nodes if node.name in final.drained}
+    wanted = slots_or_weights(primaries)
+    for node in topology.without_leaving.nodes:
+        if node.slots is not None and (primary := places[node.name].primary) is not None:
             # A failover is kept, so the primary gets the slots that the topology assigns to its replica.
-            own = wants[head]
-            wants[head] = own | node.slots if isinstance(own, Slots) else node.slots
-    claimed = union(want for want in wants.values() if isinstance(want, Slots))
-    shared = any(not isinstance(want, Slots) for want in wants.values())
-    whole = sum(map(len, owned.values())) == COUNT == len(union(owned.values()))
-    return (owned, wants) if whole and (shared or len(claimed) == COUNT) else ({}, {})
+            own = wanted[primary]
+            wanted[primary] = own | node.slots if isinstance(own, Slots) else node.slots
+    claimed = union(want for want in wanted.values() if isinstance(want, Slots))
+    shared = any(not isinstance(want, Slots) for want in wanted.values())
+    complete = sum(map(len, owned.values())) == SLOT_COUNT == len(union(owned.values()))
+    return (owned, wanted) if complete and (shared or len(claimed) == SLOT_COUNT) else ({}, {})
 
 
-def _leave(topology: Topology, leavers: Sequence[Leaver], views: Views) -> tuple[Step, ...]:
+def _retire_steps(topology: Topology, leavers: Sequence[Leaver], views: Views) -> tuple[Step, ...]:
     """Return steps that FORGET retiring members everywhere, then immediately RESET them, replicas first."""
-    staying = [views[node.name] for node in topology.staying.nodes]
+    staying = [views[node.name] for node in topology.without_leaving.nodes]
     forgets = [
         Forget(view.name, leaver.name, leaver.id)
         for leaver in leavers
         for view in staying
-        if view.knows(leaver.id) is not None
+        if view.line_for(leaver.id) is not None
     ]
     replicas_first = sorted(leavers, key=lambda leaver: not leaver.replica)
     resets = [Reset(leaver.name, leaver.id) for leaver in replicas_first if leaver.node is not None]

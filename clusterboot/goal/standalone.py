@@ -10,15 +10,15 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from clusterboot.base.addresses import BUS_MODE, BUS_OFFSET
+from clusterboot.base.addresses import BUS_OFFSET, BUS_PROTECTED_MODE
 from clusterboot.base.command_lines import REBALANCE
-from clusterboot.base.slots import NONE
-from clusterboot.base.wording import count, join_words, shortened
+from clusterboot.base.slots import NO_SLOTS
+from clusterboot.base.wording import count_of, join_some, join_words
 from clusterboot.errors import Problem, node_problem, warning
-from clusterboot.nodes.memory import memory
+from clusterboot.nodes.memory import memory_and_limit
 from clusterboot.nodes.parsing import parse_fields, parse_info
-from clusterboot.nodes.views import View, number
-from clusterboot.plan.restart_order import needs_open_bus
+from clusterboot.nodes.views import View, to_int
+from clusterboot.plan.restart_order import needs_unprotected_bus
 from clusterboot.results import NodeRow, StandaloneResult
 from clusterboot.topology import Node, Topology
 
@@ -44,7 +44,7 @@ class Standalone(NamedTuple):
 
 def used(info: str) -> Mapping[str, int]:
     """Return how often clients have sent each command, according to INFO commandstats."""
-    return {name: number(calls) for name, calls in _CALLS.findall(info)}
+    return {name: to_int(calls) for name, calls in _CALLS.findall(info)}
 
 
 def report(
@@ -60,8 +60,8 @@ def report(
     fields, databases = parse_info(server.info)
     info = {**parse_fields(server.info), **fields}
     view = View(name, "", (), info, config=server.config, databases=databases)
-    used_memory, maxmemory = memory(view)
-    row = NodeRow(name, node.address, None, None, None, NONE, f"{view.kind} {view.version}")
+    used_memory, maxmemory = memory_and_limit(view)
+    row = NodeRow(name, node.address, None, None, None, NO_SLOTS, f"{view.kind} {view.version}")
     row = row._replace(keys=view.keys, memory=used_memory, maxmemory=maxmemory)
     needed = [f"'{setting}'" for setting in _needed(view)]
     message = f"{name} is a standalone server, not a cluster node."
@@ -78,16 +78,16 @@ def _needed(view: View) -> Iterator[str]:
     yield "cluster-enabled yes"
     if view.last_database and _has_databases(view):
         # Clients may select any database that the server has, even one that is currently empty.
-        yield f"cluster-databases {max(number(view.config.get('databases', '')), view.last_database + 1)}"
+        yield f"cluster-databases {max(to_int(view.config.get('databases', '')), view.last_database + 1)}"
     # Other versions refuse to start with an unknown setting. If CONFIG is refused, go by the version.
-    protected = view.config.get(BUS_MODE) == "yes" if view.config else needs_open_bus(view)
+    protected = view.config.get(BUS_PROTECTED_MODE) == "yes" if view.config else needs_unprotected_bus(view)
     if protected and view.config.get("tls-cluster") != "yes":
-        yield f"{BUS_MODE} no"
+        yield f"{BUS_PROTECTED_MODE} no"
 
 
 def _steps(node: Node, view: View, needed: Sequence[str], login: str, prompt: str) -> Iterator[str]:
     if view.info.get("role") == "slave":
-        yield f"start with its primary: run 'clusterboot status {view.source}{login}{prompt}' for the steps"
+        yield f"start with its primary: run 'clusterboot status {view.sync_source}{login}{prompt}' for the steps"
         return
     settings, address, up = needed, node.address, "clusterboot up topology.yaml"
     if node.bus_port not in (None, node.port + BUS_OFFSET):
@@ -137,21 +137,21 @@ def _around(server: Standalone, view: View, needed: Sequence[str]) -> Iterator[P
     """Yield warnings about what else depends on the server, and what every node will need."""
     name = view.name
     if server.sentinels:
-        watch = count(server.sentinels, "Sentinel monitors", "Sentinels monitor")
+        watch = count_of(server.sentinels, "Sentinel monitors", "Sentinels monitor")
         message = f"{watch} {name} and would promote a replica while {name} restarts."
         hint = "first run 'SENTINEL REMOVE' with the primary's name on each Sentinel; a cluster needs none"
         yield warning("sentinel-watches", message, name, hint=hint)
-    if replicas := number(view.info.get("connected_slaves", "")):
-        follow = count(replicas, "replica", "replicas")
+    if replicas := to_int(view.info.get("connected_slaves", "")):
+        follow = count_of(replicas, "replica", "replicas")
         message = f"{follow} will keep replicating {name} from outside the cluster."
         start = f"restart each replica empty, with {join_words(needed)} but without 'replicaof'"
         yield warning("replicas-stay", message, name, hint=f"{start}, and add it to 'nodes'")
     if view.modules:
-        message = f"{name} has loaded modules: {shortened([*view.modules])}."
+        message = f"{name} has loaded modules: {join_some([*view.modules])}."
         hint = "load the same modules on every node, and ask their vendors whether they work in a cluster"
         yield warning("modules-needed", message, name, hint=hint)
     if server.libraries:
-        libraries = count(server.libraries, "function library", "function libraries")
+        libraries = count_of(server.libraries, "function library", "function libraries")
         message = f"{name} has {libraries}, which every primary needs."
         hint = f"'{REBALANCE}' loads them on new primaries; load any later libraries on every primary"
         yield warning("functions-needed", message, name, hint=hint)
@@ -175,7 +175,7 @@ def _commands(view: View, server: Standalone) -> Iterator[Problem]:
     ):
         limited = sorted((word for word in calls if word in commands), key=lambda word: -calls[word])
         if limited:
-            listed = shortened(
+            listed = join_some(
                 [
                     f"{word.upper()} ({calls[word]:,} call{'' if calls[word] == 1 else 's'})"
                     for word in limited

@@ -9,9 +9,9 @@ from typing import NamedTuple
 from clusterboot.base.deadline import work_counter
 from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import Problem, refusal
-from clusterboot.keys.node_keys import ask_each, ask_in, keys_in, used_databases
-from clusterboot.nodes.views import View, number
-from clusterboot.wire.ask import ANSWER_SECONDS, Asker, now, text
+from clusterboot.keys.node_keys import ask_in_db, ask_per_key, iter_keys, used_databases
+from clusterboot.nodes.views import View, to_int
+from clusterboot.wire.ask import ANSWER_SECONDS, Asker, as_text, now
 
 # MIGRATE blocks the source and the target until a key has moved, and a node that is silent for the node
 # timeout is failed over. So one key may take at most half that timeout.
@@ -20,7 +20,7 @@ from clusterboot.wire.ask import ANSWER_SECONDS, Asker, now, text
 # member of a hash, set or sorted set, and 0.2 µs per array element.
 _SECONDS_PER_BYTE = 10e-9
 # By type: the command that counts the members, and the seconds per member.
-_MEMBERS = {
+_MEMBER_COSTS = {
     "hash": ("HLEN", 1e-6),
     "set": ("SCARD", 1e-6),
     "zset": ("ZCARD", 1e-6),
@@ -32,25 +32,25 @@ MAX_SECONDS_PER_BYTE = _SECONDS_PER_BYTE + 1e-6 / 24
 # To find out how slow or busy a source is, we time MEMORY USAGE while it samples _WALKED members, and take
 # the best of _WALKS tries. An idle machine needs up to _SECONDS_PER_STEP per member. A source that takes
 # longer will also take longer for MIGRATE.
-_WALKED, _SECONDS_PER_STEP, _WALKS = 100_000, 0.2e-6, 3
+_SAMPLES, _SECONDS_PER_SAMPLE, _TIMINGS = 100_000, 0.2e-6, 3
 
 
-class Weight(NamedTuple):
+class KeyCost(NamedTuple):
     """The cost of copying a key: its size in bytes, and its members if the target adds them one by one."""
 
     key: str
     size: int = 0
     members: int = 0
-    per_member: float = 0.0  # seconds
+    seconds_per_member: float = 0.0  # seconds
     slowness: float = 1.0  # how many times slower the source is than an idle machine
 
     @property
     def seconds(self) -> float:
         """How long MIGRATE blocks the source."""
-        return self.slowness * (self.size * _SECONDS_PER_BYTE + self.members * self.per_member)
+        return self.slowness * (self.size * _SECONDS_PER_BYTE + self.members * self.seconds_per_member)
 
 
-def max_dumped(owner: View) -> float:
+def max_dump_bytes(owner: View) -> float:
     """Return the size in bytes up to which a value for one of `owner`'s slots may be dumped and restored.
 
     Like MIGRATE, both commands block a node. They must neither cause a failover nor time out.
@@ -58,28 +58,30 @@ def max_dumped(owner: View) -> float:
     return min(owner.node_timeout, ANSWER_SECONDS) / 2 / MAX_SECONDS_PER_BYTE
 
 
-async def measure_key(fleet: Asker, name: str, database: int, key: str) -> Weight:
+async def measure_key(fleet: Asker, name: str, database: int, key: str) -> KeyCost:
     """Return a key's weight, which is 0 if the key no longer exists. Raises NodeFailed."""
 
-    async def seconds(*command: str) -> float:
+    async def time_command(*command: str) -> float:
         start = now()
-        await ask_in(fleet, name, database, command)
+        await ask_in_db(fleet, name, database, command)
         return now() - start
 
-    size, kind = await ask_in(fleet, name, database, ("MEMORY", "USAGE", key), ("TYPE", key))
-    if not isinstance(size, int) or text(kind) not in _MEMBERS:
-        return Weight(key, size if isinstance(size, int) else 0)
-    count, per_member = _MEMBERS[text(kind)]
-    [members] = await ask_in(fleet, name, database, (count, key))
-    if not isinstance(members, int) or members < _WALKED:
-        return Weight(key, size, members if isinstance(members, int) else 0, per_member)
-    walk = ("MEMORY", "USAGE", key, "SAMPLES", str(_WALKED))
-    round_trip = min([await seconds("TYPE", key) for _ in range(_WALKS)])
-    walk_seconds = min([await seconds(*walk) for _ in range(_WALKS)]) - round_trip
-    return Weight(key, size, members, per_member, max(1.0, walk_seconds / _WALKED / _SECONDS_PER_STEP))
+    size, kind = await ask_in_db(fleet, name, database, ("MEMORY", "USAGE", key), ("TYPE", key))
+    if not isinstance(size, int) or as_text(kind) not in _MEMBER_COSTS:
+        return KeyCost(key, size if isinstance(size, int) else 0)
+    count_command, per_member = _MEMBER_COSTS[as_text(kind)]
+    [members] = await ask_in_db(fleet, name, database, (count_command, key))
+    if not isinstance(members, int) or members < _SAMPLES:
+        return KeyCost(key, size, members if isinstance(members, int) else 0, per_member)
+    sampling = ("MEMORY", "USAGE", key, "SAMPLES", str(_SAMPLES))
+    round_trip = min([await time_command("TYPE", key) for _ in range(_TIMINGS)])
+    seconds_sampling = min([await time_command(*sampling) for _ in range(_TIMINGS)]) - round_trip
+    return KeyCost(
+        key, size, members, per_member, max(1.0, seconds_sampling / _SAMPLES / _SECONDS_PER_SAMPLE)
+    )
 
 
-async def too_big(
+async def big_key_refusals(
     fleet: Asker, source: View, slots: Slots, keys: Mapping[int, int], node_timeout: float
 ) -> list[Problem]:
     """Return a refusal for the biggest key in `slots` if copying it would block `source` for too long.
@@ -87,66 +89,68 @@ async def too_big(
     `keys` has the key count of each slot. Sends no queries if the source's entire dataset is small enough.
     Raises NodeFailed.
     """
-    allowed = node_timeout / 2
-    light = allowed / MAX_SECONDS_PER_BYTE
-    if 0 < number(source.info.get("used_memory_dataset", "")) < light:
+    max_seconds = node_timeout / 2
+    safe_bytes = max_seconds / MAX_SECONDS_PER_BYTE
+    if 0 < to_int(source.info.get("used_memory_dataset", "")) < safe_bytes:
         return []
-    biggest, measured = Weight(""), work_counter("measure", source.name, slots)
+    biggest, note_progress = KeyCost(""), work_counter("measure", source.name, slots)
     for database in used_databases(source):
-        async for batch in sizes_in(fleet, source.name, database, slots, keys):
+        async for batch in iter_key_sizes(fleet, source.name, database, slots, keys):
             for key, size in batch:
-                if size > light:
-                    weight = await measure_key(fleet, source.name, database, key)
-                    biggest = max(biggest, weight, key=lambda weight: weight.seconds)
-                    measured()
-    return [blocks_too_long(source, biggest, node_timeout)] if biggest.seconds > allowed else []
+                if size > safe_bytes:
+                    cost = await measure_key(fleet, source.name, database, key)
+                    biggest = max(biggest, cost, key=lambda cost: cost.seconds)
+                    note_progress()
+    return [slow_key_refusal(source, biggest, node_timeout)] if biggest.seconds > max_seconds else []
 
 
-async def sizes_in(
+async def iter_key_sizes(
     fleet: Asker, name: str, database: int, slots: Slots, keys: Mapping[int, int]
 ) -> AsyncIterator[list[tuple[str, int]]]:
     """Yield batches of the keys in `slots` of one database, with their sizes in bytes."""
-    async for batch in keys_in(fleet, name, database, slots, keys):
-        sizes = await ask_each(fleet, name, database, "MEMORY USAGE", batch, asking=False)
+    async for batch in iter_keys(fleet, name, database, slots, keys):
+        sizes = await ask_per_key(fleet, name, database, "MEMORY USAGE", batch, asking=False)
         # None means that the key has just been deleted.
         yield [(key, size) for key, size in zip(batch, sizes, strict=True) if isinstance(size, int)]
 
 
-def blocks_too_long(
-    source: View, weight: Weight, node_timeout: float, took: float = 0.0, *, opened: bool = False
+def slow_key_refusal(
+    source: View, cost: KeyCost, node_timeout: float, waited: float = 0.0, *, slot_open: bool = False
 ) -> Problem:
-    """Return the refusal to copy a key that blocks too long. `took` is how long a failed MIGRATE ran.
+    """Return the refusal to copy a key that blocks too long. `waited` is how long a failed MIGRATE ran.
 
-    `opened` means that the slot's move has begun, so the hint does not offer to leave the slot on the source.
+    `slot_open` means that the slot's move has begun, so the hint does not offer to leave the slot on the source.
     """
-    seconds = max(weight.seconds, 2 * took)
-    slot = slot_of(weight.key)
+    seconds = max(cost.seconds, 2 * waited)
+    slot = slot_of(cost.key)
     # Leave a margin: the first MIGRATE waits for only a quarter of the node timeout, and hosts get busier.
-    enough = 1000 * ceil(4 * seconds + 1)
-    hint = f"temporarily set cluster-node-timeout to {enough} on all nodes, or split the key; "
-    if opened or slot in source.me.marked:
+    timeout_ms = 1000 * ceil(4 * seconds + 1)
+    hint = f"temporarily set cluster-node-timeout to {timeout_ms} on all nodes, or split the key; "
+    if slot_open or slot in source.me.open_slots:
         hint += "then rerun the same command to resume"
     else:
         hint += f"or keep slot {slot} on {source.name} ('slots' in the topology)"
-    message = f"{_shown(source, weight)}. Copying it would block {source.name} for about {seconds:.1f} s, "
+    message = (
+        f"{_describe_key(source, cost)}. Copying it would block {source.name} for about {seconds:.1f} s, "
+    )
     message += f"and a node that is silent for {node_timeout:g} s is failed over."
     return refusal("key-too-big", message, source.name, hint=hint)
 
 
 # The default of client-query-buffer-limit.
-_QUERY_BUFFER = 2**30
+_QUERY_BUFFER_BYTES = 2**30
 
 
-def exceeds_protocol(source: View, target: View, weight: Weight) -> Problem:
+def bulk_limit_refusal(source: View, target: View, cost: KeyCost) -> Problem:
     """Return the refusal to copy a key that is larger than `target` accepts as a single value."""
-    enough = weight.size * 5 // 4
-    also = " and client-query-buffer-limit" if enough > _QUERY_BUFFER else ""
-    what = f"more than {target.name} accepts as a single value (proto-max-bulk-len)"
-    hint = f"temporarily set proto-max-bulk-len{also} to {enough} on {target.name}, or split the key; "
+    limit = cost.size * 5 // 4
+    also = " and client-query-buffer-limit" if limit > _QUERY_BUFFER_BYTES else ""
+    excess = f"more than {target.name} accepts as a single value (proto-max-bulk-len)"
+    hint = f"temporarily set proto-max-bulk-len{also} to {limit} on {target.name}, or split the key; "
     hint += "then rerun the same command to resume"
-    return refusal("key-too-big", f"{_shown(source, weight)}, {what}.", source.name, target.name, hint)
+    return refusal("key-too-big", f"{_describe_key(source, cost)}, {excess}.", source.name, target.name, hint)
 
 
-def _shown(source: View, weight: Weight) -> str:
-    members = f"{weight.members:,} members and " if weight.members else ""
-    return f"the key {weight.key!r} on {source.name} has {members}a size of {weight.size / 1e6:,.0f} MB"
+def _describe_key(source: View, cost: KeyCost) -> str:
+    members = f"{cost.members:,} members and " if cost.members else ""
+    return f"the key {cost.key!r} on {source.name} has {members}a size of {cost.size / 1e6:,.0f} MB"

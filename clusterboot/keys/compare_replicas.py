@@ -12,17 +12,22 @@ from dataclasses import replace
 
 from clusterboot.base.slots import Slots
 from clusterboot.errors import Cause, NodeFailed
-from clusterboot.keys.compare_values import alike, same_value
-from clusterboot.keys.node_keys import ask_each, by_database, key_counts, keys_in
+from clusterboot.keys.compare_values import has_same_value, small_equal_keys
+from clusterboot.keys.node_keys import ask_per_key, count_keys_by_db, iter_keys, key_counts
 from clusterboot.nodes.history import bytes_ahead_of_replica
-from clusterboot.nodes.views import Difference, View, Views
-from clusterboot.nodes.waiting_replicas import is_held, may_be_newer, newest, waiting_replicas
+from clusterboot.nodes.views import KeyDifference, View, Views
+from clusterboot.nodes.waiting_replicas import (
+    has_syncs_on_hold,
+    may_be_newer,
+    newest_replica,
+    waiting_replicas,
+)
 from clusterboot.wire.ask import Asker, ask_or_raise, now
 
 # Max seconds for a comparison if the full sync could start at any moment.
-_HURRIED_SECONDS = 1.0
+_QUICK_COMPARE_SECONDS = 1.0
 # The fraction of the time limit that a comparison may use.
-_SHARE = 0.6
+_TIME_SHARE = 0.6
 
 
 async def with_differences(fleet: Asker, views: Views, until: float) -> Views:
@@ -32,30 +37,30 @@ async def with_differences(fleet: Asker, views: Views, until: float) -> Views:
     """
 
     async def compare_shard(source: View, replicas: list[View]) -> list[View]:
-        left = _SHARE * (until - now())
-        end = now() + (left if is_held(source) else min(_HURRIED_SECONDS, left))
-        best = newest(replicas)
+        budget = _TIME_SHARE * (until - now())
+        end = now() + (budget if has_syncs_on_hold(source) else min(_QUICK_COMPARE_SECONDS, budget))
+        best = newest_replica(replicas)
 
         async def compare(replica: View) -> View:
             difference = await _compare(fleet, replica, source, end)
             covered = replica is best or bytes_ahead_of_replica(replica, best) <= 0
             covered = covered or (await _compare(fleet, replica, best, end)).harmless
-            return replace(replica, difference=difference._replace(in_newest=covered))
+            return replace(replica, difference=difference._replace(covered_by_newest=covered))
 
         # Compare one replica at a time, because all comparisons query the same source and newest replica.
         return [await compare(replica) for replica in replicas]
 
     shards = [
-        compare_shard(views[name], doubtful)
+        compare_shard(views[name], suspects)
         for name, replicas in waiting_replicas(views).items()
-        if (doubtful := [replica for replica in replicas if may_be_newer(replica, views[name])])
+        if (suspects := [replica for replica in replicas if may_be_newer(replica, views[name])])
     ]
     if not shards:
         return views
-    return views.updated({view.name: view for shard in await asyncio.gather(*shards) for view in shard})
+    return views.with_views({view.name: view for shard in await asyncio.gather(*shards) for view in shard})
 
 
-async def _compare(fleet: Asker, replica: View, other: View, end: float) -> Difference:
+async def _compare(fleet: Asker, replica: View, other: View, end: float) -> KeyDifference:
     """Return the keys that `replica` has in its shard's slots and `other` lacks or has with another value.
 
     If the comparison is not done by `end` (loop time), the result is partial.
@@ -66,8 +71,10 @@ async def _compare(fleet: Asker, replica: View, other: View, end: float) -> Diff
             async with asyncio.timeout_at(end):
                 await comparison.run()
     except NodeFailed as failed:
-        [why, *_] = failed.problems
-        return comparison.result._replace(refused=why.message, down=why.cause is Cause.CLUSTER_DOWN)
+        [problem, *_] = failed.problems
+        return comparison.result._replace(
+            error=problem.message, cluster_down=problem.cause is Cause.CLUSTER_DOWN
+        )
     return comparison.result
 
 
@@ -76,14 +83,16 @@ class _Comparison:
 
     def __init__(self, fleet: Asker, replica: View, other: View) -> None:
         self._fleet, self._replica, self._other = fleet, replica, other
-        self.result = Difference()
+        self.result = KeyDifference()
 
     async def run(self) -> None:
         fleet, replica, other = self._fleet, self._replica, self._other
-        primary = replica.knows(replica.me.primary or "")
+        primary = replica.line_for(replica.me.primary or "")
         # Keys in other slots do not count, because the replica may have just come from another shard.
         slots = primary.slots if primary else Slots()
-        counts = await by_database(fleet, replace(replica, peers=(replica.me._replace(slots=slots),)), slots)
+        counts = await count_keys_by_db(
+            fleet, replace(replica, peers=(replica.me._replace(slots=slots),)), slots
+        )
         if any(counts.values()):
             # Without READONLY, a replica redirects every read to its primary.
             await asyncio.gather(
@@ -91,23 +100,27 @@ class _Comparison:
             )
         for database, sizes in counts.items():
             occupied = Slots.from_numbers(sizes)
-            async for keys in keys_in(fleet, replica.name, database, occupied, sizes):
-                await self._add(database, keys)
+            async for keys in iter_keys(fleet, replica.name, database, occupied, sizes):
+                await self._compare_batch(database, keys)
         shared = self.result.compared - self.result.missing
         others = sum(await key_counts(fleet, other, slots)) - shared
-        self.result = self.result._replace(others=max(0, others), complete=True)
+        self.result = self.result._replace(source_only=max(0, others), complete=True)
 
-    async def _add(self, database: int, keys: list[str]) -> None:
+    async def _compare_batch(self, database: int, keys: list[str]) -> None:
         fleet, replica, other = self._fleet, self._replica, self._other
         # A replica keeps expired keys until its primary deletes them, but reports that they do not exist.
-        here, there = [
-            await ask_each(fleet, view.name, database, "EXISTS", keys) for view in (replica, other)
+        on_replica, on_other = [
+            await ask_per_key(fleet, view.name, database, "EXISTS", keys) for view in (replica, other)
         ]
-        alive = {key: reply == 1 for key, exists, reply in zip(keys, here, there, strict=True) if exists == 1}
+        alive = {
+            key: reply == 1
+            for key, exists, reply in zip(keys, on_replica, on_other, strict=True)
+            if exists == 1
+        }
         shared = [key for key, exists in alive.items() if exists]
-        same = await alike(fleet, replica, other, database, shared)
-        unlike = [key for key in shared if key not in same]
-        changed = [key for key in unlike if not await same_value(fleet, replica, other, database, key)]
+        same = await small_equal_keys(fleet, replica, other, database, shared)
+        suspects = [key for key in shared if key not in same]
+        changed = [key for key in suspects if not await has_same_value(fleet, replica, other, database, key)]
         self.result = self.result._replace(
             compared=self.result.compared + len(alive),
             missing=self.result.missing + len(alive) - len(shared),

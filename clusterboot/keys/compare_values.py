@@ -7,51 +7,55 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from clusterboot.base.deadline import work_counter
-from clusterboot.keys.node_keys import ask_each, ask_in, scan
+from clusterboot.keys.node_keys import ask_in_db, ask_per_key, scan
 from clusterboot.nodes.views import View
-from clusterboot.wire.ask import Asker, text
+from clusterboot.wire.ask import Asker, as_text
 from clusterboot.wire.replies import Command, Reply
 
 # Max bytes and elements compared per request. This limits reply size and how long other clients wait.
-_BYTES, _ELEMENTS = 2**20, 5000
+_MAX_BYTES, _MAX_ELEMENTS = 2**20, 5000
 # Max size in bytes, as estimated by MEMORY USAGE, of a value that is compared through DUMP.
-_MAX_DUMPED = 4 * 2**20
+_MAX_DUMP_BYTES = 4 * 2**20
 # Max size in bytes of a value that is compared in a batch with other values.
-_SMALL = 4096
-_LENGTHS = {"string": "STRLEN", "list": "LLEN", "zset": "ZCARD", "hash": "HLEN", "set": "SCARD"}
+_SMALL_VALUE_BYTES = 4096
+_LENGTH_COMMANDS = {"string": "STRLEN", "list": "LLEN", "zset": "ZCARD", "hash": "HLEN", "set": "SCARD"}
 # The command that reads a range of a value, and its options.
-_IN_ORDER: Mapping[str, tuple[str, tuple[str, ...]]] = {
+_RANGE_COMMANDS: Mapping[str, tuple[str, tuple[str, ...]]] = {
     "string": ("GETRANGE", ()),
     "list": ("LRANGE", ()),
     "zset": ("ZRANGE", ("WITHSCORES",)),
 }
 
 
-async def alike(
+async def small_equal_keys(
     fleet: Asker, source: View, target: View, database: int, keys: Sequence[str]
 ) -> frozenset[str]:
     """Return the `keys` whose values are small and identical on both nodes, compared in one batch.
 
-    Other keys may also be identical; use `same_value` to find out.
+    Other keys may also be identical; use `has_same_value` to find out.
     """
 
     async def ask_both(command: str, keys: Sequence[str]) -> dict[str, tuple[Reply, ...]]:
-        ends = (ask_each(fleet, view.name, database, command, keys) for view in (source, target))
-        return dict(zip(keys, zip(*await asyncio.gather(*ends), strict=True), strict=True))
+        queries = (ask_per_key(fleet, view.name, database, command, keys) for view in (source, target))
+        return dict(zip(keys, zip(*await asyncio.gather(*queries), strict=True), strict=True))
 
     sizes = await ask_both("MEMORY USAGE", keys)
-    small = [key for key in keys if all(isinstance(size, int) and size <= _SMALL for size in sizes[key])]
+    small = [
+        key
+        for key in keys
+        if all(isinstance(size, int) and size <= _SMALL_VALUE_BYTES for size in sizes[key])
+    ]
     dumps = await ask_both("DUMP", small)
-    return frozenset(key for key in small if dumps[key][0] is not None and _equal(dumps[key]))
+    return frozenset(key for key in small if dumps[key][0] is not None and _are_equal(dumps[key]))
 
 
-async def same_value(fleet: Asker, source: View, target: View, database: int, key: str) -> bool:
+async def has_same_value(fleet: Asker, source: View, target: View, database: int, key: str) -> bool:
     """Return whether `key` has the same value on both nodes, or is now missing on either. TTLs may differ.
 
     Values that cannot be compared count as different: streams, arrays and module values above 4 MB. Each
     piece that is compared counts as progress. Raises NodeFailed if a node rejects a command.
     """
-    return await _Comparison(fleet, source.name, target.name, database, key).same()
+    return await _Comparison(fleet, source.name, target.name, database, key).is_equal()
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,35 +68,37 @@ class _Comparison:
     database: int
     key: str
 
-    async def same(self) -> bool:
-        compared = work_counter("compare", self.source, self.target, self.database, self.key)
-        kind, other_kind = (text(reply) or "none" for reply in await self._ask_both("TYPE"))
-        compared()
+    async def is_equal(self) -> bool:
+        note_progress = work_counter("compare", self.source, self.target, self.database, self.key)
+        kind, other_kind = (as_text(reply) or "none" for reply in await self._ask_both("TYPE"))
+        note_progress()
         if "none" in (kind, other_kind):
             return True
         if kind != other_kind:
             return False
         sizes = [size for size in await self._ask_both("MEMORY USAGE") if isinstance(size, int)]
-        if kind not in _LENGTHS:
-            return len(sizes) == 2 and max(sizes) <= _MAX_DUMPED and _equal(await self._ask_both("DUMP"))
-        lengths = await self._ask_both(_LENGTHS[kind])
-        if not (_equal(lengths) and isinstance(lengths[0], int)):
+        if kind not in _LENGTH_COMMANDS:
+            return (
+                len(sizes) == 2 and max(sizes) <= _MAX_DUMP_BYTES and _are_equal(await self._ask_both("DUMP"))
+            )
+        lengths = await self._ask_both(_LENGTH_COMMANDS[kind])
+        if not (_are_equal(lengths) and isinstance(lengths[0], int)):
             return False
         size = max(sizes, default=1)  # the key may expire between two queries
-        step = _BYTES if kind == "string" else max(1, min(_ELEMENTS, lengths[0] * _BYTES // size))
-        compare = self._same_pieces if kind in _IN_ORDER else self._same_members
+        step = _MAX_BYTES if kind == "string" else max(1, min(_MAX_ELEMENTS, lengths[0] * _MAX_BYTES // size))
+        compare = self._compare_ranges if kind in _RANGE_COMMANDS else self._compare_members
         async for same in compare(kind, lengths[0], step):
             if not same:
                 return False
-            compared()
+            note_progress()
         return True
 
-    async def _same_pieces(self, kind: str, length: int, step: int) -> AsyncIterator[bool]:
-        read, options = _IN_ORDER[kind]
+    async def _compare_ranges(self, kind: str, length: int, step: int) -> AsyncIterator[bool]:
+        read, options = _RANGE_COMMANDS[kind]
         for start in range(0, length, step):
-            yield _equal(await self._ask_both(read, str(start), str(start + step - 1), *options))
+            yield _are_equal(await self._ask_both(read, str(start), str(start + step - 1), *options))
 
-    async def _same_members(self, kind: str, length: int, step: int) -> AsyncIterator[bool]:
+    async def _compare_members(self, kind: str, length: int, step: int) -> AsyncIterator[bool]:
         """Look up the source's members on the target, because each server orders them differently."""
         scanning, lookup = ("HSCAN", "HGET") if kind == "hash" else ("SSCAN", "SISMEMBER")
         async for batch in scan(self.fleet, self.source, self.database, scanning, self.key, count=step):
@@ -100,16 +106,16 @@ class _Comparison:
             expected: list[Reply] = [*batch[1::2]] if kind == "hash" else [1] * len(batch)
             length -= len(members)
             # SMISMEMBER checks many members in one command, but it requires Redis 6.2.
-            asked: list[Command] = [(lookup, self.key, member) for member in members]
-            yield await ask_in(self.fleet, self.target, self.database, *asked, asking=True) == expected
+            lookups: list[Command] = [(lookup, self.key, member) for member in members]
+            yield await ask_in_db(self.fleet, self.target, self.database, *lookups, asking=True) == expected
         yield length <= 0
 
     async def _ask_both(self, name: str, *options: str) -> list[Reply]:
         command = (*name.split(), self.key, *options)
-        ends = self.source, self.target
-        asked = (ask_in(self.fleet, end, self.database, command, asking=True) for end in ends)
-        return [reply for [reply] in await asyncio.gather(*asked)]
+        nodes = self.source, self.target
+        queries = (ask_in_db(self.fleet, node, self.database, command, asking=True) for node in nodes)
+        return [reply for [reply] in await asyncio.gather(*queries)]
 
 
-def _equal(replies: Sequence[Reply]) -> bool:
+def _are_equal(replies: Sequence[Reply]) -> bool:
     return replies[0] == replies[1]

@@ -14,11 +14,19 @@ from typing import NamedTuple
 from clusterboot.base.wording import it_or_them, join_words
 from clusterboot.errors import Cause, NodeFailed, Problem, refusal
 from clusterboot.nodes.views import View
-from clusterboot.wire.ask import Asker, text
+from clusterboot.wire.ask import Asker, as_text
 from clusterboot.wire.permissions import missing_permissions
-from clusterboot.wire.replies import Command, Rejected, Reply, explain, items, raise_errors, words
+from clusterboot.wire.replies import (
+    Command,
+    Rejected,
+    Reply,
+    as_list,
+    as_strings,
+    explain_reply,
+    raise_errors,
+)
 
-_LIST: Command = ("FUNCTION", "LIST", "WITHCODE")
+_FUNCTION_LIST: Command = ("FUNCTION", "LIST", "WITHCODE")
 
 
 class Library(NamedTuple):
@@ -32,29 +40,29 @@ Libraries = Mapping[str, Library]
 """A node's libraries, by name."""
 
 
-async def libraries(fleet: Asker, view: View) -> Libraries:
+async def read_libraries(fleet: Asker, view: View) -> Libraries:
     """Return a node's libraries, or none if FUNCTION is unknown or disabled. Raises NodeFailed."""
     if view.kind == "redis" and view.version.major < 7:
         return {}
-    [reply] = await fleet.ask(view.name, _LIST)
+    [reply] = await fleet.ask(view.name, _FUNCTION_LIST)
     if isinstance(reply, Rejected):
-        problem = explain(reply, view.name)
-        if problem.cause is Cause.NO_COMMAND:
+        problem = explain_reply(reply, view.name)
+        if problem.cause is Cause.UNKNOWN_COMMAND:
             return {}
         raise NodeFailed(problem)
-    return dict(map(_library, items(reply)))
+    return dict(map(_parse_library, as_list(reply)))
 
 
-def _library(entry: Reply) -> tuple[str, Library]:
+def _parse_library(entry: Reply) -> tuple[str, Library]:
     fields = _fields(entry)
-    names = [_fields(function).get("name") for function in items(fields.get("functions"))]
-    script = text(fields.get("library_code"))
-    return text(fields.get("library_name")), Library(script, frozenset(map(text, names)))
+    names = [_fields(function).get("name") for function in as_list(fields.get("functions"))]
+    script = as_text(fields.get("library_code"))
+    return as_text(fields.get("library_name")), Library(script, frozenset(map(as_text, names)))
 
 
 def _fields(reply: Reply) -> dict[str, Reply]:
     """Return the fields of a reply in which names and values alternate."""
-    return dict(zip(words(reply)[::2], items(reply)[1::2], strict=False))
+    return dict(zip(as_strings(reply)[::2], as_list(reply)[1::2], strict=False))
 
 
 def taken_functions(name: str, library: Library, present: Libraries) -> dict[str, str]:
@@ -63,21 +71,25 @@ def taken_functions(name: str, library: Library, present: Libraries) -> dict[str
     return {function: other for other in others for function in present[other].functions & library.functions}
 
 
-def conflicts(source: View, incoming: Libraries, target: View, present: Libraries) -> Iterable[Problem]:
+def library_refusals(
+    source: View, incoming: Libraries, target: View, present: Libraries
+) -> Iterable[Problem]:
     """Yield a refusal for each library that differs on `target`, or whose function names are taken there."""
     for name, library in sorted(incoming.items()):
-        what, hint = "", f"load the same code on both, with 'FUNCTION LOAD REPLACE' on {target.name}"
+        conflict, hint = "", f"load the same code on both, with 'FUNCTION LOAD REPLACE' on {target.name}"
         if name in present:
             if present[name].script != library.script:
-                what = f"a version of the library {name} that differs from the one on {target.name}"
+                conflict = f"a version of the library {name} that differs from the one on {target.name}"
         elif both := sorted(taken := taken_functions(name, library, present)):
             other = taken[both[0]]
-            what = f"{join_words(both)} in the library {name}, but {target.name} has {it_or_them(both)} in "
-            what += f"the library {other}"
+            conflict = (
+                f"{join_words(both)} in the library {name}, but {target.name} has {it_or_them(both)} in "
+            )
+            conflict += f"the library {other}"
             hint = f"if the code is the same, run 'FUNCTION DELETE {other}' on {target.name}, which "
             hint += f"will get {name} instead"
-        if what:
-            message = f"{source.name} has {what}, so functions would behave differently after the move."
+        if conflict:
+            message = f"{source.name} has {conflict}, so functions would behave differently after the move."
             yield refusal("functions-differ", message, source.name, target.name, hint)
 
 
@@ -85,16 +97,16 @@ async def copy_functions(fleet: Asker, source: View, target: View) -> int:
     """Load the libraries that `target` lacks, and return how many there were.
 
     Raises NodeFailed if `target` does not list them afterward. A library that differs is left unchanged (see
-    `conflicts`).
+    `library_refusals`).
     """
-    incoming = await libraries(fleet, source)
-    missing = sorted(incoming.keys() - (await libraries(fleet, target)).keys()) if incoming else []
+    incoming = await read_libraries(fleet, source)
+    missing = sorted(incoming.keys() - (await read_libraries(fleet, target)).keys()) if incoming else []
     if not missing:
         return 0
     load: list[Command] = [("FUNCTION", "LOAD", incoming[name].script) for name in missing]
     # Another client may have loaded the library at the same moment. The check below compares the code.
     raise_errors(target.name, *await fleet.ask(target.name, *load), ignore="already exists")
-    present = await libraries(fleet, target)
+    present = await read_libraries(fleet, target)
     for name in missing:
         if name not in present or present[name].script != incoming[name].script:
             message = f"the function library {name} was loaded on {target.name}, but is missing there or "
@@ -104,19 +116,19 @@ async def copy_functions(fleet: Asker, source: View, target: View) -> int:
     return len(missing)
 
 
-async def cannot_copy_functions(fleet: Asker, pairs: Sequence[tuple[View, View]]) -> list[Problem]:
+async def function_copy_problems(fleet: Asker, pairs: Sequence[tuple[View, View]]) -> list[Problem]:
     """Return the problems that prevent targets from getting their sources' functions."""
     members = {view.name: view for pair in pairs for view in pair}
-    lists = await asyncio.gather(*(libraries(fleet, view) for view in members.values()))
-    has = dict(zip(members, lists, strict=True))
+    lists = await asyncio.gather(*(read_libraries(fleet, view) for view in members.values()))
+    by_node = dict(zip(members, lists, strict=True))
     problems: list[Problem] = []
     load: list[tuple[str, Command]] = []
     for name in sorted({target.name for _, target in pairs}):
         # The sources must also agree with each other, because their libraries all go to the same target.
-        holders = [members[name], *(source for source, target in pairs if target.name == name)]
-        for place, view in enumerate(holders):
-            for other in holders[:place]:
-                problems += conflicts(view, has[view.name], other, has[other.name])
-            if has[view.name].keys() - has[name].keys():
+        nodes = [members[name], *(source for source, target in pairs if target.name == name)]
+        for index, view in enumerate(nodes):
+            for other in nodes[:index]:
+                problems += library_refusals(view, by_node[view.name], other, by_node[other.name])
+            if by_node[view.name].keys() - by_node[name].keys():
                 load.append((name, ("FUNCTION", "LOAD")))
     return [*problems, *await missing_permissions(fleet, load)]

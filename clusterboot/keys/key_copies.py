@@ -9,25 +9,25 @@ from dataclasses import replace
 from itertools import starmap
 
 from clusterboot.errors import NodeFailed
-from clusterboot.keys.node_keys import count_commands, key_counts, listings
-from clusterboot.nodes.failovers import had_data, was_elected
+from clusterboot.keys.node_keys import count_commands, getkeys_commands, key_counts
+from clusterboot.nodes.failovers import took_over_with_data, was_elected
 from clusterboot.nodes.history import shares_history
-from clusterboot.nodes.ports import dials
-from clusterboot.nodes.views import Peer, View, Views, number
-from clusterboot.nodes.waiting_replicas import ran_on, superseded
+from clusterboot.nodes.ports import is_dialing
+from clusterboot.nodes.views import Peer, View, Views, to_int
+from clusterboot.nodes.waiting_replicas import is_superseded, kept_running
 from clusterboot.wire.ask import Asker, ask_or_raise
-from clusterboot.wire.replies import words
+from clusterboot.wire.replies import as_strings
 
 # Max replicas compared concurrently. After a large cluster restarts, many are out of sync.
 _COMPARED_AT_ONCE = 64
 # A primary that got a replica's slots without their data has at most this fraction of the replica's keys.
 # A larger overlap shows that the primary has kept the shard's data.
-_FEW = 0.1
+_MIN_KEPT_SHARE = 0.1
 # To compare two nodes, count the keys in up to _MAX_SLOTS slots. Then pick the _SAMPLE non-empty slots with
 # the fewest keys, and list up to _MAX_KEYS keys from each.
-_MAX_SLOTS, _SAMPLE, _MAX_KEYS = 2000, 8, 5000
+_MAX_SLOTS, _SAMPLE_SLOTS, _MAX_KEYS = 2000, 8, 5000
 # Two nodes are copies if one has at least this fraction of the other's keys. Clients may have added more.
-_MOST = 0.6
+_MIN_COPY_SHARE = 0.6
 
 
 async def with_shard_keys(fleet: Asker, views: Views) -> Views:
@@ -35,38 +35,42 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
 
     Only keys in the shard's slots count, because the replica may have just come from another shard.
     """
-    gate = asyncio.Semaphore(_COMPARED_AT_ONCE)
+    semaphore = asyncio.Semaphore(_COMPARED_AT_ONCE)
 
     async def compare(view: View, primary: Peer, source: View | None) -> View:
         slots = [*primary.slots]
-        async with gate:
+        async with semaphore:
             try:
                 if source is not None:
-                    return await _compared(fleet, view, source, slots, had_data(source, views))
+                    return await _with_missing_keys(
+                        fleet, view, source, slots, took_over_with_data(source, views)
+                    )
                 return replace(view, shard_keys=sum(await key_counts(fleet, view, slots)))
             except NodeFailed as failed:
                 if source is not None:
-                    return replace(view, unchecked=failed.problems[0].message)
+                    return replace(view, compare_error=failed.problems[0].message)
                 return replace(view, shard_keys=view.keys)  # to be safe, assume that all its keys are at risk
 
-    doubtful = []
+    suspects = []
     for view in views.values():
-        primary = view.knows(view.me.primary or "")
+        primary = view.line_for(view.me.primary or "")
         if primary is None or not view.keys:
             continue
         # Replicas connect by address. If another node now has the primary's address, it is the sync source.
-        dialled = (other for other in views.values() if dials(view, other))
-        source = views.get(views.names.get(primary.id, "")) or next(dialled, None)
+        at_address = (other for other in views.values() if is_dialing(view, other))
+        source = views.get(views.names.get(primary.id, "")) or next(at_address, None)
         if source is None:
-            incomplete = not primary.seen
+            incomplete = not primary.healthy
         else:
             incomplete = not view.in_sync and (source.keys < view.keys or not shares_history(view, source))
         if incomplete:
-            doubtful.append((view, primary, source))
-    return views.updated({view.name: view for view in await asyncio.gather(*starmap(compare, doubtful))})
+            suspects.append((view, primary, source))
+    return views.with_views({view.name: view for view in await asyncio.gather(*starmap(compare, suspects))})
 
 
-async def _compared(fleet: Asker, view: View, source: View, slots: list[int], took_over: bool) -> View:
+async def _with_missing_keys(
+    fleet: Asker, view: View, source: View, slots: list[int], took_over: bool
+) -> View:
     """Return a replica's view with the number of its keys that are missing on `source`, its sync source.
 
     `took_over` means that `source` was promoted with its shard's data. Raises NodeFailed if either node does
@@ -77,19 +81,19 @@ async def _compared(fleet: Asker, view: View, source: View, slots: list[int], to
         return view
     at_source = await key_counts(fleet, source, slots)
     # An elected primary may be empty because clients have deleted every key since.
-    if took_over and (any(at_source) or was_elected(source)) and superseded(view, source):
+    if took_over and (any(at_source) or was_elected(source)) and is_superseded(view, source):
         return view
     pairs = [*zip(counts, at_source, strict=True)]
     missing = sum(max(0, replica - primary) for replica, primary in pairs)
-    others = sum(max(0, primary - replica) for replica, primary in pairs)
+    extra = sum(max(0, primary - replica) for replica, primary in pairs)
     # Differences can be harmless, because clients keep deleting and adding keys while a replica is away.
-    routine = others >= missing or ran_on(source, view)
-    if routine and (await _share(fleet, view, source, slots) or 0) > _FEW:
+    harmless = extra >= missing or kept_running(source, view)
+    if harmless and (await _key_overlap(fleet, view, source, slots) or 0) > _MIN_KEPT_SHARE:
         return view
-    if others > missing / 10:
-        return replace(view, given_away=missing)
+    if extra > missing / 10:
+        return replace(view, reassigned_keys=missing)
     volatile = view.info.get("db0", "").partition("expires=")[2].partition(",")[0]
-    if source.keys and missing <= number(volatile):
+    if source.keys and missing <= to_int(volatile):
         missing = 0  # a server skips expired keys when it loads its data, but a replica keeps them
     return replace(view, shard_keys=missing)
 
@@ -105,7 +109,7 @@ async def with_copies(fleet: Asker, views: Views) -> Views:
 
     async def compare(view: View, other: View) -> None:
         with suppress(NodeFailed):  # on failure, both nodes keep these slots and are not joined
-            if await _alike(fleet, view, other, view.me.slots & other.me.slots):
+            if await _are_copies(fleet, view, other, view.me.slots & other.me.slots):
                 compared[view.name] = replace(view, copy_of=other.name)
 
     # Among nodes with overlapping slots, the first in this order is the original.
@@ -120,27 +124,29 @@ async def with_copies(fleet: Asker, views: Views) -> Views:
     return Views(compared)
 
 
-async def _alike(fleet: Asker, view: View, other: View, slots: Iterable[int]) -> bool | None:
+async def _are_copies(fleet: Asker, view: View, other: View, slots: Iterable[int]) -> bool | None:
     """Return whether either node has most of the other's keys, based on a sample; None if `view` has none.
 
     Raises NodeFailed if either node does not answer or rejects a command.
     """
     slots = [*slots]
-    share, share_of_other = [await _share(fleet, *pair, slots) for pair in ((view, other), (other, view))]
+    share, share_of_other = [
+        await _key_overlap(fleet, *pair, slots) for pair in ((view, other), (other, view))
+    ]
     if share is None:
         return None
-    return share_of_other is not None and max(share, share_of_other) > _MOST
+    return share_of_other is not None and max(share, share_of_other) > _MIN_COPY_SHARE
 
 
-async def _share(fleet: Asker, view: View, other: View, slots: list[int]) -> float | None:
+async def _key_overlap(fleet: Asker, view: View, other: View, slots: list[int]) -> float | None:
     """Return the fraction of `view`'s keys that `other` also has, or None if `view` has none in `slots`.
 
     Raises NodeFailed if either node does not answer or rejects a command.
     """
     counted = slots[:: max(1, len(slots) // _MAX_SLOTS)]
     counts = zip(counted, await ask_or_raise(fleet, view.name, *count_commands(counted)), strict=True)
-    sample = sorted((keys, slot) for slot, keys in counts if isinstance(keys, int) and keys)[:_SAMPLE]
-    listed = [await _keys(fleet, node, [slot for _, slot in sample]) for node in (view, other)]
+    sample = sorted((keys, slot) for slot, keys in counts if isinstance(keys, int) and keys)[:_SAMPLE_SLOTS]
+    listed = [await _sample_keys(fleet, node, [slot for _, slot in sample]) for node in (view, other)]
     total, same = 0, 0.0
     for (_, keys), (size, other_keys) in zip(*listed, strict=True):
         total += len(keys)
@@ -149,13 +155,13 @@ async def _share(fleet: Asker, view: View, other: View, slots: list[int]) -> flo
     return same / total if total else None
 
 
-async def _keys(fleet: Asker, view: View, slots: Iterable[int]) -> list[tuple[int, set[str]]]:
+async def _sample_keys(fleet: Asker, view: View, slots: Iterable[int]) -> list[tuple[int, set[str]]]:
     """Return a node's key count and up to _MAX_KEYS keys for each of `slots`."""
     listed = []
     for slot in slots:  # one at a time, because the replies count toward the node's maxmemory
-        commands = count_commands([slot]) + listings([slot], _MAX_KEYS)
+        commands = count_commands([slot]) + getkeys_commands([slot], _MAX_KEYS)
         size, keys = await ask_or_raise(fleet, view.name, *commands)
-        listed.append((number(str(size)), set(words(keys))))
+        listed.append((to_int(str(size)), set(as_strings(keys))))
     return listed
 
 
@@ -167,14 +173,14 @@ async def home_shards(fleet: Asker, views: Views) -> dict[str, str]:
     a command.
     """
     homes = {}
-    for view in (view for view in views.values() if view.me.replica and view.keys and not view.in_sync):
+    for view in (view for view in views.values() if view.me.is_replica and view.keys and not view.in_sync):
         keys = {peer.id: sum(await key_counts(fleet, view, peer.slots)) for peer in view.peers if peer.slots}
         if any(keys.values()) and not keys.get(view.me.primary or ""):
             homes[view.name] = max(keys, key=keys.__getitem__)
     return homes
 
 
-async def losing(fleet: Asker, members: Views, strangers: Views) -> tuple[str, ...]:
+async def nodes_losing_keys(fleet: Asker, members: Views, unlisted: Views) -> tuple[str, ...]:
     """Return the nodes that will lose their keys after a CLUSTER MEET has merged two clusters.
 
     Such a node syncs from a node of the other cluster, or has the same slots as one, and the two have
@@ -182,15 +188,15 @@ async def losing(fleet: Asker, members: Views, strangers: Views) -> tuple[str, .
     already found a node that will lose keys.
     """
     pairs = []
-    for side, opposite in ((members, strangers), (strangers, members)):
+    for side, opposite in ((members, unlisted), (unlisted, members)):
         for view in side.values():
-            primary = view.knows(view.me.primary or "")
+            primary = view.line_for(view.me.primary or "")
             for other in opposite.primaries if view.keys else ():
-                copies = primary is not None and not view.in_sync and dials(view, other)
-                if slots := primary.slots if primary and copies else view.me.slots & other.me.slots:
+                syncs = primary is not None and not view.in_sync and is_dialing(view, other)
+                if slots := primary.slots if primary and syncs else view.me.slots & other.me.slots:
                     pairs.append((view, other, slots))
-    alike = await asyncio.gather(*(_alike(fleet, *pair) for pair in pairs), return_exceptions=True)
-    names = dict.fromkeys(pair[0].name for pair, same in zip(pairs, alike, strict=True) if same is False)
-    if not names and (failed := next((same for same in alike if isinstance(same, BaseException)), None)):
+    results = await asyncio.gather(*(_are_copies(fleet, *pair) for pair in pairs), return_exceptions=True)
+    names = dict.fromkeys(pair[0].name for pair, same in zip(pairs, results, strict=True) if same is False)
+    if not names and (failed := next((same for same in results if isinstance(same, BaseException)), None)):
         raise failed
     return tuple(names)

@@ -12,37 +12,37 @@ from collections.abc import Iterable
 from clusterboot.base.deadline import work_counter
 from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import Cause, NodeFailed, Problem, refusal
-from clusterboot.keys.node_keys import ask_each, scan, used_databases
+from clusterboot.keys.node_keys import ask_per_key, scan, used_databases
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.versions import missing_modules
-from clusterboot.nodes.views import View, number
-from clusterboot.wire.ask import Asker, text
+from clusterboot.nodes.views import View, to_int
+from clusterboot.wire.ask import Asker, as_text
 from clusterboot.wire.replies import Command
 
 # A module's type name always has nine characters (moduleTypeEncodeId in module.c), and no native type's does.
 # "vectorset" is a module type, but it is ignored because its module is built into Redis 8.
-_LENGTH, _BUILT_IN = 9, "vectorset"
+_TYPE_NAME_LENGTH, _BUILT_IN_TYPE = 9, "vectorset"
 # Keys to list, and then look up with TYPE, per batch. A batch delays other clients by a millisecond.
-_BATCH = 1000
+_BATCH_KEYS = 1000
 # Redis 8 counts the keys of its most common types by size: "db0_distrib_sets_items:1=7,2K=3". If these counts
 # cover all keys, there are no module keys and no scan is needed.
-_SIZES: Command = ("INFO", "keysizes", "keyspace")
-_COUNTED = re.compile(
+_INFO_KEYSIZES: Command = ("INFO", "keysizes", "keyspace")
+_HISTOGRAM = re.compile(
     r"^db\d+_distrib_(?:strings_sizes|(?:lists|sets|zsets|hashes)_items):([\d=KMGT,]+)", re.MULTILINE
 )
 
 
-async def unreadable(fleet: Asker, source: View, target: View, slots: Slots) -> list[Problem]:
+async def module_refusals(fleet: Asker, source: View, target: View, slots: Slots) -> list[Problem]:
     """Return a refusal if `source` has module keys in `slots` and `target` lacks one of its modules.
 
     Servers do not report which module a key belongs to, so any module key counts. Sends no queries unless a
     module is missing or older on the target. Raises NodeFailed.
     """
-    lacks = "" if target.hides_info else missing_modules(target, [source])
-    if not lacks or not source.keys:
+    missing = "" if target.hides_info else missing_modules(target, [source])
+    if not missing or not source.keys:
         return []
     try:
-        kind = await _module_type(fleet, source, slots)
+        kind = await _find_module_type(fleet, source, slots)
     except NodeFailed as failed:
         # On Valkey, skip this check if the user may not read keys. If the target rejects a key, the job fails
         # but loses no keys.
@@ -52,29 +52,35 @@ async def unreadable(fleet: Asker, source: View, target: View, slots: Slots) -> 
     if not kind:
         return []
     message = f"{source.name} has keys of type {kind} in slots that would move, but {target.name} lacks the "
-    message += f"{lacks} and could not read them."
+    message += f"{missing} and could not read them."
     hint = f"load the same modules on {target.name} (loadmodule in its config file) and restart it, or "
     hint += "give it no slots ('slots: none' in the topology)"
     return [refusal("module-missing", message, target.name, source.name, hint).as_server_step()]
 
 
-async def _module_type(fleet: Asker, view: View, slots: Slots) -> str:
+async def _find_module_type(fleet: Asker, view: View, slots: Slots) -> str:
     """Return the type of a module key in `slots`, or "" if there is none."""
-    [sizes] = await fleet.ask(view.name, _SIZES)
-    counted = [number(size.partition("=")[2]) for size in ",".join(_COUNTED.findall(text(sizes))).split(",")]
+    [sizes] = await fleet.ask(view.name, _INFO_KEYSIZES)
+    counted = [
+        to_int(size.partition("=")[2]) for size in ",".join(_HISTOGRAM.findall(as_text(sizes))).split(",")
+    ]
     if sum(counted) >= sum(parse_info(sizes)[1].values()) > 0:
         return ""
-    moving, checked = frozenset(slots), work_counter("types", view.name, slots)
+    moving, note_progress = frozenset(slots), work_counter("types", view.name, slots)
     for database in used_databases(view):
-        async for keys in scan(fleet, view.name, database, "SCAN", count=_BATCH, asking=False):
+        async for keys in scan(fleet, view.name, database, "SCAN", count=_BATCH_KEYS, asking=False):
             batch = [key for key in keys if slot_of(key) in moving]
-            kinds = await ask_each(fleet, view.name, database, "TYPE", batch, asking=False) if batch else []
-            if kind := first_of_module(map(text, kinds)):
+            kinds = (
+                await ask_per_key(fleet, view.name, database, "TYPE", batch, asking=False) if batch else []
+            )
+            if kind := first_module_type(map(as_text, kinds)):
                 return kind
-            checked()
+            note_progress()
     return ""
 
 
-def first_of_module(types: Iterable[str]) -> str:
+def first_module_type(types: Iterable[str]) -> str:
     """Return one of `types` that belongs to a module, or "" if none does."""
-    return min((kind for kind in types if len(kind) == _LENGTH and kind != _BUILT_IN), default="")
+    return min(
+        (kind for kind in types if len(kind) == _TYPE_NAME_LENGTH and kind != _BUILT_IN_TYPE), default=""
+    )

@@ -12,35 +12,35 @@ from dataclasses import replace
 from typing import TypeVar
 
 from clusterboot.base.deadline import work_counter
-from clusterboot.base.slots import NONE, Slots, slot_of
+from clusterboot.base.slots import NO_SLOTS, Slots, slot_of
 from clusterboot.errors import NodeFailed
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import View
-from clusterboot.plan.copy_pace import first_with
-from clusterboot.wire.ask import Asker, ask_or_raise, text, together
-from clusterboot.wire.replies import Command, Rejected, Reply, explain, raise_errors, words
+from clusterboot.plan.copy_pace import leading_slots
+from clusterboot.wire.ask import Asker, as_text, ask_atomically, ask_or_raise
+from clusterboot.wire.replies import Command, Rejected, Reply, as_strings, explain_reply, raise_errors
 
 ASKING: Command = ("ASKING",)
 KEYSPACE: Command = ("INFO", "keyspace")
-_SECONDS = 5.0
+_REPLY_SECONDS = 5.0
 # This is short, so that a silent node does not hold up a run that is stopping.
 _UNWATCH_SECONDS = 1.0
 _Item = TypeVar("_Item")
 
 
-async def databases(fleet: Asker, view: View) -> dict[int, int]:
+async def read_keyspace(fleet: Asker, view: View) -> dict[int, int]:
     """Return a node's current key count by database, or the counts in `view` if the node rejects INFO."""
     [reply] = await fleet.ask(view.name, KEYSPACE)
     return dict(view.databases) if isinstance(reply, Rejected) else parse_info(reply)[1]
 
 
-async def ask_in(
+async def ask_in_db(
     fleet: Asker,
     name: str,
     database: int,
     *commands: Command,
     asking: bool = False,
-    timeout: float = _SECONDS,
+    timeout: float = _REPLY_SECONDS,
     at_once: int | None = None,
 ) -> list[Reply]:
     """Run commands in one of a node's databases, then select 0 again. For `at_once`, see `Asker.ask`.
@@ -49,28 +49,28 @@ async def ask_in(
     rejects any command but MIGRATE or RESTORE-ASKING. If a key has just moved away during a slot move, the
     reply for that key is None.
     """
-    asked = [word for command in commands for word in (ASKING, command)] if asking else commands
+    pipeline = [word for command in commands for word in (ASKING, command)] if asking else commands
     # Database 0 is used without SELECT, which needs an extra permission.
-    replies = await fleet.ask(name, *in_database(database, *asked), timeout=timeout, at_once=at_once)
-    for place, reply in enumerate(replies):
+    replies = await fleet.ask(name, *in_database(database, *pipeline), timeout=timeout, batch_size=at_once)
+    for index, reply in enumerate(replies):
         if isinstance(reply, Rejected) and reply.command not in ("MIGRATE", "RESTORE-ASKING"):
             # A source answers ASK for keys that it does not have (getNodeByQuery in cluster.c).
             if not reply.startswith("ASK "):
-                raise NodeFailed(explain(reply, name))
-            replies[place] = None
+                raise NodeFailed(explain_reply(reply, name))
+            replies[index] = None
     answers = replies[1:-1] if database else replies
     return answers[1::2] if asking else answers
 
 
-async def ask_each(
+async def ask_per_key(
     fleet: Asker, name: str, database: int, command: str, keys: Iterable[str], *, asking: bool = True
 ) -> list[Reply]:
-    """Like `ask_in`, but run a command such as "MEMORY USAGE" for each of `keys`."""
-    return await ask_in(fleet, name, database, *((*command.split(), key) for key in keys), asking=asking)
+    """Like `ask_in_db`, but run a command such as "MEMORY USAGE" for each of `keys`."""
+    return await ask_in_db(fleet, name, database, *((*command.split(), key) for key in keys), asking=asking)
 
 
 @asynccontextmanager
-async def unwatched_afterward(fleet: Asker, name: str) -> AsyncIterator[None]:
+async def unwatch_on_exit(fleet: Asker, name: str) -> AsyncIterator[None]:
     """Cancel the block's WATCH on a node, however the block exits.
 
     The connection is shared, so a key that stayed watched would abort a later transaction. An empty
@@ -84,13 +84,13 @@ async def unwatched_afterward(fleet: Asker, name: str) -> AsyncIterator[None]:
 
 
 # Keys per pipeline. This limits the size of replies and how long other clients wait.
-_BATCH = 500
+_BATCH_KEYS = 500
 # Max keys to list with GETKEYSINSLOT, which has no cursor. A slot with more keys is listed with SCAN.
-_MAX_LISTED = 20_000
+_MAX_LISTED_KEYS = 20_000
 # Slots are listed together up to this many keys, because a round trip for each slot would take minutes.
-_LISTED_TOGETHER = 2000
+_KEYS_PER_LISTING = 2000
 # Max slots per pipeline.
-_MAX_COUNTED = 500
+_BATCH_SLOTS = 500
 
 
 async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
@@ -101,30 +101,30 @@ async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
     the node does not answer or rejects a command.
     """
     totals: Counter[int] = Counter()
-    counted = work_counter("count", view.name, *view.databases)
+    note_progress = work_counter("count", view.name, *view.databases)
 
     def add(slots: Iterable[int], replies: Iterable[Reply]) -> None:
         counts = zip(slots, replies, strict=True)
         totals.update({slot: keys for slot, keys in counts if isinstance(keys, int) and keys})
-        counted()
+        note_progress()
 
-    hidden = slots - view.accessible if view.hides_keys else NONE
+    hidden = slots - view.accessible_slots if view.hides_unowned_keys else NO_SLOTS
     for database in used_databases(view):
-        for batch in batches([*(slots - hidden)], _MAX_COUNTED):
-            add(batch, await ask_in(fleet, view.name, database, *count_commands(batch)))
+        for batch in batches([*(slots - hidden)], _BATCH_SLOTS):
+            add(batch, await ask_in_db(fleet, view.name, database, *count_commands(batch)))
     # A node that knows no other primary has nothing to import from, and no other node owns these slots.
-    others = [peer.id for peer in view.peers if not (peer.myself or peer.replica)]
+    others = [peer.id for peer in view.peers if not (peer.myself or peer.is_replica)]
     if view.keys and others:
-        for batch in batches([*hidden], _MAX_COUNTED):
+        for batch in batches([*hidden], _BATCH_SLOTS):
             add(batch, await _count_hidden(fleet, view.name, batch, others[0]))
     return totals
 
 
-async def by_database(fleet: Asker, view: View, slots: Slots) -> dict[int, dict[int, int]]:
+async def count_keys_by_db(fleet: Asker, view: View, slots: Slots) -> dict[int, dict[int, int]]:
     """Return the number of keys in each non-empty slot of `slots`, by database."""
     return {
-        database: await count_keys(fleet, replace(view, databases={database: number}), slots)
-        for database, number in view.databases.items()
+        database: await count_keys(fleet, replace(view, databases={database: keys}), slots)
+        for database, keys in view.databases.items()
     }
 
 
@@ -146,7 +146,7 @@ async def key_counts(fleet: Asker, view: View, slots: Iterable[int]) -> list[int
     return keys
 
 
-async def cannot_select(fleet: Asker, name: str, database: int) -> Rejected | None:
+async def select_rejection(fleet: Asker, name: str, database: int) -> Rejected | None:
     """Return the error with which a node rejects SELECT of a database other than 0, or None."""
     reply, _ = await fleet.ask(name, *in_database(database))
     return reply if isinstance(reply, Rejected) else None
@@ -167,27 +167,27 @@ def count_commands(slots: Iterable[int]) -> list[Command]:
     return [("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot in slots]
 
 
-def listings(slots: Iterable[int], most: int) -> list[Command]:
-    """Return the commands that list at most `most` keys of each of `slots`."""
-    return [("CLUSTER", "GETKEYSINSLOT", str(slot), str(most)) for slot in slots]
+def getkeys_commands(slots: Iterable[int], max_keys: int) -> list[Command]:
+    """Return the commands that list at most `max_keys` keys of each of `slots`."""
+    return [("CLUSTER", "GETKEYSINSLOT", str(slot), str(max_keys)) for slot in slots]
 
 
-def setslot(slots: Iterable[int], *how: str) -> list[Command]:
-    """Return a `CLUSTER SETSLOT` command for each of `slots`, with `how` as the remaining arguments."""
-    return [("CLUSTER", "SETSLOT", str(slot), *how) for slot in slots]
+def setslot_commands(slots: Iterable[int], *arguments: str) -> list[Command]:
+    """Return a `CLUSTER SETSLOT` command for each of `slots`, with `arguments` as the remaining arguments."""
+    return [("CLUSTER", "SETSLOT", str(slot), *arguments) for slot in slots]
 
 
-async def _count_hidden(fleet: Asker, name: str, slots: Iterable[int], other: str) -> list[Reply]:
+async def _count_hidden(fleet: Asker, name: str, slots: Iterable[int], source_id: str) -> list[Reply]:
     """Count the keys in slots that a node hides, by setting the slots to importing and back to stable.
 
     This is one transaction, so that a crash cannot leave a slot in importing state. A node with such a slot
     would reject all its clients as soon as the slot's owner failed over.
     """
-    marks, clears = setslot(slots, "IMPORTING", other), setslot(slots, "STABLE")
-    replies = await together(fleet, name, *marks, *count_commands(slots), *clears)
+    opening, closing = setslot_commands(slots, "IMPORTING", source_id), setslot_commands(slots, "STABLE")
+    replies = await ask_atomically(fleet, name, *opening, *count_commands(slots), *closing)
     # Keys that an atomic move has delivered so far do not count, because they are deleted if it fails.
     raise_errors(name, *replies, ignore="atomic slot migration")
-    return replies[len(marks) : -len(clears)]
+    return replies[len(opening) : -len(closing)]
 
 
 async def scan(
@@ -196,37 +196,37 @@ async def scan(
     """Yield the results of SCAN, HSCAN or SSCAN, about `count` at a time."""
     cursor = ""
     while cursor != "0":
-        asked = (*command, cursor or "0", "COUNT", str(count))
-        [reply] = await ask_in(fleet, name, database, asked, asking=asking)
+        query = (*command, cursor or "0", "COUNT", str(count))
+        [reply] = await ask_in_db(fleet, name, database, query, asking=asking)
         next_cursor, results = reply if isinstance(reply, list) and len(reply) == 2 else ("0", [])
-        yield words(results)
-        cursor = text(next_cursor) or "0"
+        yield as_strings(results)
+        cursor = as_text(next_cursor) or "0"
 
 
-async def keys_in(
+async def iter_keys(
     fleet: Asker, name: str, database: int, slots: Slots, keys: Mapping[int, int]
 ) -> AsyncIterator[list[str]]:
     """Yield the keys in `slots` of one database, in batches; `keys` is the key count per slot.
 
     Each batch counts as progress.
     """
-    listed = work_counter("list", name, database, slots)
-    crowded = {slot for slot in slots if keys.get(slot, 0) > _MAX_LISTED}
+    note_progress = work_counter("list", name, database, slots)
+    crowded = {slot for slot in slots if keys.get(slot, 0) > _MAX_LISTED_KEYS}
     remaining = [slot for slot in slots if keys.get(slot) and slot not in crowded]
-    while group := first_with(remaining[:_MAX_COUNTED], keys, _LISTED_TOGETHER):
+    while group := leading_slots(remaining[:_BATCH_SLOTS], keys, _KEYS_PER_LISTING):
         del remaining[: len(group)]
-        replies = await ask_in(fleet, name, database, *listings(group, _MAX_LISTED))
-        listed()
-        for part in batches([key for reply in replies for key in words(reply)], _BATCH):
+        replies = await ask_in_db(fleet, name, database, *getkeys_commands(group, _MAX_LISTED_KEYS))
+        note_progress()
+        for part in batches([key for reply in replies for key in as_strings(reply)], _BATCH_KEYS):
             yield [*part]
-            listed()
+            note_progress()
     if crowded:
-        async for batch in scan(fleet, name, database, "SCAN", count=_BATCH, asking=False):
-            listed()
+        async for batch in scan(fleet, name, database, "SCAN", count=_BATCH_KEYS, asking=False):
+            note_progress()
             yield [key for key in batch if slot_of(key) in crowded]
 
 
-async def restored(
+async def add_missing_keys(
     fleet: Asker, name: str, database: int, keys: Sequence[str], values: Sequence[Reply]
 ) -> frozenset[str]:
     """Restore `keys` on a node without overwriting existing keys, and return those that it accepted.
@@ -234,11 +234,11 @@ async def restored(
     `values` alternates between the PTTL and DUMP replies for each key. Raises NodeFailed if the node rejects
     a key for any reason other than that it already exists.
     """
-    restoring = [
-        ("RESTORE-ASKING", key, str(max(0, ttl) if isinstance(ttl, int) else 0), text(dump))
+    commands = [
+        ("RESTORE-ASKING", key, str(max(0, ttl) if isinstance(ttl, int) else 0), as_text(dump))
         for key, ttl, dump in zip(keys, values[::2], values[1::2], strict=True)
         if dump is not None  # otherwise the key has expired
     ]
-    replies = await ask_in(fleet, name, database, *restoring)
+    replies = await ask_in_db(fleet, name, database, *commands)
     raise_errors(name, *replies, ignore="^BUSYKEY")
-    return frozenset(sent[1] for sent, reply in zip(restoring, replies, strict=True) if reply == "OK")
+    return frozenset(sent[1] for sent, reply in zip(commands, replies, strict=True) if reply == "OK")

@@ -1,7 +1,7 @@
 """Finds keys that clients cannot reach, because they are in slots that their node neither owns nor imports.
 
 A failover in the middle of a move leaves such keys, and so does DELSLOTS. Newer servers delete them
-(`View.deletes_keys`). Redis 8.4 and later also hide them from COUNTKEYSINSLOT, GETKEYSINSLOT and SCAN. INFO
+(`View.deletes_unowned_keys`). Redis 8.4 and later also hide them from COUNTKEYSINSLOT, GETKEYSINSLOT and SCAN. INFO
 keyspace still counts them, so this module takes that total and subtracts the keys in the accessible slots.
 """
 
@@ -11,8 +11,8 @@ import asyncio
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from clusterboot.base.command_lines import REBALANCE
-from clusterboot.base.slots import ALL
-from clusterboot.base.wording import count
+from clusterboot.base.slots import ALL_SLOTS
+from clusterboot.base.wording import count_of
 from clusterboot.errors import Kind, NodeFailed, Problem, refusal, warning
 from clusterboot.keys.node_keys import (
     KEYSPACE,
@@ -22,53 +22,53 @@ from clusterboot.keys.node_keys import (
     key_counts,
     used_databases,
 )
-from clusterboot.nodes.memory import memory
+from clusterboot.nodes.memory import memory_and_limit
 from clusterboot.nodes.parsing import parse_fields, parse_info
-from clusterboot.nodes.views import View, Views, number
+from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.plan.steps import AddSlots, Step
-from clusterboot.safety.held_copies import KEYS_COME_BACK
-from clusterboot.wire.ask import CLUSTER_INFO, DBSIZE, Asker, together
-from clusterboot.wire.replies import Rejected, explain, raise_errors
+from clusterboot.safety.held_copies import OLD_KEYS_CAUTION
+from clusterboot.wire.ask import CLUSTER_INFO, DBSIZE, Asker, ask_atomically
+from clusterboot.wire.replies import Rejected, explain_reply, raise_errors
 
 # Count twice and use the lower number. A single count can be too high, because slots may move and replies may
 # be delayed.
-_LOOKS = 2
+_COUNT_ROUNDS = 2
 # How many bytes of server memory the queued commands may use in a transaction that counts all slots' keys.
-_TRANSACTION = 5_000_000
+_TRANSACTION_BYTES = 5_000_000
 
 
-async def unserved(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
+async def count_unserved_keys(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
     """Return the number of unreachable keys on each primary that has any.
 
     A primary is skipped while an atomic move is adding or deleting its keys. Changes nothing. Raises
     NodeFailed if a node does not answer or rejects a command.
     """
-    primaries = [view for view in views if view.keys and not view.me.replica]
-    numbers = await asyncio.gather(*(_unserved(fleet, view) for view in primaries))
-    return {view.name: keys for view, keys in zip(primaries, numbers, strict=True) if keys}
+    primaries = [view for view in views if view.keys and not view.me.is_replica]
+    totals = await asyncio.gather(*(_count_on_node(fleet, view) for view in primaries))
+    return {view.name: keys for view, keys in zip(primaries, totals, strict=True) if keys}
 
 
-async def _unserved(fleet: Asker, view: View) -> int:
-    least, (used, limit) = view.keys, memory(view)
-    if used and limit and used + _TRANSACTION > limit and not view.hides_keys:
-        # The node is nearly full, so the transaction in `_count` would make it evict keys. First count
-        # without a transaction, which is slower, and run `_count` only if that finds any keys.
-        least = sum(await key_counts(fleet, view, ALL - view.accessible))
-    for _ in range(_LOOKS):
+async def _count_on_node(fleet: Asker, view: View) -> int:
+    least, (used, limit) = view.keys, memory_and_limit(view)
+    if used and limit and used + _TRANSACTION_BYTES > limit and not view.hides_unowned_keys:
+        # The node is nearly full, so the transaction in `_count_once` would make it evict keys. First count
+        # without a transaction, which is slower, and run `_count_once` only if that finds any keys.
+        least = sum(await key_counts(fleet, view, ALL_SLOTS - view.accessible_slots))
+    for _ in range(_COUNT_ROUNDS):
         if least:
-            least = min(least, await _count(fleet, view))
+            least = min(least, await _count_once(fleet, view))
     return least
 
 
-async def _count(fleet: Asker, view: View) -> int:
-    counts = count_commands(view.accessible)
+async def _count_once(fleet: Asker, view: View) -> int:
+    counts = count_commands(view.accessible_slots)
     hidden = 0
     for database in used_databases(view):
         # Only Valkey has several databases in a cluster.
         counting = in_database(database, DBSIZE if view.hides_info else KEYSPACE, *counts)
-        state, *replies = await together(fleet, view.name, CLUSTER_INFO, *counting)
+        state, *replies = await ask_atomically(fleet, view.name, CLUSTER_INFO, *counting)
         raise_errors(view.name, state, *replies)
-        if _moves(parse_fields(state)):
+        if _is_migrating(parse_fields(state)):
             return 0
         size, *counted = replies[1:] if database else replies
         keys = size if isinstance(size, int) else parse_info(size)[1].get(database, 0)
@@ -76,19 +76,19 @@ async def _count(fleet: Asker, view: View) -> int:
     return hidden
 
 
-def _moves(state: Mapping[str, str]) -> bool:
+def _is_migrating(state: Mapping[str, str]) -> bool:
     """Whether an atomic move on Redis is importing keys for slots not yet owned, or deleting moved keys."""
     fields = ("active_tasks", "active_trim_running")
-    return any(number(state.get(f"cluster_slot_migration_{field}", "")) for field in fields)
+    return any(to_int(state.get(f"cluster_slot_migration_{field}", "")) for field in fields)
 
 
 def unserved_warnings(views: Views, unserved_keys: Mapping[str, int]) -> Iterator[Problem]:
     """Yield a warning for each node that has unreachable keys."""
     hint = f"run '{REBALANCE}' with this topology to recover or save these keys"
     for name, total in unserved_keys.items():
-        keys = f"{count(total, 'key')} that clients cannot reach, in slots that it does not own"
-        lost = ". It may delete such keys the next time it starts" if views[name].deletes_keys else ""
-        merged = "" if views[name].me.slots else f". {KEYS_COME_BACK}"
+        keys = f"{count_of(total, 'key')} that clients cannot reach, in slots that it does not own"
+        lost = ". It may delete such keys the next time it starts" if views[name].deletes_unowned_keys else ""
+        merged = "" if views[name].me.slots else f". {OLD_KEYS_CAUTION}"
         message = f"{name} has {keys}{lost}."
         yield warning("keys-unserved", message, name, hint=f"{hint}{merged}", kind=Kind.KEYS_UNSERVED)
 
@@ -101,43 +101,43 @@ def unchecked_warnings(failed: NodeFailed) -> Iterator[Problem]:
 
 
 # Max slots per pipeline when keys are counted.
-_MAX_COUNTED = 1000
+_BATCH_SLOTS = 1000
 
 
-async def keys_elsewhere(
-    fleet: Asker, steps: Iterable[Step], holders: Collection[str], lost: Mapping[str, int]
+async def keys_elsewhere_problems(
+    fleet: Asker, steps: Iterable[Step], nodes: Collection[str], unserved_keys: Mapping[str, int]
 ) -> list[Problem]:
-    """Return a problem for each of `holders` that has keys in a slot that another node would get.
+    """Return a problem for each of `nodes` that has keys in a slot that another node would get.
 
-    This happens after DELSLOTS on a node with keys. Clients would no longer find those keys. `lost` has each
-    node's number of keys in slots that it does not own (`unserved`). It is needed because some servers hide
+    This happens after DELSLOTS on a node with keys. Clients would no longer find those keys. `unserved_keys` has each
+    node's number of keys in slots that it does not own (`count_unserved_keys`). It is needed because some servers hide
     those keys from COUNTKEYSINSLOT.
     """
     additions = [step for step in steps if isinstance(step, AddSlots)]
 
-    async def ask(node: str) -> list[Problem]:
+    async def check_node(node: str) -> list[Problem]:
         foreign_slots = [(slot, step.node) for step in additions if step.node != node for slot in step.slots]
-        for batch in batches(foreign_slots, _MAX_COUNTED):
+        for batch in batches(foreign_slots, _BATCH_SLOTS):
             replies = await fleet.ask(node, *count_commands(slot for slot, _ in batch))
             for (slot, new_owner), reply in zip(batch, replies, strict=True):
                 if isinstance(reply, Rejected):
-                    return [explain(reply, node)]
+                    return [explain_reply(reply, node)]
                 if reply:
                     keys = f"keys in slot {slot}, which is unassigned and would go to {new_owner}"
                     remedy = "assign the slot to the node that has its keys"
-                    return [_stranded(node, new_owner, keys, "would no longer find them", remedy)]
-        if not (foreign_slots and lost.get(node)):
+                    return [_elsewhere_refusal(node, new_owner, keys, "would no longer find them", remedy)]
+        if not (foreign_slots and unserved_keys.get(node)):
             return []
         new_owner = foreign_slots[0][1]
-        keys = f"{count(lost[node], 'key')} in slots that it does not own, and unassigned slots would go "
+        keys = f"{count_of(unserved_keys[node], 'key')} in slots that it does not own, and unassigned slots would go "
         keys += f"to {new_owner}"
         remedy = "find the keys' slots and preserve the keys"
-        return [_stranded(node, new_owner, keys, "might no longer find these keys", remedy)]
+        return [_elsewhere_refusal(node, new_owner, keys, "might no longer find these keys", remedy)]
 
-    return [problem for problems in await asyncio.gather(*map(ask, holders)) for problem in problems]
+    return [problem for problems in await asyncio.gather(*map(check_node, nodes)) for problem in problems]
 
 
-def _stranded(node: str, new_owner: str, keys: str, consequence: str, remedy: str) -> Problem:
+def _elsewhere_refusal(node: str, new_owner: str, keys: str, consequence: str, remedy: str) -> Problem:
     hint = f"run '{REBALANCE}' with this topology to {remedy}"
     return refusal(
         "keys-elsewhere",

@@ -20,25 +20,25 @@ from clusterboot.errors import NodeFailed, Problem, node_problem
 from clusterboot.local import process, shutdown, spawn_plan, spawned
 from clusterboot.local.binary import Binary, find_server
 from clusterboot.local.launch import start
-from clusterboot.local.server import PIDFILE, Server, answers, any_server_answers
-from clusterboot.local.spawn_plan import Start
+from clusterboot.local.server import PIDFILE, Server, any_server_answers, is_answering
+from clusterboot.local.spawn_plan import StartMode
 from clusterboot.local.spawned import SpawnedCluster, SpawnedNode
 from clusterboot.topology import Topology
 
 
-class Spawned(NamedTuple):
+class SpawnResult(NamedTuple):
     """The result of `spawn`.
 
     `names` are the nodes that it started, and `server` is their version, such as "Valkey 9.1.2". Both are
-    empty if all servers were already running. `loaded` means that all local servers were restarted with their
-    saved keys. `kept` means that the keys stay on disk until 'down' runs without --keep-data. `warnings` are
+    empty if all servers were already running. `keys_loaded` means that all local servers were restarted with their
+    saved keys. `data_kept` means that the keys stay on disk until 'down' runs without --keep-data. `warnings` are
     about running servers that differ from the topology.
     """
 
     names: tuple[str, ...] = ()
     server: str = ""
-    loaded: bool = False
-    kept: bool = False
+    keys_loaded: bool = False
+    data_kept: bool = False
     warnings: tuple[Problem, ...] = ()
 
 
@@ -49,12 +49,12 @@ def spawn(
     timeout: float,
     passwords: Mapping[str, str],
     check: Callable[[Sequence[Server], Sequence[str]], None] = lambda empty, restarted: None,
-) -> Spawned:
+) -> SpawnResult:
     """Start and record a local server for each loopback node that does not answer.
 
     `topology` was read from `file`, and `passwords` maps node names to passwords. A stopped server restarts
     from its directory as the same node if other servers in the cluster are still running, or if the cluster's
-    data is kept (`SpawnedCluster.kept`). Otherwise all servers start empty.
+    data is kept (`SpawnedCluster.data_kept`). Otherwise all servers start empty.
 
     `check` can refuse the start by raising an error. It receives the servers that will start empty, and the
     names of those among them that are not new nodes. On any error, the servers that this call started are
@@ -62,61 +62,61 @@ def spawn(
 
     Raises UsageError if a node cannot be spawned or there is no server binary. Raises NodeFailed if a port is
     taken, a server dies, or a previously spawned server does not answer. Raises OutOfTime after `timeout`
-    seconds. Raises Refused for another machine's servers, and if `records.locked` cannot lock the record.
+    seconds. Raises Refused for another machine's servers, and if `records.lock_record` cannot lock the record.
     """
-    end = time.monotonic() + timeout
-    spawned.sweep()
-    key = spawned.key_of(file, topology.reached)
+    deadline = time.monotonic() + timeout
+    spawned.remove_stale_clusters()
+    key = spawned.record_key(file, topology.all_nodes)
     new = _new_cluster(topology, file)
     recorded = spawned.read_cluster(key) or new
     local = spawned.local_nodes(topology.nodes)
     silent = [node for node in local if not any_server_answers(node.host, node.port)]
-    warnings = spawn_plan.differences(topology, local, recorded.nodes, passwords)
-    unchanged = Spawned(kept=recorded.kept, warnings=warnings)
+    warnings = spawn_plan.difference_warnings(topology, local, recorded.nodes, passwords)
+    unchanged = SpawnResult(data_kept=recorded.data_kept, warnings=warnings)
     if not silent:
         return unchanged
     spawn_plan.check_spawnable(topology, silent, passwords)
     binary = find_server(topology.servers.command)
-    with records.locked(key, wait=timeout) as record:
-        recorded = _in_use(key) or new
-        root = records.make_servers_folder(key)
+    with records.lock_record(key, wait=timeout) as record:
+        recorded = _cluster_in_use(key) or new
+        root = records.make_servers_directory(key)
         servers = [
             spawn_plan.server_for(topology, node, root, passwords.get(node.name), binary.optional_settings)
             for node in silent
         ]
-        plan = _plan(servers, recorded)
+        plan = _checked_plan(servers, recorded)
         if not plan:
             return unchanged
-        empty = [server for server, start in plan.items() if start in ("new", "empty")]
-        kept = recorded.kept or any(server.keeps_data for server in plan)
+        empty = [server for server, mode in plan.items() if mode in ("new", "empty")]
+        kept = recorded.data_kept or any(server.keeps_data for server in plan)
         try:
             check(empty, [server.name for server in empty if plan[server] == "empty"])
-            _start(plan, binary, end, record, new._replace(nodes=recorded.nodes, kept=kept))
+            _start(plan, binary, deadline, record, new._replace(nodes=recorded.nodes, data_kept=kept))
         except BaseException:
-            _undo(plan, record, recorded)
+            _undo_start(plan, record, recorded)
             raise
     names = tuple(server.name for server in plan)
-    loaded = recorded.kept and len(plan) == len(local)
-    return unchanged._replace(names=names, server=binary.title, loaded=loaded, kept=kept)
+    loaded = recorded.data_kept and len(plan) == len(local)
+    return unchanged._replace(names=names, server=binary.title, keys_loaded=loaded, data_kept=kept)
 
 
 def _new_cluster(topology: Topology, file: Path) -> SpawnedCluster:
     """Return a cluster on this machine that has no servers yet."""
     name, path = ("stdin", file) if str(file) == STDIN else (file.stem, file.resolve())
-    return SpawnedCluster(topology.name or name, path, spawned.machine(), process.boot(), ())
+    return SpawnedCluster(topology.name or name, path, spawned.machine_name(), process.boot_id(), ())
 
 
-def _in_use(key: str) -> SpawnedCluster | None:
+def _cluster_in_use(key: str) -> SpawnedCluster | None:
     """Return the recorded cluster if it is in use. Otherwise, remove its leftover directories."""
     cluster = spawned.read_cluster(key)
     spawned.check_machine(key, cluster)
     if cluster is not None and cluster.in_use:
         return cluster
-    spawned.remove(key)
+    spawned.remove_data(key)
     return None
 
 
-def _plan(servers: Sequence[Server], recorded: SpawnedCluster) -> dict[Server, Start]:
+def _checked_plan(servers: Sequence[Server], recorded: SpawnedCluster) -> dict[Server, StartMode]:
     """Return the servers to start, and how to start each of them.
 
     Raises NodeFailed if a server is running but does not answer, or if it would not load its keys.
@@ -125,41 +125,41 @@ def _plan(servers: Sequence[Server], recorded: SpawnedCluster) -> dict[Server, S
     plan = spawn_plan.plan_starts(servers, recorded, running)
     problems = []
     for server in servers:
-        if plan[server] == "running" and not answers(server):
+        if plan[server] == "running" and not is_answering(server):
             node = running[server.endpoint]
             hint = f"if it is suspended, resume it with 'kill -CONT {node.pid}'; or run '{DOWN}', "
             hint += "which stops all servers in the cluster and deletes their keys"
-            problems.append(shutdown.stuck(node, hint))
+            problems.append(shutdown.stuck_problem(node, hint))
     if problems:
         raise NodeFailed(*problems)
-    spawn_plan.check_logs(server for server in servers if plan[server] not in ("running", "saved"))
-    return {server: start for server, start in plan.items() if start != "running"}
+    spawn_plan.check_aof_enabled(server for server in servers if plan[server] not in ("running", "saved"))
+    return {server: mode for server, mode in plan.items() if mode != "running"}
 
 
 def _start(
-    plan: Mapping[Server, Start], binary: Binary, end: float, record: Record, cluster: SpawnedCluster
+    plan: Mapping[Server, StartMode], binary: Binary, deadline: float, record: Record, cluster: SpawnedCluster
 ) -> None:
     """Start the servers in a plan, recording each server as part of `cluster` before it runs."""
     others = {node.endpoint: node for node in cluster.nodes}
     former = [others.pop(server.endpoint, None) for server in plan]
 
-    def write(processes: Iterable[process.Process | None]) -> None:
+    def write_record(processes: Iterable[process.Process | None]) -> None:
         nodes = [
-            SpawnedNode(server.name, *server.endpoint, server.folder, child, binary.path, binary.title)
+            SpawnedNode(server.name, *server.endpoint, server.directory, child, binary.path, binary.title)
             for server, child in zip(plan, processes, strict=True)
         ]
         record.write(spawned.encode(cluster._replace(nodes=(*others.values(), *nodes))))
 
-    for server, keys in plan.items():
+    for server, mode in plan.items():
         # Delete the old PID file, or `spawned.decode` could read a stale PID from it after a crash.
-        (server.folder / PIDFILE).unlink(missing_ok=True)
-        spawn_plan.load_saved(binary, server, killed=keys != "saved")
+        (server.directory / PIDFILE).unlink(missing_ok=True)
+        spawn_plan.link_saved_keys(binary, server, killed=mode != "saved")
     # Keep the old PIDs on record until the new ones exist. They show which servers were killed, not saved.
-    write(node and node.process for node in former)
-    start(binary, list(plan), timeout=end - time.monotonic(), record=write)
+    write_record(node and node.process for node in former)
+    start(binary, list(plan), timeout=deadline - time.monotonic(), record=write_record)
 
 
-def _undo(plan: Iterable[Server], record: Record, former: SpawnedCluster) -> None:
+def _undo_start(plan: Iterable[Server], record: Record, former: SpawnedCluster) -> None:
     """Undo a failed start by restoring the `former` cluster's record, unless the plan's servers are running.
 
     The servers are still running if a signal arrived after all of them had answered. In that case they stay
@@ -172,46 +172,46 @@ def _undo(plan: Iterable[Server], record: Record, former: SpawnedCluster) -> Non
     if former.nodes:
         record.write(spawned.encode(former))
     else:
-        spawned.remove(record.key)
+        spawned.remove_data(record.key)
         record.delete()
 
 
 def stop(
-    key: str | None, *, wait: float, save: float | None = None
+    key: str | None, *, wait: float, save_timeout: float | None = None
 ) -> tuple[tuple[str, ...], tuple[str, ...]] | None:
     """Stop the spawned cluster with this key, and remove its data directories and its record.
 
-    If `save` is set, the servers get that many seconds to write their keys to disk and exit. In that case
+    If `save_timeout` is set, the servers get that many seconds to write their keys to disk and exit. In that case
     nothing is removed, and a later `spawn` restarts the servers with those keys.
 
     Returns the names of the nodes that it stopped and of those that had already exited, or None if there is
     no such cluster. Waits up to `wait` seconds if another clusterboot process is using the cluster. Raises
     NodeFailed if a server does not stop, in which case it stays on record. Raises Refused for the same
-    reasons as `records.locked` and `shutdown.in_order`.
+    reasons as `records.lock_record` and `shutdown.stop_order`.
     """
     # Return before taking the lock, which would needlessly create the state directory.
     if key is None or records.read(key) is None:
         return None
-    with records.locked(key, wait=wait) as record:
+    with records.lock_record(key, wait=wait) as record:
         cluster = spawned.read_cluster(key)
         if cluster is None:
             return None
         spawned.check_machine(key, cluster)
         running = [node for node in cluster.nodes if node.running]
-        if save is None:
-            _end(running)
-            spawned.remove(key)
+        if save_timeout is None:
+            _terminate(running)
+            spawned.remove_data(key)
             record.delete()
         else:
-            _save(record, cluster, running, time.monotonic() + save)
-    gone = tuple(node.name for node in cluster.nodes if node not in running)
-    return tuple(node.name for node in running), gone
+            _stop_and_save(record, cluster, running, time.monotonic() + save_timeout)
+    exited = tuple(node.name for node in cluster.nodes if node not in running)
+    return tuple(node.name for node in running), exited
 
 
-def _end(running: Sequence[SpawnedNode]) -> None:
+def _terminate(running: Sequence[SpawnedNode]) -> None:
     names = {node.process: node.name for node in running if node.process is not None}
     problems = []
-    for survivor in process.end(names):
+    for survivor in process.terminate(names):
         name = names[survivor]
         message = f"{name}: the server (process {survivor.pid}) did not stop."
         hint = f"kill it manually, then run '{DOWN}' again"
@@ -220,14 +220,16 @@ def _end(running: Sequence[SpawnedNode]) -> None:
         raise NodeFailed(*problems)
 
 
-def _save(record: Record, cluster: SpawnedCluster, running: Sequence[SpawnedNode], end: float) -> None:
+def _stop_and_save(
+    record: Record, cluster: SpawnedCluster, running: Sequence[SpawnedNode], deadline: float
+) -> None:
     """Stop the servers and save their keys. Even if this fails, a later `spawn` never deletes those keys."""
-    groups = shutdown.in_order(running, ended=len(running) < len(cluster.nodes))
-    record.write(spawned.encode(cluster._replace(kept=True)))
+    groups = shutdown.stop_order(running, others_died=len(running) < len(cluster.nodes))
+    record.write(spawned.encode(cluster._replace(data_kept=True)))
     try:
         for group in groups:
-            shutdown.save_and_end(group, end)
+            shutdown.save_and_stop(group, deadline)
     finally:
         saved = list(filter(shutdown.has_saved, running))
         nodes = tuple(node._replace(process=None) if node in saved else node for node in cluster.nodes)
-        record.write(spawned.encode(cluster._replace(kept=True, nodes=nodes)))
+        record.write(spawned.encode(cluster._replace(data_kept=True, nodes=nodes)))

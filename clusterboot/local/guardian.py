@@ -11,7 +11,7 @@ part of the cluster can start before it does.
 It reads these lines from the socket:
     start PORT          start a server in the subdirectory PORT
     stop PORT           kill that server
-    command LENGTH      run the user's command, described by the next LENGTH bytes (see `Keeper.run`)
+    command LENGTH      run the user's command, described by the next LENGTH bytes (see `GuardianClient.start_command`)
     signal NUMBER       send that signal to the command
 
 It writes these lines back, each with two numbers. A negative STATUS is the signal that killed the process.
@@ -37,190 +37,196 @@ from clusterboot.local import remains
 
 CONFIG, LOG = "server.conf", "log"
 # Seconds between SIGTERM and SIGKILL for the user's command when clusterboot is gone.
-GRACE = 1.0
+GRACE_SECONDS = 1.0
 # Seconds that the command's leftover processes, such as the end of a pipeline, get to exit on their own.
-LINGER = 0.5
+LINGER_SECONDS = 0.5
 # These signals are meant for clusterboot. The guardian exits when its socket closes.
-_IGNORED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGPIPE)
-_STREAMS = (0, 1, 2)
+_IGNORED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGPIPE)
+_STANDARD_FDS = (0, 1, 2)
 
 
-def main(folder: str, server: str, control: int, inherited: Sequence[int]) -> None:
+def main(directory: str, server: str, control: int, inherited: Sequence[int]) -> None:
     """Run the guardian in a child process, and shut down the cluster if that child is killed.
 
-    `folder` is the cluster's directory, `server` is the server binary, and `control` is the socket.
+    `directory` is the cluster's directory, `server` is the server binary, and `control` is the socket.
     `inherited` are the descriptors that the user's command gets in addition to its standard streams.
     """
-    for ignored in _IGNORED:
+    for ignored in _IGNORED_SIGNALS:
         signal.signal(ignored, signal.SIG_IGN)
-    streams = [os.dup(number) for number in _STREAMS]
+    streams = [os.dup(fd) for fd in _STANDARD_FDS]
     null = os.open(os.devnull, os.O_RDWR)
-    for number in _STREAMS:
-        os.dup2(null, number)
-    for number in (control, *inherited):
-        os.set_inheritable(number, False)
-    adopts = remains.adopt_orphans()
+    for fd in _STANDARD_FDS:
+        os.dup2(null, fd)
+    for fd in (control, *inherited):
+        os.set_inheritable(fd, False)
+    is_subreaper = remains.adopt_orphans()
     pid = os.fork()
     if pid == 0:
         try:
-            Guardian(folder, server, control, (*streams, *inherited)).guard()
+            Guardian(directory, server, control, (*streams, *inherited)).guard()
         finally:
             os._exit(1)
-    for number in (control, *streams, *inherited):
-        os.close(number)
+    for fd in (control, *streams, *inherited):
+        os.close(fd)
     os.chdir("/")
-    remains.sweep_folders(os.path.dirname(folder))  # noqa: PTH120 (pathlib would double the startup time)
+    remains.remove_abandoned(os.path.dirname(directory))  # noqa: PTH120 (pathlib would double the startup time)
     _, status = os.waitpid(pid, 0)
     if status != 0:
-        remains.Family(adopts).end(GRACE)
-        remains.remove_folder(folder)
+        remains.ProcessTree(is_subreaper).terminate(GRACE_SECONDS)
+        remains.remove_directory(directory)
     os._exit(min(status, 1))
 
 
 class Guardian:
     """Starts and stops the servers, which it identifies by port, and the user's command."""
 
-    def __init__(self, folder: str, server: str, control: int, handed: Sequence[int]) -> None:
-        """`handed` has the command's standard streams, then its other descriptors. `main` has the rest."""
-        self._folder = folder
-        self._server = server
+    def __init__(self, directory: str, server: str, control: int, command_fds: Sequence[int]) -> None:
+        """`command_fds` has the command's standard streams, then its other descriptors. `main` has the rest."""
+        self._directory = directory
+        self._binary = server
         self._control = control
-        self._handed = handed
-        self._mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])
-        self._adopts = remains.adopt_orphans()
+        self._command_fds = command_fds
+        self._signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])
+        self._is_subreaper = remains.adopt_orphans()
         self._input = io.BufferedReader(SocketReader(control))
-        self._servers: dict[int, int] = {}
-        self._command = 0
-        self._leads = False
-        self._family: remains.Family | None = None
-        self._ended_at = 0.0
+        self._server_pids: dict[int, int] = {}
+        self._command_pid = 0
+        self._leads_group = False
+        self._tree: remains.ProcessTree | None = None
+        self._exited_at = 0.0
 
     def guard(self) -> None:
         """Execute the lines from the socket until it closes, then stop everything and exit."""
         signal.signal(signal.SIGCHLD, self._reap)
         try:
-            for word, number in self._lines():
+            for verb, number in self._read_messages():
                 # A child must not be reaped before its PID is recorded.
                 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD])
-                if word == "start":
+                if verb == "start":
                     self._start_server(number)
-                elif word == "stop" and number in self._servers:
-                    remains.send(os.killpg, self._servers[number], signal.SIGKILL)
-                elif word == "command":
+                elif verb == "stop" and number in self._server_pids:
+                    remains.try_on_process(os.killpg, self._server_pids[number], signal.SIGKILL)
+                elif verb == "command":
                     self._start_command(number)
-                elif word == "signal" and self._command:
+                elif verb == "signal" and self._command_pid:
                     # Signal the whole process group only if the command leads it.
-                    remains.send(os.killpg if self._leads else os.kill, self._command, number)
+                    remains.try_on_process(
+                        os.killpg if self._leads_group else os.kill, self._command_pid, number
+                    )
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
         finally:
             # This also runs if a fork fails. clusterboot then notices the closed socket.
-            self._end()
+            self._shut_down()
         os._exit(0)
 
-    def _end(self) -> None:
+    def _shut_down(self) -> None:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
-        if self._family is not None and (self._command or not self._family.wait(self._ended_at + LINGER)):
-            self._family.end(GRACE)
+        if self._tree is not None and (
+            self._command_pid or not self._tree.wait(self._exited_at + LINGER_SECONDS)
+        ):
+            self._tree.terminate(GRACE_SECONDS)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-        for pid in self._servers.values():
-            remains.send(os.killpg, pid, signal.SIGKILL)
-        for pid in self._servers.values():
+        for pid in self._server_pids.values():
+            remains.try_on_process(os.killpg, pid, signal.SIGKILL)
+        for pid in self._server_pids.values():
             os.waitpid(pid, 0)
         with suppress(ChildProcessError):
             # A server that is a script may have left processes behind.
             while os.waitpid(-1, os.WNOHANG)[0]:
                 pass
-            remains.Family(self._adopts).end(0.0)
-        remains.remove_folder(self._folder)
+            remains.ProcessTree(self._is_subreaper).terminate(0.0)
+        remains.remove_directory(self._directory)
 
     def _reap(self, *_: object) -> None:
         with suppress(ChildProcessError):
-            while (ended := os.waitpid(-1, os.WNOHANG)) != (0, 0):
-                pid, status = ended
+            while (reaped := os.waitpid(-1, os.WNOHANG)) != (0, 0):
+                pid, status = reaped
                 code = os.waitstatus_to_exitcode(status)
-                if pid == self._command:
-                    self._command, self._ended_at = 0, time.monotonic()
-                    self._tell(f"over {pid} {code}")
-                for port in [port for port, server in self._servers.items() if server == pid]:
-                    del self._servers[port]
-                    self._tell(f"ended {port} {code}")
+                if pid == self._command_pid:
+                    self._command_pid, self._exited_at = 0, time.monotonic()
+                    self._send(f"over {pid} {code}")
+                for port in [port for port, server in self._server_pids.items() if server == pid]:
+                    del self._server_pids[port]
+                    self._send(f"ended {port} {code}")
 
-    def _lines(self) -> Iterator[tuple[str, int]]:
+    def _read_messages(self) -> Iterator[tuple[str, int]]:
         # Reading fails if clusterboot was killed before it had read all of our lines.
         with suppress(OSError):
             for line in self._input:
-                word, number = line.decode().split()
-                yield word, int(number)
+                verb, number = line.decode().split()
+                yield verb, int(number)
 
-    def _tell(self, line: str) -> None:
+    def _send(self, line: str) -> None:
         # Ignore errors. If clusterboot is gone, the next read from the socket ends the loop in `guard`.
         with suppress(OSError):
             os.write(self._control, f"{line}\n".encode())
 
     def _start_server(self, port: int) -> None:
-        if not self._servers:
+        if not self._server_pids:
             # Keep other guardians from removing the directory. The lock is released when this process exits.
-            remains.lock_folder(self._folder)
+            remains.lock_directory(self._directory)
         parent = os.getpid()
         pid = os.fork()
         if pid == 0:
             try:
                 os.setpgid(0, 0)
-                remains.die_with(parent, signal.SIGKILL)
+                remains.signal_on_parent_exit(parent, signal.SIGKILL)
                 _reset_signals(())
                 os.umask(0o077)
-                os.chdir(f"{self._folder}/{port}")
+                os.chdir(f"{self._directory}/{port}")
                 log = os.open(LOG, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
                 os.dup2(log, 1)
                 os.dup2(log, 2)
-                os.execv(self._server, [self._server, CONFIG])  # noqa: S606 (no shell is wanted)
+                os.execv(self._binary, [self._binary, CONFIG])  # noqa: S606 (no shell is wanted)
             except OSError as error:
-                os.write(2, f"{self._server}: {error.strerror}\n".encode())
+                os.write(2, f"{self._binary}: {error.strerror}\n".encode())
             finally:
                 os._exit(127)
-        _lead(pid)
-        self._servers[port] = pid
-        self._tell(f"started {port} {pid}")
+        _make_group_leader(pid)
+        self._server_pids[port] = pid
+        self._send(f"started {port} {pid}")
 
     def _start_command(self, length: int) -> None:
         packed = self._input.read(length)
         if len(packed) < length:
             return  # clusterboot was killed while it was sending the command.
-        group, ignore, path, words, env = marshal.loads(packed)  # noqa: S302 (from our own parent)
+        group, ignore, path, argv, env = marshal.loads(packed)  # noqa: S302 (from our own parent)
         parent = os.getpid()
-        failed, fail = os.pipe()
+        errno_reader, errno_writer = os.pipe()
         pid = os.fork()
         if pid == 0:
             try:
                 os.setpgid(0, group)
-                remains.die_with(parent, signal.SIGTERM)
-                for stream, number in zip(self._handed, _STREAMS, strict=False):
-                    os.dup2(stream, number)
-                for number in self._handed[len(_STREAMS) :]:
-                    os.set_inheritable(number, True)
-                _reset_signals(ignore, self._mask)
-                os.execve(path, words, env)  # noqa: S606 (no shell is wanted)
+                remains.signal_on_parent_exit(parent, signal.SIGTERM)
+                for stream, fd in zip(self._command_fds, _STANDARD_FDS, strict=False):
+                    os.dup2(stream, fd)
+                for fd in self._command_fds[len(_STANDARD_FDS) :]:
+                    os.set_inheritable(fd, True)
+                _reset_signals(ignore, self._signal_mask)
+                os.execve(path, argv, env)  # noqa: S606 (no shell is wanted)
             except OSError as error:
-                os.write(fail, str(error.errno).encode())
+                os.write(errno_writer, str(error.errno).encode())
             finally:
                 os._exit(127)
         if group == 0:
-            _lead(pid)
+            _make_group_leader(pid)
         # Leave the command's session. The system treats a parent in the same session but in another process
         # group as a shell that can resume the command after Ctrl-Z, and the guardian never resumes it.
         os.setsid()
-        os.close(fail)
-        for number in self._handed:
-            os.close(number)
-        with open(failed, "rb") as report:  # noqa: PTH123
+        os.close(errno_writer)
+        for fd in self._command_fds:
+            os.close(fd)
+        with open(errno_reader, "rb") as report:  # noqa: PTH123
             reason = report.read()
         if reason:
             os.waitpid(pid, 0)
-            self._tell(f"failed {reason.decode()} 0")
+            self._send(f"failed {reason.decode()} 0")
             return
-        self._command, self._leads = pid, group == 0
-        self._family = remains.Family(self._adopts, self._servers.values, pid if self._leads else 0)
-        self._tell(f"began {pid} {group}")
+        self._command_pid, self._leads_group = pid, group == 0
+        self._tree = remains.ProcessTree(
+            self._is_subreaper, self._server_pids.values, pid if self._leads_group else 0
+        )
+        self._send(f"began {pid} {group}")
         os.chdir("/")
 
 
@@ -233,8 +239,8 @@ class SocketReader(io.RawIOBase):
     def __init__(self, control: int) -> None:
         """Arrange for signals to wake this reader, which must be the only one in the process."""
         self._control = control
-        self._woken, self._events = remains.wakened_by_signals()
-        self._events.register(control, select.POLLIN)
+        self._wakeup_fd, self._poller = remains.open_wakeup_pipe()
+        self._poller.register(control, select.POLLIN)
 
     def readable(self) -> bool:
         """Return True, as `io.BufferedReader` requires."""
@@ -242,20 +248,20 @@ class SocketReader(io.RawIOBase):
 
     def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
         """Wait for data, read it into `buffer`, and return the number of bytes (0 at the end of input)."""
-        while self._control not in dict(self._events.poll()):
+        while self._control not in dict(self._poller.poll()):
             with suppress(BlockingIOError):
-                os.read(self._woken, 256)
+                os.read(self._wakeup_fd, 256)
         return os.readv(self._control, [buffer])
 
 
 def _reset_signals(ignore: Sequence[int], mask: Collection[int] = ()) -> None:
     """Reset signal handling in a new process before exec, so that it ignores only the `ignore` signals."""
     # Python itself ignores SIGPIPE and SIGXFSZ, and the new program would inherit that.
-    for number in (*_IGNORED, signal.SIGXFSZ, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCHLD):
-        signal.signal(number, signal.SIG_IGN if number in ignore else signal.SIG_DFL)
+    for signum in (*_IGNORED_SIGNALS, signal.SIGXFSZ, signal.SIGUSR1, signal.SIGUSR2, signal.SIGCHLD):
+        signal.signal(signum, signal.SIG_IGN if signum in ignore else signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-def _lead(pid: int) -> None:
+def _make_group_leader(pid: int) -> None:
     """Make a child a process group leader. The child does this too, because either process may run first."""
-    remains.send(os.setpgid, pid, pid)
+    remains.try_on_process(os.setpgid, pid, pid)

@@ -27,68 +27,75 @@ from clusterboot.errors import ClusterbootError, Exit
 from clusterboot.local import remains
 
 # The same exit statuses as env(1) and timeout(1). See "Exit Status" in the POSIX page for env.
-FAILED, NOT_EXECUTABLE, NOT_FOUND = 125, 126, 127
-_FORWARDED = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
-_FROM_TERMINAL = {signal.SIGINT, signal.SIGQUIT}
-# How long `Keeper.close` waits for the guardian. This covers `guardian.GRACE` even on a busy machine.
-_END_SECONDS = 10.0
+EXIT_FAILED, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 125, 126, 127
+_FORWARDED_SIGNALS = (
+    signal.SIGINT,
+    signal.SIGTERM,
+    signal.SIGHUP,
+    signal.SIGQUIT,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+)
+_TERMINAL_SIGNALS = {signal.SIGINT, signal.SIGQUIT}
+# How long `GuardianClient.close` waits for the guardian. This covers `guardian.GRACE_SECONDS` even on a busy machine.
+_CLOSE_SECONDS = 10.0
 
 
-class NotStarted(ClusterbootError):
+class CommandNotStarted(ClusterbootError):
     """The command cannot be started. `status` is the exit status for `run`."""
 
     exit_status = Exit.USAGE
-    status = NOT_EXECUTABLE
+    status = EXIT_NOT_EXECUTABLE
 
 
-class NotFound(NotStarted):
+class CommandNotFound(CommandNotStarted):
     """There is no such command."""
 
-    status = NOT_FOUND
+    status = EXIT_NOT_FOUND
 
 
-class Keeper:
+class GuardianClient:
     """Owns a throwaway cluster's directory and its guardian, which stops everything when this process exits.
 
-    `pids` maps the port of each running server to its PID. `ended` maps the port of each server that has
-    exited to its exit status, which is negative for a signal. `command` is the PID of the user's command once
+    `pids` maps the port of each running server to its PID. `server_exits` maps the port of each server that has
+    exited to its exit status, which is negative for a signal. `command_pid` is the PID of the user's command once
     it has started, `exit_status` is its exit status, and `exec_errno` is the error number if it could not be
     executed.
     """
 
-    def __init__(self, server: str, *, command: bool = False) -> None:
-        """Start a guardian for the binary `server`. With `command`, it can also run the user's command."""
+    def __init__(self, server: str, *, runs_command: bool = False) -> None:
+        """Start a guardian for the binary `server`. With `runs_command`, it can also run the user's command."""
         # The name is random, so that no other user can create the directory first. That matters because the
         # guardian starts before the directory exists.
-        name = f"{remains.PREFIX}{os.urandom(8).hex()}"
-        self.folder = Path(os.path.realpath(tempfile.gettempdir()), name)
+        name = f"{remains.DIRECTORY_PREFIX}{os.urandom(8).hex()}"
+        self.directory = Path(os.path.realpath(tempfile.gettempdir()), name)
         self.pids: dict[int, int] = {}
-        self.ended: dict[int, int] = {}
-        self.command = 0
+        self.server_exits: dict[int, int] = {}
+        self.command_pid = 0
         self.exit_status: int | None = None
         self.exec_errno: int | None = None
         self._unread = b""
         self._lock: int | None = None
         self._socket, control = socket.socketpair()
-        streams = None if command else subprocess.DEVNULL
-        inherited = _inherited() if command else []
-        given = (str(self.folder), server, control.fileno(), inherited)
-        words, env = python_command("clusterboot.local.guardian.main", *given)
+        streams = None if runs_command else subprocess.DEVNULL
+        inherited = _inheritable_fds() if runs_command else []
+        arguments = (str(self.directory), server, control.fileno(), inherited)
+        argv, env = python_command("clusterboot.local.guardian.main", *arguments)
         with control:
             self._process = subprocess.Popen(
-                words,
+                argv,
                 stdin=streams,
                 stdout=streams,
                 stderr=streams,
                 pass_fds=[control.fileno(), *inherited],
                 env=env,
-                cwd=None if command else "/",
+                cwd=None if runs_command else "/",
                 # A command needs the terminal, so it must stay in our session.
-                process_group=0 if command else None,
-                start_new_session=not command,
+                process_group=0 if runs_command else None,
+                start_new_session=not runs_command,
             )
         try:
-            self._lock = remains.make_folder(str(self.folder))
+            self._lock = remains.make_directory(str(self.directory))
         except BaseException:
             self.close()
             raise
@@ -97,78 +104,78 @@ class Keeper:
         """Return the descriptor to poll for lines from the guardian."""
         return self._socket.fileno()
 
-    def tell(self, word: str, number: int) -> None:
+    def send(self, verb: str, number: int) -> None:
         """Send one line to the guardian. Raises ClusterbootError if it was killed."""
-        if word == "start":
-            self.ended.pop(number, None)
-        self._send(f"{word} {number}\n".encode())
+        if verb == "start":
+            self.server_exits.pop(number, None)
+        self._write(f"{verb} {number}\n".encode())
 
-    def listen(self) -> None:
+    def poll(self) -> None:
         """Handle the lines that the guardian has sent. Raises ClusterbootError if it was killed."""
         with suppress(BlockingIOError):
             while self._receive(socket.MSG_DONTWAIT):
                 pass
-            raise _gone()
+            raise _guardian_killed_error()
 
-    def _handle(self, word: str, first: int, second: int) -> None:
-        if word == "started":
+    def _handle(self, verb: str, first: int, second: int) -> None:
+        if verb == "started":
             self.pids[first] = second
-        elif word == "ended":
+        elif verb == "ended":
             self.pids.pop(first, None)
-            self.ended[first] = second
-        elif word == "began":
-            self.command = first
-        elif word == "over":
+            self.server_exits[first] = second
+        elif verb == "began":
+            self.command_pid = first
+        elif verb == "over":
             self.exit_status = second
-        elif word == "failed":
+        elif verb == "failed":
             self.exec_errno = first
 
-    def run(
-        self, path: str, words: Sequence[str], env: Mapping[str, str], *, group: int, ignore: Collection[int]
+    def start_command(
+        self, path: str, argv: Sequence[str], env: Mapping[str, str], *, group: int, ignore: Collection[int]
     ) -> None:
         """Have the guardian start a command in process group `group`, or in a new one if that is 0."""
         ignored = [int(number) for number in ignore]
         variables = {os.fsencode(name): os.fsencode(value) for name, value in env.items()}
-        data = marshal.dumps((group, ignored, os.fsencode(path), [*map(os.fsencode, words)], variables))
-        self._send(b"command %d\n%b" % (len(data), data))
+        data = marshal.dumps((group, ignored, os.fsencode(path), [*map(os.fsencode, argv)], variables))
+        self._write(b"command %d\n%b" % (len(data), data))
 
     def close(self) -> None:
         """Stop everything and clean up, even if the guardian was killed. May raise ClusterbootError."""
         if self._socket.fileno() < 0:
             return
-        until = time.monotonic() + _END_SECONDS
+        deadline = time.monotonic() + _CLOSE_SECONDS
         with suppress(OSError):
             self._socket.shutdown(socket.SHUT_WR)
-        self._socket.settimeout(_END_SECONDS)
+        self._socket.settimeout(_CLOSE_SECONDS)
         try:
             # The guardian closes its end when it is done.
             while self._receive():
                 pass
-            status = self._process.wait(max(0.0, until - time.monotonic()))
+            status = self._process.wait(max(0.0, deadline - time.monotonic()))
         except (TimeoutError, subprocess.TimeoutExpired):
-            message = f"the servers in {self.folder} did not stop within {_END_SECONDS:g} s."
+            message = f"the servers in {self.directory} did not stop within {_CLOSE_SECONDS:g} s."
             hint = f"kill them manually; process {self._process.pid} is waiting for them"
             raise ClusterbootError.of("guardian-stuck", message, hint=hint) from None
         finally:
             self._socket.close()
             if self._lock is not None:
                 os.close(self._lock)
-        if status != 0 and self.folder.exists():
-            self._end()
+        if status != 0 and self.directory.exists():
+            self._kill_and_clean_up()
 
-    def _end(self) -> None:
+    def _kill_and_clean_up(self) -> None:
         for pid in self.pids.values():
-            remains.send(os.killpg, pid, signal.SIGKILL)
-        if self.command and self.exit_status is None:
-            for pid in {self.command} | remains.descendants(self.command):
-                remains.send(os.kill, pid, signal.SIGKILL)
-        remains.remove_folder(str(self.folder))
+            remains.try_on_process(os.killpg, pid, signal.SIGKILL)
+        if self.command_pid and self.exit_status is None:
+            for pid in {self.command_pid} | remains.descendants(self.command_pid):
+                remains.try_on_process(os.kill, pid, signal.SIGKILL)
+        remains.remove_directory(str(self.directory))
 
-    def _send(self, data: bytes) -> None:
+    def _write(self, data: bytes) -> None:
         try:
             self._socket.sendall(data)
         except OSError as error:
-            raise _gone() from error
+            raise _guardian_killed_error() from error
 
     def _receive(self, flags: int = 0) -> bool:
         """Handle the next lines, or return False if none are left. Raises TimeoutError or BlockingIOError."""
@@ -180,33 +187,33 @@ class Keeper:
             return False
         *lines, self._unread = (self._unread + data).split(b"\n")
         for line in lines:
-            word, *numbers = line.decode().split()
-            self._handle(word, *map(int, numbers))
+            verb, *numbers = line.decode().split()
+            self._handle(verb, *map(int, numbers))
         return bool(data)
 
 
-def _inherited() -> list[int]:
+def _inheritable_fds() -> list[int]:
     """Return this process's inheritable descriptors, except for the standard streams."""
     inheritable = []
-    for number in map(int, os.listdir("/dev/fd")):  # noqa: PTH208
+    for fd in map(int, os.listdir("/dev/fd")):  # noqa: PTH208
         # The descriptor that was used to list /dev/fd is already closed.
         with suppress(OSError):
-            if number > 2 and os.get_inheritable(number):
-                inheritable.append(number)
+            if fd > 2 and os.get_inheritable(fd):
+                inheritable.append(fd)
     return inheritable
 
 
-def _gone() -> ClusterbootError:
+def _guardian_killed_error() -> ClusterbootError:
     message = "the guardian of the throwaway cluster was killed, so the cluster was stopped."
     hint = "find out what killed it (possibly the out-of-memory killer), then retry"
     return ClusterbootError.of("guardian-gone", message, hint=hint)
 
 
-def find(name: str) -> str:
+def find_command(name: str) -> str:
     """Return the path of a command. Raises NotStarted if it does not exist or cannot be executed."""
-    places = [name] if os.sep in name else [os.path.join(folder, name) for folder in os.get_exec_path()]  # noqa: PTH118
+    candidates = [name] if os.sep in name else [os.path.join(folder, name) for folder in os.get_exec_path()]  # noqa: PTH118
     reason = ""
-    for path in places:
+    for path in candidates:
         try:
             folder = stat.S_ISDIR(os.stat(path).st_mode)  # noqa: PTH116
         except (OSError, ValueError) as error:
@@ -218,52 +225,54 @@ def find(name: str) -> str:
             return path
         reason = reason or ("it is a directory" if folder else "permission denied")
     if name and reason:
-        raise _not_executable(name, reason)
+        raise _not_executable_error(name, reason)
     hint = "check its name; the command after -- is run without a shell"
     if os.path.isfile(name):  # noqa: PTH113
         hint = f"use ./{name} to run the file in the current directory"
-    raise NotFound.of("command-not-found", f"{name}: command not found.", hint=hint)
+    raise CommandNotFound.of("command-not-found", f"{name}: command not found.", hint=hint)
 
 
-def _not_executable(name: str, reason: str) -> NotStarted:
+def _not_executable_error(name: str, reason: str) -> CommandNotStarted:
     message = f"the command {name} cannot be executed: {reason}."
     hint = "run 'chmod +x' on it, or run it through its interpreter, as in -- sh FILE"
-    return NotStarted.of("command-not-executable", message, hint=hint)
+    return CommandNotStarted.of("command-not-executable", message, hint=hint)
 
 
 def ignored_signals() -> frozenset[signal.Signals]:
     """Return the signals that were ignored at startup, as with nohup. The command must ignore them too."""
-    return frozenset(number for number in _FORWARDED if signal.getsignal(number) is signal.SIG_IGN)
+    return frozenset(signum for signum in _FORWARDED_SIGNALS if signal.getsignal(signum) is signal.SIG_IGN)
 
 
-def execute(command: Sequence[str], env: Mapping[str, str], keeper: Keeper, ignore: Collection[int]) -> int:
+def execute(
+    command: Sequence[str], env: Mapping[str, str], guardian: GuardianClient, ignore: Collection[int]
+) -> int:
     """Run `command` to completion and return its exit status, or 128 + n if signal n killed it.
 
     From this point on, signals are forwarded to the command instead of terminating this process. Raises
     NotStarted if the command cannot be executed, and ClusterbootError if the guardian was killed.
     """
-    path = find(command[0])
+    path = find_command(command[0])
     group = 0 if _foreground_group() is None else os.getpgrp()
-    woken, events = remains.wakened_by_signals()
-    for name in _FORWARDED:
+    wakeup_fd, poller = remains.open_wakeup_pipe()
+    for name in _FORWARDED_SIGNALS:
         if name not in ignore:
             signal.signal(name, lambda *_: None)
     sys.stdout.flush()
     sys.stderr.flush()
-    keeper.run(path, command, env, group=group, ignore=ignore)
-    events.register(keeper, select.POLLIN)
-    while keeper.exit_status is None:
-        events.poll()
-        keeper.listen()
-        if keeper.exec_errno is not None:
-            raise _not_executable(command[0], os.strerror(keeper.exec_errno).lower())
+    guardian.start_command(path, command, env, group=group, ignore=ignore)
+    poller.register(guardian, select.POLLIN)
+    while guardian.exit_status is None:
+        poller.poll()
+        guardian.poll()
+        if guardian.exec_errno is not None:
+            raise _not_executable_error(command[0], os.strerror(guardian.exec_errno).lower())
         with suppress(BlockingIOError):
-            for number in os.read(woken, 256):
+            for signum in os.read(wakeup_fd, 256):
                 # If the command has started, a signal from the terminal has already reached it.
-                from_terminal = number in _FROM_TERMINAL and _foreground_group() == os.getpgrp()
-                if not (from_terminal and keeper.command):
-                    keeper.tell("signal", number)
-    return keeper.exit_status if keeper.exit_status >= 0 else 128 - keeper.exit_status
+                from_terminal = signum in _TERMINAL_SIGNALS and _foreground_group() == os.getpgrp()
+                if not (from_terminal and guardian.command_pid):
+                    guardian.send("signal", signum)
+    return guardian.exit_status if guardian.exit_status >= 0 else 128 - guardian.exit_status
 
 
 def _foreground_group() -> int | None:

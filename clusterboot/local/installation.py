@@ -20,7 +20,7 @@ def install_command(*packages: str, force: bool = False) -> str:
     return join((*command, *([option] if force else ()), *packages))
 
 
-def reinstall() -> Remedy:
+def reinstall_remedy() -> Remedy:
     """Return the fix for a missing or broken dependency."""
     from importlib import metadata  # slower to import than all of the above
 

@@ -12,69 +12,78 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import IO, NamedTuple
 
-from clusterboot.base.addresses import BUS_MODE, Endpoint
+from clusterboot.base.addresses import BUS_PROTECTED_MODE, Endpoint
 from clusterboot.base.deadline import Deadline
-from clusterboot.base.wording import beginning, system_reason
+from clusterboot.base.wording import os_error_text, truncate_with_note
 from clusterboot.errors import Exit, NodeFailed, OutOfTime, Problem
 from clusterboot.local import process
 from clusterboot.local.binary import Binary
-from clusterboot.local.server import CONFIG, LOG, Server, answers, check_able, check_ports, in_use, prepare
+from clusterboot.local.server import (
+    CONFIG,
+    LOG,
+    Server,
+    check_ports,
+    check_supported,
+    is_answering,
+    port_in_use_problem,
+    write_config,
+)
 
-_POLL = 0.01
+_POLL_SECONDS = 0.01
 # Python warns about a running child process if nothing holds a reference to it.
 _children: list[subprocess.Popen[bytes]] = []
 _MAX_LINES = 3
 # Redis 8.12 explains a missing setting in a single line of 580 characters.
 _MAX_CHARACTERS = 600
-_ALMOST_FULL = 1 << 20
+_MIN_FREE_BYTES = 1 << 20
 
 # Splits "4711:M 21 Nov 2026 01:16:00.123 # Server initialized" into the log level (#) and the text. Some
 # errors have only the text.
-_LINE = re.compile(r"(?:\d+:\w \d+ \w+ \d{4} [\d:.]+ (\S) )?\s*(.*)")
+_LOG_LINE = re.compile(r"(?:\d+:\w \d+ \w+ \d{4} [\d:.]+ (\S) )?\s*(.*)")
 # Lines that never explain an exit: log levels below warning, advice on tuning the system, and a heading.
 _LOW_LEVELS = ("*", "-", ".")
-_ASIDES = ("WARNING", "***")
+_NOISE_PREFIXES = ("WARNING", "***")
 # 6.2: "Could not create server TCP listening socket 127.0.0.1:7001: bind: Address already in use"
 # 7.0 and later: the same text after "Warning:", and also for the bus port
-_IN_USE = re.compile(r":(\d+): bind: Address already in use")
+_PORT_IN_USE = re.compile(r":(\d+): bind: Address already in use")
 
 # A shell that waits for a line on stdin and then execs the server. If clusterboot dies first, the shell
 # exits. Its PID and start time survive the exec, so they can be recorded before the server exists.
-_WHEN_RECORDED = ("/bin/sh", "-c", 'read -r line && exec "$0" "$@" </dev/null')
+_GATED_EXEC = ("/bin/sh", "-c", 'read -r line && exec "$0" "$@" </dev/null')
 
 
-def exited(server: Server, status: int, offset: int = 0) -> Problem:
+def exited_problem(server: Server, status: int, offset: int = 0) -> Problem:
     """Return the problem for a server that has exited: either a port conflict, or the last lines of its log.
 
     A negative `status` is the signal that killed it. The log is read from byte `offset`.
     """
     log = read_log(server, offset)
-    if (taken := _IN_USE.search(log)) is not None:
-        return in_use(server, int(taken[1]))
+    if (taken := _PORT_IN_USE.search(log)) is not None:
+        return port_in_use_problem(server, int(taken[1]))
     how = f"exit status {status}" if status >= 0 else f"killed by signal {-status}"
     lines = last_lines(log)
     output = f": {lines}" if lines else " with no output"
     hint = "fix servers.config or --set, or choose another server"
     # On a full disk, servers log only "can't update cluster config file", or nothing at all.
-    if shutil.disk_usage(server.folder.parents[1]).free < _ALMOST_FULL:
-        hint = f"free up space, because the disk that holds {server.folder.parents[1]} is full"
+    if shutil.disk_usage(server.directory.parents[1]).free < _MIN_FREE_BYTES:
+        hint = f"free up space, because the disk that holds {server.directory.parents[1]} is full"
     return server.problem("server-died", f"the server exited immediately ({how}){output}.", hint=hint)
 
 
-def with_open_bus(server: Server, offset: int = 0) -> Server | None:
-    """If `server` exited because it needs the `BUS_MODE` setting, return it with that setting, or else None.
+def with_unprotected_bus(server: Server, offset: int = 0) -> Server | None:
+    """If `server` exited because it needs the `BUS_PROTECTED_MODE` setting, return it with that setting, or else None.
 
     Redis 8.12 does not start without TLS on its bus, unless this setting allows it
     (clusterBusPortProtectionUnmet in config.c). Other versions do not start if the setting is present, so it
     is added only after a server has logged that it needs it.
     """
     own = {name.lower() for name, _ in server.settings}
-    if BUS_MODE in own or f"{BUS_MODE} is enabled but" not in read_log(server, offset):
+    if BUS_PROTECTED_MODE in own or f"{BUS_PROTECTED_MODE} is enabled but" not in read_log(server, offset):
         return None
-    return replace(server, settings=(*server.settings, (BUS_MODE, "no")))
+    return replace(server, settings=(*server.settings, (BUS_PROTECTED_MODE, "no")))
 
 
-def not_answering(server: Server, timeout: float) -> Problem:
+def no_answer_problem(server: Server, timeout: float) -> Problem:
     """Return the problem for a running server that has not answered within `timeout` seconds."""
     lines = last_lines(read_log(server, 0))
     log = f"; its log ends with: {lines}" if lines else ""
@@ -86,7 +95,7 @@ def not_answering(server: Server, timeout: float) -> Problem:
 def read_log(server: Server, offset: int) -> str:
     """Return the log from byte `offset`. Passwords are masked, since servers log rejected config lines."""
     text = ""
-    with suppress(FileNotFoundError), (server.folder / LOG).open("rb") as file:
+    with suppress(FileNotFoundError), (server.directory / LOG).open("rb") as file:
         file.seek(offset)
         text = file.read().decode(errors="replace")
     for secret in server.secrets:
@@ -99,10 +108,12 @@ def last_lines(log: str) -> str:
 
     If the log has errors, only those are returned, because the other lines are progress or tuning advice.
     """
-    lines = [line.groups() for line in map(_LINE.fullmatch, log.splitlines()) if line and line[2]]
-    errors = [text for level, text in lines if level not in _LOW_LEVELS and not text.startswith(_ASIDES)]
+    lines = [line.groups() for line in map(_LOG_LINE.fullmatch, log.splitlines()) if line and line[2]]
+    errors = [
+        text for level, text in lines if level not in _LOW_LEVELS and not text.startswith(_NOISE_PREFIXES)
+    ]
     last = (errors or [text for _, text in lines])[-_MAX_LINES:]
-    text = " / ".join(beginning(line.rstrip(), _MAX_CHARACTERS) for line in last)
+    text = " / ".join(truncate_with_note(line.rstrip(), _MAX_CHARACTERS) for line in last)
     return "".join(letter if letter.isprintable() else "�" for letter in text).rstrip(".")
 
 
@@ -110,7 +121,7 @@ def last_lines(log: str) -> str:
 OnStart = Callable[[Sequence[process.Process | None]], None]
 
 
-class _Started(NamedTuple):
+class _StartedServer(NamedTuple):
     server: Server
     child: subprocess.Popen[bytes]
     gate: IO[bytes]  # the child's stdin; writing a line to it starts the server
@@ -128,16 +139,16 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
     Raises NodeFailed if a port is taken or a server dies, UsageError if the server does not support a
     setting, and OutOfTime if a server does not answer within `timeout` seconds.
     """
-    check_able(binary, servers)
+    check_supported(binary, servers)
     check_ports(servers)
     deadline = Deadline(timeout)
-    created = [server.folder for server in servers if not server.folder.exists()]
-    started: dict[Endpoint, _Started] = {}
+    created = [server.directory for server in servers if not server.directory.exists()]
+    started: dict[Endpoint, _StartedServer] = {}
 
     def launch(batch: Sequence[Server]) -> None:
         for server in batch:
-            prepare(server)
-        with process.uninterrupted():
+            write_config(server)
+        with process.defer_signals():
             for server in batch:
                 started[server.endpoint] = _launch(binary, server)
             record([child.process for child in started.values()])
@@ -149,31 +160,31 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
     def check(server: Server) -> Server | Problem | None:
         _, child, _, _, offset = started[server.endpoint]
         if (status := child.poll()) is None:
-            return None if answers(server) else server
-        if changed := with_open_bus(server, offset):
+            return None if is_answering(server) else server
+        if changed := with_unprotected_bus(server, offset):
             launch([changed])
-        return changed or exited(server, status, offset)
+        return changed or exited_problem(server, status, offset)
 
     try:
         launch(servers)
         wait_for_servers(servers, check, deadline)
     except BaseException:
-        with process.uninterrupted():
-            process.end([child.process for child in started.values() if child.process])
-            for folder in created:
-                shutil.rmtree(folder, ignore_errors=True)
+        with process.defer_signals():
+            process.terminate([child.process for child in started.values() if child.process])
+            for directory in created:
+                shutil.rmtree(directory, ignore_errors=True)
         raise
 
 
-def _launch(binary: Binary, server: Server) -> _Started:
-    """Start a process that becomes the server once a line is written to its stdin (see `_WHEN_RECORDED`)."""
-    log = os.open(server.folder / LOG, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
+def _launch(binary: Binary, server: Server) -> _StartedServer:
+    """Start a process that becomes the server once a line is written to its stdin (see `_GATED_EXEC`)."""
+    log = os.open(server.directory / LOG, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
     try:
         offset = os.fstat(log).st_size
         child = subprocess.Popen(
             # The port is also in the config file. Here it distinguishes the servers in the process list.
-            [*_WHEN_RECORDED, binary.path, CONFIG, "--port", str(server.port)],
-            cwd=server.folder,
+            [*_GATED_EXEC, binary.path, CONFIG, "--port", str(server.port)],
+            cwd=server.directory,
             # Keep the password out of the environment, because the server outlives the user's shell. The
             # server reads the password from its config file.
             env={name: value for name, value in os.environ.items() if value != server.password},
@@ -185,14 +196,14 @@ def _launch(binary: Binary, server: Server) -> _Started:
             start_new_session=True,
         )
     except OSError as error:
-        message = f"{binary.path} cannot be run: {system_reason(error)}."
+        message = f"{binary.path} cannot be run: {os_error_text(error)}."
         problem = server.problem("server-not-started", message, hint="give the path to another server")
         raise NodeFailed(problem) from error
     finally:
         os.close(log)
     _children.append(child)
     assert child.stdin is not None, "it is a pipe"
-    return _Started(server, child, child.stdin, process.identify(child.pid, server.folder), offset)
+    return _StartedServer(server, child, child.stdin, process.identify(child.pid, server.directory), offset)
 
 
 def wait_for_servers(
@@ -210,6 +221,6 @@ def wait_for_servers(
         silent = [state for state in states if isinstance(state, Server)]
         if not silent:
             return
-        if deadline.over:
-            raise OutOfTime(*(not_answering(server, deadline.seconds) for server in silent))
-        time.sleep(_POLL)
+        if deadline.expired:
+            raise OutOfTime(*(no_answer_problem(server, deadline.seconds) for server in silent))
+        time.sleep(_POLL_SECONDS)

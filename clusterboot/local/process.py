@@ -19,22 +19,22 @@ from typing import NamedTuple
 
 from clusterboot.errors import SIGNALS
 
-_POLL = 0.01
+_POLL_SECONDS = 0.01
 # Seconds between SIGTERM and SIGKILL.
-_GRACE = 3.0
+_GRACE_SECONDS = 3.0
 
 
 class Process(NamedTuple):
     """A process: its PID, its start time in the system's format, the boot ID, and its working directory."""
 
     pid: int
-    started: str
-    boot: str
-    folder: Path
+    start_time: str
+    boot_id: str
+    directory: Path
 
 
 @contextlib.contextmanager
-def uninterrupted() -> Iterator[None]:
+def defer_signals() -> Iterator[None]:
     """Defer terminating signals until the block exits, so that they cannot leave a child process untracked.
 
     This has no effect outside the main thread. It uses handlers instead of a signal mask, because child
@@ -44,28 +44,28 @@ def uninterrupted() -> Iterator[None]:
         yield
         return
     caught: list[int] = []
-    numbers = [status - 128 for status in SIGNALS]
-    handlers = {number: signal.signal(number, lambda number, _: caught.append(number)) for number in numbers}
+    signums = [status - 128 for status in SIGNALS]
+    handlers = {signum: signal.signal(signum, lambda signum, _: caught.append(signum)) for signum in signums}
     try:
         yield
     finally:
-        for number, handler in handlers.items():
+        for signum, handler in handlers.items():
             # None stands for a handler set by C code, which Python cannot restore.
-            signal.signal(number, signal.SIG_DFL if handler is None else handler)
-        for number in caught:
-            signal.raise_signal(number)
+            signal.signal(signum, signal.SIG_DFL if handler is None else handler)
+        for signum in caught:
+            signal.raise_signal(signum)
 
 
-def identify(pid: int, folder: Path) -> Process | None:
+def identify(pid: int, directory: Path) -> Process | None:
     """Return the process with this PID, or None if it is gone or a zombie.
 
-    `folder` is the working directory that the process should have, which `runs` checks later.
+    `directory` is the working directory that the process should have, which `is_running` checks later.
     """
-    started = _started_linux(pid) if sys.platform == "linux" else _started_ps(pid)
-    return None if started is None else Process(pid, started, boot(), folder)
+    started = _start_time_linux(pid) if sys.platform == "linux" else _start_time_ps(pid)
+    return None if started is None else Process(pid, started, boot_id(), directory)
 
 
-def runs(process: Process) -> bool:
+def is_running(process: Process) -> bool:
     """Return whether this exact process is still running. On Linux, this also checks its working directory.
 
     The PID alone could match an unrelated process, because containers that share a state directory can have
@@ -77,48 +77,48 @@ def runs(process: Process) -> bool:
         return True
     cwd = Path(f"/proc/{process.pid}/cwd")
     try:
-        return cwd.samefile(process.folder)
+        return cwd.samefile(process.directory)
     except (FileNotFoundError, PermissionError):
         # Either its directory was removed, or the process belongs to another user and cannot be inspected.
         with contextlib.suppress(OSError):
-            return str(cwd.readlink()) == f"{process.folder} (deleted)"
+            return str(cwd.readlink()) == f"{process.directory} (deleted)"
         return False
 
 
 def _exists(process: Process) -> bool:
-    return identify(process.pid, process.folder) == process
+    return identify(process.pid, process.directory) == process
 
 
-def end(processes: Collection[Process]) -> list[Process]:
+def terminate(processes: Collection[Process]) -> list[Process]:
     """Stop the processes with SIGTERM, then SIGKILL, and return the survivors. Reused PIDs are skipped.
 
     The signals go to each process's whole group, because the server may be the child of a script.
     """
-    for sent in (signal.SIGTERM, signal.SIGKILL):
-        running = list(filter(runs, processes))
+    for signum in (signal.SIGTERM, signal.SIGKILL):
+        running = list(filter(is_running, processes))
         for process in running:
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 try:
-                    os.killpg(process.pid, sent)
+                    os.killpg(process.pid, signum)
                 except ProcessLookupError:  # it was restarted manually, in a shell's process group
-                    os.kill(process.pid, sent)
-        until = time.monotonic() + _GRACE
-        while (running := list(filter(_exists, running))) and time.monotonic() < until:
-            time.sleep(_POLL)
+                    os.kill(process.pid, signum)
+        deadline = time.monotonic() + _GRACE_SECONDS
+        while (running := list(filter(_exists, running))) and time.monotonic() < deadline:
+            time.sleep(_POLL_SECONDS)
     return running
 
 
 @functools.cache
-def boot() -> str:
+def boot_id() -> str:
     """Return the ID of this machine's current boot."""
     if sys.platform != "linux":
-        return _output("sysctl", "-n", "kern.bootsessionuuid")
+        return _command_output("sysctl", "-n", "kern.bootsessionuuid")
     with contextlib.suppress(OSError):
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     return ""
 
 
-def _started_linux(pid: int) -> str | None:
+def _start_time_linux(pid: int) -> str | None:
     """Return a process's start time in clock ticks since boot: field 22 of /proc/PID/stat, see proc(5)."""
     with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
         # The command, field 2, is in parentheses and may contain any character.
@@ -127,13 +127,13 @@ def _started_linux(pid: int) -> str | None:
     return None
 
 
-def _started_ps(pid: int) -> str | None:
+def _start_time_ps(pid: int) -> str | None:
     """Return a process's start time as ps prints it, to the second."""
-    state, _, started = _output("ps", "-o", "state=,lstart=", "-p", str(pid)).partition(" ")
+    state, _, started = _command_output("ps", "-o", "state=,lstart=", "-p", str(pid)).partition(" ")
     return None if not started or state.startswith("Z") else started.strip()
 
 
-def _output(*command: str) -> str:
+def _command_output(*command: str) -> str:
     # Use a fixed locale and time zone, because the output is compared across runs.
     env = {**os.environ, "LC_ALL": "C", "TZ": "UTC"}
     return subprocess.run(command, capture_output=True, text=True, env=env, check=False).stdout.strip()

@@ -22,9 +22,9 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 
 _PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
-PREFIX = "clusterboot-run-"
-_POLL = 0.02
-_TRIES = 50
+DIRECTORY_PREFIX = "clusterboot-run-"
+_POLL_SECONDS = 0.02
+_REMOVE_ATTEMPTS = 50
 # Seconds to wait for processes to exit after SIGKILL.
 _KILL_SECONDS = 2.0
 
@@ -34,10 +34,10 @@ def adopt_orphans() -> bool:
     return _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
-def die_with(parent: int, number: int) -> None:
+def signal_on_parent_exit(parent: int, signum: int) -> None:
     """Arrange for this newly forked process to receive a signal when `parent` exits (Linux only)."""
-    if _prctl(_PR_SET_PDEATHSIG, number) and os.getppid() != parent:
-        os._exit(128 + number)  # The parent has already exited.
+    if _prctl(_PR_SET_PDEATHSIG, signum) and os.getppid() != parent:
+        os._exit(128 + signum)  # The parent has already exited.
 
 
 def _prctl(option: int, value: int) -> bool:
@@ -50,69 +50,73 @@ def _prctl(option: int, value: int) -> bool:
     return False
 
 
-class Family:
+class ProcessTree:
     """The descendants of this process, and the members of the process group `group`."""
 
-    def __init__(self, adopts: bool, excluded: Callable[[], Collection[int]] = tuple, group: int = 0) -> None:
-        """`adopts` is the result of `adopt_orphans`. `excluded` returns PIDs to skip, with descendants."""
-        self._adopts = adopts
+    def __init__(
+        self, is_subreaper: bool, excluded: Callable[[], Collection[int]] = tuple, group: int = 0
+    ) -> None:
+        """`is_subreaper` is the result of `adopt_orphans`. `excluded` returns PIDs to skip, with descendants."""
+        self._is_subreaper = is_subreaper
         self._excluded = excluded
         # If orphans are adopted, `descendants` already finds all members of the group.
-        self._group = 0 if adopts else group
+        self._group = 0 if is_subreaper else group
         self._known: set[int] = set()
 
-    def left(self) -> set[int]:
+    def running_pids(self) -> set[int]:
         """Return the processes that are still running."""
         below = descendants(os.getpid(), self._excluded())
-        if self._adopts:
+        if self._is_subreaper:
             return below
         # Orphans are no longer descendants, so remember the processes that were seen earlier.
-        self._known = {pid for pid in self._known | below if send(os.kill, pid, 0)}
-        return self._known | ({self._group} if self._group and send(os.killpg, self._group, 0) else set())
+        self._known = {pid for pid in self._known | below if try_on_process(os.kill, pid, 0)}
+        return self._known | (
+            {self._group} if self._group and try_on_process(os.killpg, self._group, 0) else set()
+        )
 
-    def wait(self, until: float) -> bool:
-        """Wait for all of them to exit, up to `until` on the monotonic clock. Return whether they did."""
-        while self.left():
-            if time.monotonic() > until:
+    def wait(self, deadline: float) -> bool:
+        """Wait for all of them to exit, up to `deadline` on the monotonic clock. Return whether they did."""
+        while self.running_pids():
+            if time.monotonic() > deadline:
                 return False
-            time.sleep(_POLL)
+            time.sleep(_POLL_SECONDS)
         return True
 
-    def end(self, grace: float) -> None:
+    def terminate(self, grace: float) -> None:
         """Stop all of them with SIGTERM, followed by SIGKILL after `grace` seconds."""
-        self._all(signal.SIGTERM)
+        self._signal_all(signal.SIGTERM)
         # A stopped process handles SIGTERM only after SIGCONT.
-        self._all(signal.SIGCONT)
+        self._signal_all(signal.SIGCONT)
         if self.wait(time.monotonic() + grace):
             return
-        until = time.monotonic() + _KILL_SECONDS
+        deadline = time.monotonic() + _KILL_SECONDS
         # Repeat, because a process may have forked since the last check.
-        while self.left() and time.monotonic() < until:
-            self._all(signal.SIGKILL)
-            time.sleep(_POLL)
+        while self.running_pids() and time.monotonic() < deadline:
+            self._signal_all(signal.SIGKILL)
+            time.sleep(_POLL_SECONDS)
 
-    def _all(self, number: int) -> None:
-        pids = self.left()
+    def _signal_all(self, signum: int) -> None:
+        pids = self.running_pids()
         if self._group:
-            send(os.killpg, self._group, number)
+            try_on_process(os.killpg, self._group, signum)
         for pid in pids:
-            if not self._group or _group(pid) != self._group:
-                send(os.kill, pid, number)
+            if not self._group or _process_group(pid) != self._group:
+                try_on_process(os.kill, pid, signum)
 
 
 def descendants(pid: int, excluded: Collection[int] = ()) -> set[int]:
     """Return the PIDs of all descendants of `pid`, except those in `excluded` and their descendants."""
     children: dict[int, list[int]] = {}
-    for child, parent in _parents():
+    for child, parent in _pids_with_parents():
         if child not in excluded:
             children.setdefault(parent, []).append(child)
-    family = [pid]
-    for member in family:
-        family += children.get(member, [])
-    return set(family[1:])
+    tree = [pid]
+    for member in tree:
+        tree += children.get(member, [])
+    return set(tree[1:])
 
 
-def _parents() -> Iterator[tuple[int, int]]:
+def _pids_with_parents() -> Iterator[tuple[int, int]]:
     """Yield the PID and the parent PID of every process that is not a zombie."""
     if not os.path.exists("/proc/self/stat"):  # noqa: PTH110 (pathlib would double the startup time)
         with os.popen("ps -A -o pid= -o ppid= -o state=") as lines:  # noqa: S605, S607 (a fixed command)
@@ -125,89 +129,89 @@ def _parents() -> Iterator[tuple[int, int]]:
         if name.isdigit():
             with suppress(OSError), open(f"/proc/{name}/stat", "rb") as file:  # noqa: PTH123
                 # The command name is in parentheses and may contain any character.
-                now, above, *_ = file.read().rpartition(b")")[2].split()
-                if now not in (b"Z", b"X"):
-                    yield int(name), int(above)
+                proc_state, ppid, *_ = file.read().rpartition(b")")[2].split()
+                if proc_state not in (b"Z", b"X"):
+                    yield int(name), int(ppid)
 
 
-def _group(pid: int) -> int:
+def _process_group(pid: int) -> int:
     with suppress(OSError):
         return os.getpgid(pid)
     return 0
 
 
-def send(how: Callable[[int, int], None], pid: int, number: int) -> bool:
-    """Call `how`, such as os.kill, on a process that may be gone. Return whether the call succeeded."""
+def try_on_process(syscall: Callable[[int, int], None], pid: int, argument: int) -> bool:
+    """Call `syscall`, such as os.kill, on a process that may be gone. Return whether the call succeeded."""
     with suppress(OSError):
-        how(pid, number)
+        syscall(pid, argument)
         return True
     return False
 
 
-def wakened_by_signals() -> tuple[int, select.poll]:
+def open_wakeup_pipe() -> tuple[int, select.poll]:
     """Return a descriptor from which received signal numbers can be read, and a `poll` that watches it."""
-    woken, wake = os.pipe()
-    for end in (woken, wake):
+    reader, writer = os.pipe()
+    for end in (reader, writer):
         os.set_blocking(end, False)
-    signal.set_wakeup_fd(wake, warn_on_full_buffer=False)
-    events = select.poll()
-    events.register(woken, select.POLLIN)
-    return woken, events
+    signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+    poller = select.poll()
+    poller.register(reader, select.POLLIN)
+    return reader, poller
 
 
-def make_folder(folder: str) -> int:
+def make_directory(directory: str) -> int:
     """Create and lock a private directory. Return the descriptor that holds the lock. Raises OSError."""
     while True:
-        os.mkdir(folder, 0o700)  # noqa: PTH102 (pathlib would double the startup time)
-        with suppress(FileNotFoundError):  # another run's `sweep_folders` removed it before we locked it
-            lock = lock_folder(folder)
-            if os.path.samestat(os.fstat(lock), os.lstat(folder)):
+        os.mkdir(directory, 0o700)  # noqa: PTH102 (pathlib would double the startup time)
+        with suppress(FileNotFoundError):  # another run's `remove_abandoned` removed it before we locked it
+            lock = lock_directory(directory)
+            if os.path.samestat(os.fstat(lock), os.lstat(directory)):
                 return lock
 
 
-def lock_folder(folder: str) -> int:
+def lock_directory(directory: str) -> int:
     """Take a shared lock on a directory, and return the descriptor that holds it."""
-    lock = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-    # Some network file systems have no locks. That is safe, because `sweep_folders` removes a directory only
+    lock = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    # Some network file systems have no locks. That is safe, because `remove_abandoned` removes a directory only
     # after it has locked it.
     with suppress(OSError):
         fcntl.flock(lock, fcntl.LOCK_SH)
     return lock
 
 
-def sweep_folders(place: str) -> None:
-    """Remove this user's abandoned cluster directories in `place`, which are those that are not locked.
+def remove_abandoned(parent: str) -> None:
+    """Remove this user's abandoned cluster directories in `parent`, which are those that are not locked.
 
-    Symlinks are skipped, because any user can write to `place`.
+    Symlinks are skipped, because any user can write to `parent`.
     """
     try:
-        names = [name for name in os.listdir(place) if name.startswith(PREFIX)]  # noqa: PTH208
+        names = [name for name in os.listdir(parent) if name.startswith(DIRECTORY_PREFIX)]  # noqa: PTH208
     except OSError:
         return
     for name in names:
         with suppress(OSError):  # the lock fails if the directory is in use
-            lock = os.open(f"{place}/{name}", os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+            lock = os.open(f"{parent}/{name}", os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
             try:
                 if os.fstat(lock).st_uid == os.getuid():
                     fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    remove_folder(f"{place}/{name}")
+                    remove_directory(f"{parent}/{name}")
             finally:
                 os.close(lock)
 
 
-def remove_folder(folder: str) -> None:
+def remove_directory(directory: str) -> None:
     """Remove a directory and its contents. Retry, because a server's dying child may still write to it."""
     # Avoid shutil, because importing it takes longer than starting the guardian.
-    for _ in range(_TRIES):
+    for _ in range(_REMOVE_ATTEMPTS):
         with suppress(OSError):
-            for _, folders, files, here in os.fwalk(folder, topdown=False):
+            for _, subdirectories, files, dir_fd in os.fwalk(directory, topdown=False):
                 for name in files:
-                    os.unlink(name, dir_fd=here)
-                for name in folders:
-                    # `folders` includes symlinks to directories.
-                    link = stat.S_ISLNK(os.stat(name, dir_fd=here, follow_symlinks=False).st_mode)
-                    (os.unlink if link else os.rmdir)(name, dir_fd=here)
-            os.rmdir(folder)  # noqa: PTH106
-        if not os.path.lexists(folder):
+                    os.unlink(name, dir_fd=dir_fd)
+                for name in subdirectories:
+                    # `subdirectories` includes symlinks to directories.
+                    link = stat.S_ISLNK(os.stat(name, dir_fd=dir_fd, follow_symlinks=False).st_mode)
+                    (os.unlink if link else os.rmdir)(name, dir_fd=dir_fd)
+            os.rmdir(directory)  # noqa: PTH106
+        if not os.path.lexists(directory):
             return
-        time.sleep(_POLL)
+        time.sleep(_POLL_SECONDS)

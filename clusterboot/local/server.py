@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint
-from clusterboot.base.passwords import masked, may_be_secret
-from clusterboot.base.wording import system_reason
+from clusterboot.base.passwords import mask_password, may_be_secret
+from clusterboot.base.wording import os_error_text
 from clusterboot.errors import Exit, Kind, NodeFailed, Problem, UsageError, node_problem
 from clusterboot.local.binary import Binary
 
@@ -30,14 +30,14 @@ _MAX_PORT = 65535
 class Server:
     """A server to start. `host` is a loopback IP address. A `bus_port` of None means port + 10000.
 
-    `folder` is created if it does not exist. A server that finds a nodes.conf in it restarts as the same
+    `directory` is created if it does not exist. A server that finds a nodes.conf in it restarts as the same
     node. `settings` override the defaults in `configuration`.
     """
 
     name: str
     host: str
     port: int
-    folder: Path
+    directory: Path
     bus_port: int | None = None
     settings: tuple[tuple[str, str], ...] = ()
     password: str | None = field(default=None, repr=False)
@@ -103,29 +103,29 @@ def _quote(value: str) -> str:
     return f'"{"".join(letters)}"'
 
 
-def prepare(server: Server) -> None:
+def write_config(server: Server) -> None:
     """Create a server's data directory and its config file."""
-    server.folder.mkdir(mode=0o700, exist_ok=True)
+    server.directory.mkdir(mode=0o700, exist_ok=True)
     # Recreate the file, so that its mode is 0600 before the password is written to it.
-    (server.folder / CONFIG).unlink(missing_ok=True)
+    (server.directory / CONFIG).unlink(missing_ok=True)
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
-    with os.fdopen(os.open(server.folder / CONFIG, flags, 0o600), "w") as file:
+    with os.fdopen(os.open(server.directory / CONFIG, flags, 0o600), "w") as file:
         # Values are not quoted: save "60 1" is two arguments.
         file.writelines(f"{name} {value or _quote('')}\n" for name, value in server.configuration.items())
 
 
-def folder_name(host: str, port: int) -> str:
+def directory_name(host: str, port: int) -> str:
     """Return the name of a server's data directory. The host is sanitized to prevent path traversal."""
     return f"{re.sub('[^0-9A-Za-z.]', '_', host)}-{port}"
 
 
-def check_able(binary: Binary, servers: Sequence[Server]) -> None:
+def check_supported(binary: Binary, servers: Sequence[Server]) -> None:
     """Raise UsageError if a setting cannot go in a config file, or if `binary` cannot use a bus port."""
     problems: list[Problem] = []
     for server in servers:
         for name, value in server.settings:
             if not (name + value).isprintable():
-                message = f"the setting {masked(name)!r} contains a line break or a control character."
+                message = f"the setting {mask_password(name)!r} contains a line break or a control character."
                 hint = "fix servers.config or --set"
                 problems.append(server.problem("setting-unusable", message, hint=hint, exit=Exit.USAGE))
     for server in servers if binary.is_redis_before(7) else ():
@@ -145,17 +145,20 @@ def check_ports(servers: Sequence[Server]) -> None:
     problems: list[Problem] = []
     owners: dict[tuple[str, int], str] = {}
     for server in servers:
-        for port, what in zip(server.ports, ("port", "bus port"), strict=True):
-            own = f"the {what} of {server.name}"
+        for port, port_kind in zip(server.ports, ("port", "bus port"), strict=True):
+            own = f"the {port_kind} of {server.name}"
             if (owner := owners.setdefault((server.host, port), own)) != own:
-                message, hint = f"its {what} {port} is also {owner}.", "give one of the nodes different ports"
+                message, hint = (
+                    f"its {port_kind} {port} is also {owner}.",
+                    "give one of the nodes different ports",
+                )
                 problem = server.problem("port-twice", message, hint=hint, exit=Exit.USAGE)
             elif (error := bind_error(server.host, port)) is None:
                 continue
             elif error.errno == errno.EADDRINUSE:
-                problem = in_use(server, port)
+                problem = port_in_use_problem(server, port)
             else:
-                message = f"its {what} {port} cannot be used on {server.host}: {system_reason(error)}."
+                message = f"its {port_kind} {port} cannot be used on {server.host}: {os_error_text(error)}."
                 problem = server.problem("port-unusable", message, hint="choose another host or port")
             problems.append(problem)
     if problems:
@@ -174,26 +177,26 @@ def bind_error(host: str, port: int) -> OSError | None:
     return None
 
 
-def in_use(server: Server, port: int) -> Problem:
+def port_in_use_problem(server: Server, port: int) -> Problem:
     """Return the problem for a client port or bus port that `server` cannot bind."""
-    what = "bus port" if port == server.ports[1] else "port"
-    message = f"its {what} {port} is in use on {server.host}."
+    port_kind = "bus port" if port == server.ports[1] else "port"
+    message = f"its {port_kind} {port} is in use on {server.host}."
     hint = "stop the process that is listening on it, or choose another port"
-    if not _listens(server.host, port):
+    if not _is_listening(server.host, port):
         # The port is held by a socket in TIME-WAIT that had no SO_REUSEADDR, or by an outgoing connection.
-        message = f"nothing is listening on its {what} {port} on {server.host}, but the system is still "
+        message = f"nothing is listening on its {port_kind} {port} on {server.host}, but the system is still "
         message += "holding the port for a recent or outgoing connection."
         hint = "retry in a minute, or choose another port"
     return server.problem("port-in-use", message, hint=hint)._replace(kind=Kind.PORT_TAKEN)
 
 
-def unsaved(name: str, why: str, hint: str) -> Problem:
+def unsaved_problem(name: str, reason: str, hint: str) -> Problem:
     """Return the problem for a server that has keys that are not on disk."""
-    message = f"{name} has not saved its keys: {why.rstrip('.')}."
+    message = f"{name} has not saved its keys: {reason.rstrip('.')}."
     return node_problem("keys-not-saved", message, name, hint=hint)
 
 
-def _listens(host: str, port: int) -> bool:
+def _is_listening(host: str, port: int) -> bool:
     try:
         socket.create_connection((host, port), 1.0).close()
     except OSError as error:
@@ -201,25 +204,25 @@ def _listens(host: str, port: int) -> bool:
     return True
 
 
-def answers(server: Server) -> bool:
+def is_answering(server: Server) -> bool:
     """Return whether this server answers, even with an error. Raises NodeFailed if another has its port."""
     reply = ""
     with suppress(OSError):
-        reply = read_reply(send(server.endpoint, server.folder, "INFO server", 1.0))
-    if not reply or reply.startswith("-") or is_of(server.folder, reply):
+        reply = read_reply(send(server.endpoint, server.directory, "INFO server", 1.0))
+    if not reply or reply.startswith("-") or is_info_from(server.directory, reply):
         return bool(reply)
-    raise NodeFailed(in_use(server, server.port))
+    raise NodeFailed(port_in_use_problem(server, server.port))
 
 
-def is_of(folder: Path, info: str) -> bool:
-    """Return whether an INFO reply comes from the server in `folder`, judging by its config file path."""
-    return f"config_file:{os.path.realpath(folder / CONFIG)}" in info.splitlines()
+def is_info_from(directory: Path, info: str) -> bool:
+    """Return whether an INFO reply comes from the server in `directory`, judging by its config file path."""
+    return f"config_file:{os.path.realpath(directory / CONFIG)}" in info.splitlines()
 
 
-def send(endpoint: Endpoint, folder: Path, command: str, timeout: float) -> socket.socket:
-    """Send a command to the server in `folder`, after logging in with the password it was started with."""
+def send(endpoint: Endpoint, directory: Path, command: str, timeout: float) -> socket.socket:
+    """Send a command to the server in `directory`, after logging in with the password it was started with."""
     with suppress(OSError):
-        config = (folder / CONFIG).read_text(errors="surrogateescape")
+        config = (directory / CONFIG).read_text(errors="surrogateescape")
         if password := re.search("^requirepass (.*)$", config, re.MULTILINE):
             # Inline commands use the same quoting as config files (sdssplitargs in sds.c).
             command = f"AUTH {password[1]}\r\n{command}"

@@ -9,27 +9,29 @@ from contextlib import suppress
 
 from clusterboot.base.command_lines import STATUS, UP
 from clusterboot.errors import Exit, Problem, node_problem, raise_problems
-from clusterboot.local.server import LOG, PIDFILE, is_of, read_reply, send, unsaved
+from clusterboot.local.server import LOG, PIDFILE, is_info_from, read_reply, send, unsaved_problem
 from clusterboot.local.spawned import SpawnedNode
 
 # Seconds that each server gets to answer INFO. This check runs before any server is stopped.
-_ANSWER = 3.0
-_POLL = 0.01
+_INFO_SECONDS = 3.0
+_POLL_SECONDS = 0.01
 
 
-def stuck(node: SpawnedNode, hint: str) -> Problem:
+def stuck_problem(node: SpawnedNode, hint: str) -> Problem:
     """Return the problem for a spawned server that is running but does not answer."""
     message = f"{node.name} does not answer, but its spawned server is running (process {node.pid})."
     return node_problem("server-stuck", message, node.name, hint=hint)
 
 
-def in_order(running: Sequence[SpawnedNode], *, ended: bool) -> tuple[list[SpawnedNode], list[SpawnedNode]]:
+def stop_order(
+    running: Sequence[SpawnedNode], *, others_died: bool
+) -> tuple[list[SpawnedNode], list[SpawnedNode]]:
     """Split the running servers into replicas and primaries. Stopping them in that order loses no keys.
 
     Replicas stop first, so that none can be elected and no primary waits for a replica. Raises NodeFailed or
     Refused with every reason not to stop the servers.
 
-    `ended` means that other servers in the cluster have died. In that case, a replica whose link is down must
+    `others_died` means that other servers in the cluster have died. In that case, a replica whose link is down must
     keep running. It may have the only copy of the keys, because its dead primary would come back empty.
     """
     replicas: list[SpawnedNode] = []
@@ -38,69 +40,73 @@ def in_order(running: Sequence[SpawnedNode], *, ended: bool) -> tuple[list[Spawn
     for node in running:
         reply = ""
         with suppress(OSError):
-            reply = read_reply(send(node.endpoint, node.folder, "INFO", _ANSWER))
+            reply = read_reply(send(node.endpoint, node.directory, "INFO", _INFO_SECONDS))
         info = set(reply.splitlines())
-        if not reply.startswith("-") and not is_of(node.folder, reply):
+        if not reply.startswith("-") and not is_info_from(node.directory, reply):
             # Either nothing answered, or a different server is on its port.
             hint = f"if it is suspended, resume it with 'kill -CONT {node.pid}', then rerun the same "
             hint += "command; no server has been stopped"
-            problems.append(stuck(node, hint))
+            problems.append(stuck_problem(node, hint))
         elif reply.startswith("-LOADING") or "loading:1" in info:
-            problems.append(unsaved(node.name, "it is still loading them", "retry in a moment"))
+            problems.append(unsaved_problem(node.name, "it is still loading them", "retry in a moment"))
         elif reply.startswith("-BUSY"):
             # Do not quote the reply, because it suggests SHUTDOWN NOSAVE.
             hint = "wait for the script to finish, or stop it with SCRIPT KILL or FUNCTION KILL, then rerun "
             hint += "the same command"
-            problems.append(unsaved(node.name, "it is busy with a script or a function", hint))
+            problems.append(unsaved_problem(node.name, "it is busy with a script or a function", hint))
         elif reply.startswith("-"):
             hint = "restore the password that the server was started with, then rerun the same command"
-            problems.append(unsaved(node.name, reply[1:], hint))
-        elif ended and {"role:slave", "master_link_status:down"} <= info:
-            why = "it replicates a server that has exited, and may have the only copy of them"
+            problems.append(unsaved_problem(node.name, reply[1:], hint))
+        elif others_died and {"role:slave", "master_link_status:down"} <= info:
+            reason = "it replicates a server that has exited, and may have the only copy of them"
             hint = "wait up to 30 seconds for it to take over, then rerun the same command; if it does not "
             hint += f"take over, run '{STATUS}' for the next step"
-            problems.append(unsaved(node.name, why, hint)._replace(exit=Exit.REFUSED))
+            problems.append(unsaved_problem(node.name, reason, hint)._replace(exit=Exit.REFUSED))
         (replicas if "role:slave" in info else primaries).append(node)
     raise_problems(problems)
     return replicas, primaries
 
 
-def save_and_end(nodes: Sequence[SpawnedNode], end: float) -> None:
-    """Stop servers in parallel, and wait for them until the monotonic clock reaches `end`.
+def save_and_stop(nodes: Sequence[SpawnedNode], deadline: float) -> None:
+    """Stop servers in parallel, and wait for them until the monotonic clock reaches `deadline`.
 
     Raises NodeFailed for every server that has not saved its keys. A server that cannot save keeps running.
     """
-    again = f"rerun the same command, or run '{UP} --spawn' to restart the other servers"
+    retry_hint = f"rerun the same command, or run '{UP} --spawn' to restart the other servers"
     problems: list[Problem] = []
     asked: list[tuple[SpawnedNode, socket.socket]] = []
     for node in nodes:
         try:
-            asked.append((node, send(node.endpoint, node.folder, "SHUTDOWN SAVE", _left(end))))
+            asked.append(
+                (node, send(node.endpoint, node.directory, "SHUTDOWN SAVE", _seconds_left(deadline)))
+            )
         except OSError:
-            problems.append(stuck(node, again))
+            problems.append(stuck_problem(node, retry_hint))
     for node, connection in asked:
-        connection.settimeout(_left(end))
+        connection.settimeout(_seconds_left(deadline))
         error = read_reply(connection)[1:]
-        while not error and node.running and _left(end) > _POLL:
-            time.sleep(_POLL)
-        log = f"for details, see {node.folder / LOG}"
+        while not error and node.running and _seconds_left(deadline) > _POLL_SECONDS:
+            time.sleep(_POLL_SECONDS)
+        log = f"for details, see {node.directory / LOG}"
         if error:
             problems.append(
-                unsaved(node.name, error, f"free up space if its disk is full, then {again}; {log}")
+                unsaved_problem(
+                    node.name, error, f"free up space if its disk is full, then {retry_hint}; {log}"
+                )
             )
         elif node.running:
             hint = "it exits once it has finished; increase --timeout to wait longer"
-            problems.append(unsaved(node.name, "it is still writing them", hint))
+            problems.append(unsaved_problem(node.name, "it is still writing them", hint))
         elif not has_saved(node):
             hint = f"run '{UP} --spawn' to restart it; {log}"
-            problems.append(unsaved(node.name, "it was killed", hint))
+            problems.append(unsaved_problem(node.name, "it was killed", hint))
     raise_problems(problems)
 
 
 def has_saved(node: SpawnedNode) -> bool:
     """Return whether a server has shut down cleanly. It removes its PID file only after it has saved."""
-    return not (node.running or (node.folder / PIDFILE).exists())
+    return not (node.running or (node.directory / PIDFILE).exists())
 
 
-def _left(end: float) -> float:
-    return max(_POLL, end - time.monotonic())
+def _seconds_left(deadline: float) -> float:
+    return max(_POLL_SECONDS, deadline - time.monotonic())

@@ -9,12 +9,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
-from clusterboot.base.addresses import BUS_MODE, Endpoint
+from clusterboot.base.addresses import BUS_PROTECTED_MODE, Endpoint
 from clusterboot.base.command_lines import DOWN, UP
-from clusterboot.base.wording import agree, count, shortened
+from clusterboot.base.wording import count_of, inflect, join_some
 from clusterboot.errors import Exit, NodeFailed, Problem, UsageError, warning
 from clusterboot.local.binary import Binary, locate
-from clusterboot.local.server import CONFIG, Server, folder_name, unsaved
+from clusterboot.local.server import CONFIG, Server, directory_name, unsaved_problem
 from clusterboot.local.spawned import SpawnedCluster, SpawnedNode
 from clusterboot.topology import Node, Topology
 
@@ -24,10 +24,10 @@ from clusterboot.topology import Node, Topology
 #   empty     restart it from its directory as the same node, without keys
 #   written   restart it with the keys that it wrote to disk before it was killed
 #   saved     restart it with the keys that 'down --keep-data' saved
-Start = Literal["running", "new", "empty", "written", "saved"]
+StartMode = Literal["running", "new", "empty", "written", "saved"]
 
 # Where servers store their keys by default.
-_FILES = {
+_FILE_DEFAULTS = {
     "appendonly": "no",
     "dbfilename": "dump.rdb",
     "appendfilename": "appendonly.aof",
@@ -70,44 +70,46 @@ def server_for(
         # CI runners find a job's leftover processes by their environment, which the process title would
         # overwrite (spt_init in setproctitle.c).
         "set-proc-title": "no",
-        # `launch.with_open_bus` adds this only if a server needs it. It is listed here so that `differences`
+        # `launch.with_unprotected_bus` adds this only if a server needs it. It is listed here so that `difference_warnings`
         # does not report it as a change.
-        BUS_MODE: "no",
+        BUS_PROTECTED_MODE: "no",
     }
     settings = {name: value for name, value in defaults.items() if name in optional}
     settings |= topology.servers.config
-    if log := settings.get("appendonly"):
-        settings["appendonly"] = log.strip("\"'").lower()  # normalized the way servers read it
-    if own := node.announce:
-        announced = {"ip": own.host, "port": own.port, "bus-port": own.bus_port}
+    if appendonly := settings.get("appendonly"):
+        settings["appendonly"] = appendonly.strip("\"'").lower()  # normalized the way servers read it
+    if announce := node.announce:
+        announced = {"ip": announce.host, "port": announce.port, "bus-port": announce.bus_port}
         settings |= {f"cluster-announce-{key}": str(value) for key, value in announced.items() if value}
-    folder = root / folder_name(node.host, node.port)
-    return Server(node.name, node.host, node.port, folder, node.bus_port, tuple(settings.items()), password)
+    directory = root / directory_name(node.host, node.port)
+    return Server(
+        node.name, node.host, node.port, directory, node.bus_port, tuple(settings.items()), password
+    )
 
 
 def plan_starts(
     servers: Iterable[Server], cluster: SpawnedCluster, running: Container[Endpoint]
-) -> dict[Server, Start]:
+) -> dict[Server, StartMode]:
     """Decide how to start each server that did not answer, based on the cluster's record. Pure.
 
     `running` has the addresses of the servers that are currently running.
     """
     nodes = {node.endpoint: node for node in cluster.nodes}
 
-    def start(server: Server) -> Start:
+    def start_mode(server: Server) -> StartMode:
         node = nodes.get(server.endpoint)
         if node is None:
             return "new"
         if server.endpoint in running:
             return "running"
-        if cluster.kept and node.process is None:
+        if cluster.data_kept and node.process is None:
             return "saved"
         return "written" if server.keeps_data else "empty"
 
-    return {server: start(server) for server in servers}
+    return {server: start_mode(server) for server in servers}
 
 
-def differences(
+def difference_warnings(
     topology: Topology, nodes: Iterable[Node], recorded: Iterable[SpawnedNode], passwords: Mapping[str, str]
 ) -> tuple[Problem, ...]:
     """Return a warning for each way in which the running servers of `nodes` differ from the topology.
@@ -126,47 +128,51 @@ def differences(
         if path is not None and server.binary not in ("", path):
             names_by_difference[f"{server.binary}, but servers.command is now {command}"].append(node.name)
         with suppress(OSError):
-            old = _read_settings(server.folder)
-            new = _settings(server_for(topology, node, server.folder.parent, passwords.get(node.name), old))
+            old = _read_settings(server.directory)
+            new = _wanted_settings(
+                server_for(topology, node, server.directory.parent, passwords.get(node.name), old)
+            )
             if settings := sorted({name for name, _ in old.items() ^ new.items()}):
-                what = f"with settings that differ from the topology ({shortened(settings)})"
+                what = f"with settings that differ from the topology ({join_some(settings)})"
                 names_by_difference[what].append(node.name)
     hint = f"run '{DOWN} --keep-data', then '{UP} --spawn' to restart without losing keys"
     warnings = []
     for what, names in names_by_difference.items():
-        message = f"{count(len(names), 'spawned server')} {agree('runs', names)} {what}: {shortened(names)}."
+        message = (
+            f"{count_of(len(names), 'spawned server')} {inflect('runs', names)} {what}: {join_some(names)}."
+        )
         node_name = names[0] if len(names) == 1 else None
         warnings.append(warning("spawned-otherwise", message, node_name, hint=hint))
     return tuple(warnings)
 
 
-def _read_settings(folder: Path) -> dict[str, str]:
-    """Return the settings that the server in `folder` was started with, without quotes."""
-    lines = (line.partition(" ") for line in (folder / CONFIG).read_text().splitlines())
+def _read_settings(directory: Path) -> dict[str, str]:
+    """Return the settings that the server in `directory` was started with, without quotes."""
+    lines = (line.partition(" ") for line in (directory / CONFIG).read_text().splitlines())
     return {name: value.strip("\"'") for name, _, value in lines}
 
 
-def _settings(server: Server) -> dict[str, str]:
+def _wanted_settings(server: Server) -> dict[str, str]:
     """Return the settings that a server should have, without quotes."""
     return {name: value.strip("\"'") for name, value in server.configuration.items()}
 
 
-def check_logs(servers: Iterable[Server]) -> None:
+def check_aof_enabled(servers: Iterable[Server]) -> None:
     """Raise NodeFailed if a killed server has its keys in an AOF, but would restart with appendonly off."""
     hint = "set appendonly back to yes in servers.config, then rerun the same command; to turn it off "
     hint += f"without losing keys, run '{DOWN} --keep-data' after that"
     problems = []
     for server in servers:
         with suppress(FileNotFoundError):
-            old = _read_settings(server.folder)
-            if old.get("appendonly") == "yes" != _settings(server)["appendonly"]:
-                why = "it was killed, and they exist only in its append-only file"
-                problems.append(unsaved(server.name, why, hint))
+            old = _read_settings(server.directory)
+            if old.get("appendonly") == "yes" != _wanted_settings(server)["appendonly"]:
+                reason = "it was killed, and they exist only in its append-only file"
+                problems.append(unsaved_problem(server.name, reason, hint))
     if problems:
         raise NodeFailed(*problems)
 
 
-def load_saved(binary: Binary, server: Server, *, killed: bool) -> None:
+def link_saved_keys(binary: Binary, server: Server, *, killed: bool) -> None:
     """Make a server load its saved keys, even if its version or its file settings have changed.
 
     With appendonly on, a server ignores its RDB file and loads only its AOF, which may be missing or stale.
@@ -175,20 +181,20 @@ def load_saved(binary: Binary, server: Server, *, killed: bool) -> None:
     server was killed or already had appendonly on.
     """
     with suppress(FileNotFoundError):
-        old = _FILES | _read_settings(server.folder)
-        new = _FILES | _settings(server)
-        saved = server.folder / old["dbfilename"]
-        log, logs = server.folder / new["appendfilename"], server.folder / new["appenddirname"]
-        log_exists = log.exists()
+        old = _FILE_DEFAULTS | _read_settings(server.directory)
+        new = _FILE_DEFAULTS | _wanted_settings(server)
+        rdb = server.directory / old["dbfilename"]
+        aof, aof_dir = server.directory / new["appendfilename"], server.directory / new["appenddirname"]
+        aof_exists = aof.exists()
         if not binary.is_redis_before(7):
-            log_exists |= (logs / f"{log.name}.manifest").exists()
-        loads_log = new["appendonly"] == "yes"
-        if not saved.exists() or (loads_log and log_exists and (killed or old["appendonly"] == "yes")):
+            aof_exists |= (aof_dir / f"{aof.name}.manifest").exists()
+        loads_aof = new["appendonly"] == "yes"
+        if not rdb.exists() or (loads_aof and aof_exists and (killed or old["appendonly"] == "yes")):
             return
         if not killed:
-            shutil.rmtree(logs, ignore_errors=True)
-            log.unlink(missing_ok=True)
-        loaded = log if loads_log else server.folder / new["dbfilename"]
-        if loaded != saved:
+            shutil.rmtree(aof_dir, ignore_errors=True)
+            aof.unlink(missing_ok=True)
+        loaded = aof if loads_aof else server.directory / new["dbfilename"]
+        if loaded != rdb:
             loaded.unlink(missing_ok=True)
-            loaded.hardlink_to(saved)
+            loaded.hardlink_to(rdb)

@@ -19,7 +19,7 @@ from clusterboot.disk import records
 from clusterboot.disk.topology_file import STDIN, read
 from clusterboot.errors import ClusterbootError, Problem, Refused, UsageError
 from clusterboot.local import process
-from clusterboot.local.server import LOG, PIDFILE, folder_name
+from clusterboot.local.server import LOG, PIDFILE, directory_name
 from clusterboot.topology.model import Node
 
 _READ_SECONDS = 1.0  # timeout for reading the topology file that a record points to
@@ -38,7 +38,7 @@ class SpawnedNode(NamedTuple):
     name: str
     host: str
     port: int
-    folder: Path
+    directory: Path
     process: process.Process | None
     binary: str
     version: str
@@ -56,18 +56,18 @@ class SpawnedNode(NamedTuple):
     @property
     def log(self) -> Path:
         """The file that the server logs to."""
-        return self.folder / LOG
+        return self.directory / LOG
 
     @property
     def running(self) -> bool:
         """Whether this exact server is still running. Another process with the same PID does not count."""
-        return self.process is not None and process.runs(self.process)
+        return self.process is not None and process.is_running(self.process)
 
 
 class SpawnedCluster(NamedTuple):
     """All servers that were spawned for one topology file.
 
-    `kept` means that their data directories stay until 'down' runs without --keep-data. It is set once
+    `data_kept` means that their data directories stay until 'down' runs without --keep-data. It is set once
     'down --keep-data' has stopped the servers, or if their settings make them write to disk.
     """
 
@@ -76,34 +76,34 @@ class SpawnedCluster(NamedTuple):
     machine: str
     boot: str
     nodes: tuple[SpawnedNode, ...]
-    kept: bool = False
+    data_kept: bool = False
 
     @property
     def in_use(self) -> bool:
         """Whether it is running or kept. If not, it is only directories left after a crash or a reboot."""
-        return self.kept or any(node.running for node in self.nodes)
+        return self.data_kept or any(node.running for node in self.nodes)
 
     @property
-    def logs(self) -> str:
+    def log_pattern(self) -> str:
         """A shell pattern that matches its servers' logs, whose full paths are too long for one line."""
         if not self.nodes:
             return ""
-        folder, home = self.nodes[0].folder.parent, Path(os.path.expanduser("~"))  # noqa: PTH111 - never raises
-        root = shlex.quote(str(folder.parent))
-        if folder.parent.is_relative_to(home):
-            root = f"~/{shlex.quote(str(folder.parent.relative_to(home)))}"
+        directory, home = self.nodes[0].directory.parent, Path(os.path.expanduser("~"))  # noqa: PTH111 - never raises
+        root = shlex.quote(str(directory.parent))
+        if directory.parent.is_relative_to(home):
+            root = f"~/{shlex.quote(str(directory.parent.relative_to(home)))}"
         # The digest at the end of the name is unique, so * can replace the rest, except for a leading dot.
-        dot, digest = "." if folder.name.startswith(".") else "", folder.name.rpartition("-")[2]
+        dot, digest = "." if directory.name.startswith(".") else "", directory.name.rpartition("-")[2]
         return f"{root}/{dot}*-{digest}/*/{LOG}"
 
 
 def spawned_clusters() -> tuple[tuple[SpawnedCluster, ...], tuple[Problem, ...]]:
     """Return all spawned clusters sorted by name, and a problem for each unreadable record."""
-    clusters, problems = _readable()
+    clusters, problems = _read_clusters()
     return tuple(sorted(clusters.values(), key=lambda cluster: (cluster.name, cluster.file))), problems
 
 
-def _readable() -> tuple[dict[str, SpawnedCluster], tuple[Problem, ...]]:
+def _read_clusters() -> tuple[dict[str, SpawnedCluster], tuple[Problem, ...]]:
     data_by_key, problems = records.read_all()
     clusters: dict[str, SpawnedCluster] = {}
     for key, data in data_by_key.items():
@@ -120,7 +120,7 @@ def local_nodes(nodes: Iterable[Node]) -> list[Node]:
     return [node if is_loopback_address(node.host) else node._replace(host="127.0.0.1") for node in local]
 
 
-def key_of(file: Path, nodes: Iterable[Node]) -> str:
+def record_key(file: Path, nodes: Iterable[Node]) -> str:
     """Return the key of the cluster that was or will be spawned for a topology file.
 
     The key is normally the real path that the file had when the cluster was spawned, so it does not change if
@@ -133,15 +133,15 @@ def key_of(file: Path, nodes: Iterable[Node]) -> str:
     if path == STDIN:
         path = with_addresses
     at_path = read_cluster(path)
-    if at_path is not None and _lists(nodes, at_path):
+    if at_path is not None and _listed_servers(nodes, at_path):
         return path
-    for key, cluster in _readable()[0].items():
-        if _lists(nodes, cluster) if str(cluster.file) == path else _has_moved(cluster, nodes):
+    for key, cluster in _read_clusters()[0].items():
+        if _listed_servers(nodes, cluster) if str(cluster.file) == path else _has_moved(cluster, nodes):
             return key
     return with_addresses if at_path is not None and at_path.in_use else path
 
 
-def _lists(nodes: Iterable[Node], cluster: SpawnedCluster) -> set[Endpoint]:
+def _listed_servers(nodes: Iterable[Node], cluster: SpawnedCluster) -> set[Endpoint]:
     """Return the cluster's servers that are listed in `nodes`."""
     listed = {(node.host, node.port) for node in local_nodes(nodes)}
     return {node.endpoint for node in cluster.nodes} & listed
@@ -150,15 +150,18 @@ def _lists(nodes: Iterable[Node], cluster: SpawnedCluster) -> set[Endpoint]:
 def _has_moved(cluster: SpawnedCluster, nodes: Iterable[Node]) -> bool:
     """Return whether `nodes` lists all of the cluster's servers, and its recorded file lists none of them."""
     with suppress(ClusterbootError):
-        if len(_lists(nodes, cluster)) == len(cluster.nodes):
-            return not (cluster.file.exists() and _lists(read(cluster.file, _READ_SECONDS).reached, cluster))
+        if len(_listed_servers(nodes, cluster)) == len(cluster.nodes):
+            return not (
+                cluster.file.exists()
+                and _listed_servers(read(cluster.file, _READ_SECONDS).all_nodes, cluster)
+            )
     return False
 
 
-def key_named(name: str) -> str | None:
+def record_key_by_name(name: str) -> str | None:
     """Return the key of the cluster with this name or file, or None. Raises UsageError if it is ambiguous."""
     path = Path(name).absolute()
-    clusters = _readable()[0]
+    clusters = _read_clusters()[0]
     keys = [key for key, cluster in clusters.items() if cluster.name == name or cluster.file == path]
     if len(keys) > 1:
         files = ", ".join(str(clusters[key].file) for key in keys)
@@ -170,12 +173,10 @@ def key_named(name: str) -> str | None:
 
 def check_machine(key: str, cluster: SpawnedCluster | None) -> None:
     """Raise Refused if the servers were spawned on another machine that shares this state directory."""
-    if cluster is None or cluster.boot == process.boot() or cluster.machine == machine():
+    if cluster is None or cluster.boot == process.boot_id() or cluster.machine == machine_name():
         return
     message = f"the servers of {cluster.file} were spawned on another machine, {cluster.machine}."
-    hint = (
-        f"run this command on that machine; if {cluster.machine} no longer exists, remove {records.path(key)}"
-    )
+    hint = f"run this command on that machine; if {cluster.machine} no longer exists, remove {records.record_path(key)}"
     raise Refused.of("spawned-elsewhere", message, hint=hint)
 
 
@@ -185,24 +186,24 @@ def read_cluster(key: str) -> SpawnedCluster | None:
     return None if data is None else decode(key, data)
 
 
-def sweep() -> None:
+def remove_stale_clusters() -> None:
     """Remove the clusters that a reboot of this machine has stopped, unless their data is kept."""
-    for key, cluster in _readable()[0].items():
-        if cluster.kept or cluster.machine != machine() or cluster.boot == process.boot():
+    for key, cluster in _read_clusters()[0].items():
+        if cluster.data_kept or cluster.machine != machine_name() or cluster.boot == process.boot_id():
             continue
         # Skip a locked or corrupt record. Any command that needs the record reports the problem.
-        with suppress(ClusterbootError), records.locked(key, wait=0) as record:
+        with suppress(ClusterbootError), records.lock_record(key, wait=0) as record:
             if read_cluster(key) == cluster:
-                remove(key)
+                remove_data(key)
                 record.delete()
 
 
-def remove(key: str) -> None:
+def remove_data(key: str) -> None:
     """Remove the data directories of all servers in a cluster."""
-    shutil.rmtree(records.make_servers_folder(key), ignore_errors=True)
+    shutil.rmtree(records.make_servers_directory(key), ignore_errors=True)
 
 
-def machine() -> str:
+def machine_name() -> str:
     """Return the name of this machine."""
     return os.uname().nodename
 
@@ -211,11 +212,11 @@ def encode(cluster: SpawnedCluster) -> dict[str, Any]:
     """Return the record of a cluster, for `decode`."""
     nodes = [
         {field: getattr(node, field) for field in _NODE_FIELDS}
-        | {"pid": node.pid, "started": node.process and node.process.started}
+        | {"pid": node.pid, "started": node.process and node.process.start_time}
         for node in cluster.nodes
     ]
     fields = {field: str(getattr(cluster, field)) for field in _CLUSTER_FIELDS}
-    return {**fields, "nodes": nodes, "kept": cluster.kept}
+    return {**fields, "nodes": nodes, "kept": cluster.data_kept}
 
 
 def decode(key: str, data: dict[str, Any]) -> SpawnedCluster:
@@ -223,45 +224,49 @@ def decode(key: str, data: dict[str, Any]) -> SpawnedCluster:
 
     Directories are computed rather than read, so that no record can point outside the state directory.
     """
-    root = records.servers_folder(key)
+    root = records.servers_directory(key)
     try:
-        name, file, machine, boot = (_typed(data, field, str) for field in _CLUSTER_FIELDS)
+        name, file, machine, boot = (_typed_field(data, field, str) for field in _CLUSTER_FIELDS)
         nodes = []
-        for node in _typed(data, "nodes", list):
-            fields = {field: _typed(node, field, kind) for field, kind in _NODE_FIELDS.items()}
-            folder = root / folder_name(fields["host"], fields["port"])
+        for node in _typed_field(data, "nodes", list):
+            fields = {field: _typed_field(node, field, kind) for field, kind in _NODE_FIELDS.items()}
+            directory = root / directory_name(fields["host"], fields["port"])
             server = None
             if node["pid"] is not None:
-                server = process.Process(_typed(node, "pid", int), _typed(node, "started", str), boot, folder)
-            if not (server and process.runs(server)) and (restarted := _from_pidfile(folder, node["pid"])):
+                server = process.Process(
+                    _typed_field(node, "pid", int), _typed_field(node, "started", str), boot, directory
+                )
+            if not (server and process.is_running(server)) and (
+                restarted := _from_pidfile(directory, node["pid"])
+            ):
                 # It may have been restarted with a different version.
                 fields |= {"binary": "", "version": ""} if server else {}
                 server = restarted
-            nodes.append(SpawnedNode(**fields, folder=folder, process=server))
+            nodes.append(SpawnedNode(**fields, directory=directory, process=server))
     except (KeyError, TypeError) as error:
-        why = f"{error.args[0]!r} is missing or has an invalid value"
-        raise records.corrupt(records.path(key), why) from None
+        reason = f"{error.args[0]!r} is missing or has an invalid value"
+        raise records.corrupt_error(records.record_path(key), reason) from None
     # Records from earlier versions have no "kept" field.
     return SpawnedCluster(name, Path(file), machine, boot, tuple(nodes), data.get("kept") is True)
 
 
-def _typed(data: Any, name: str, kind: type) -> Any:
+def _typed_field(data: Any, name: str, kind: type) -> Any:
     value = data[name]
     if type(value) is not kind:
         raise TypeError(name)
     return value
 
 
-def _from_pidfile(folder: Path, ended: int | None) -> process.Process | None:
+def _from_pidfile(directory: Path, exited_pid: int | None) -> process.Process | None:
     """Find a running server through its PID file, in case its PID is not on record.
 
     That happens if the server was restarted manually, or if an early version of clusterboot was killed.
-    `ended` is the recorded PID of the server that has exited. It is ignored, because any other process may
+    `exited_pid` is the recorded PID of the server that has exited. It is ignored, because any other process may
     have reused it.
     """
     try:
-        pid = int((folder / PIDFILE).read_text())
+        pid = int((directory / PIDFILE).read_text())
     except (OSError, ValueError):
         return None
-    server = process.identify(pid, folder) if pid != ended else None
-    return server if server and process.runs(server) else None
+    server = process.identify(pid, directory) if pid != exited_pid else None
+    return server if server and process.is_running(server) else None

@@ -16,42 +16,44 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from math import inf
 
-from clusterboot.base.addresses import is_numeric
+from clusterboot.base.addresses import is_ip_address
 from clusterboot.base.slots import Slots
 from clusterboot.errors import NodeFailed
-from clusterboot.moves.slot_owners import HEARS, changed, listed, set_slots
+from clusterboot.moves.slot_owners import GOSSIP_SECONDS, node_changed_error, read_peers, set_slots
 from clusterboot.nodes.views import Version, View, Views
 from clusterboot.wire.ask import Asker, now, poll_while
 
-_AFFECTED = ((Version(7, 0, 13), Version(7, 0, 15)), (Version(7, 2, 0), Version(7, 2, 3)))
+_BUGGY_VERSIONS = ((Version(7, 0, 13), Version(7, 0, 15)), (Version(7, 2, 0), Version(7, 2, 3)))
 # Seconds between requests to send claims, and between polls.
-_CLAIM_AGAIN, _CLAIM_LOOK = 0.2, 0.02
+_RESEND_SECONDS, _POLL_SECONDS = 0.2, 0.02
 
-Idle = Callable[[str], AbstractAsyncContextManager[None]]
+KeepIdle = Callable[[str], AbstractAsyncContextManager[None]]
 """Keeps a node from importing or exporting slots within the block."""
 
 
 def may_lose_slots(target: View) -> bool:
     """Return whether a node's version has the bug."""
-    return target.kind == "redis" and any(first <= target.version <= last for first, last in _AFFECTED)
+    return target.kind == "redis" and any(first <= target.version <= last for first, last in _BUGGY_VERSIONS)
 
 
-async def hear_claims(fleet: Asker, source: View, target: View, views: Views, idle: Idle) -> None:
+async def clear_stale_flags(
+    fleet: Asker, source: View, target: View, views: Views, keep_idle: KeepIdle
+) -> None:
     """Make `target` clear its flags on `source`'s slots before it receives any slot. Takes up to 0.3 s.
 
     During that time, `target` redirects clients for one slot to a third primary, which knows the real owner.
-    `idle` keeps that primary out of other moves. Does nothing if there is no third primary or all slots are
+    `keep_idle` keeps that primary out of other moves. Does nothing if there is no third primary or all slots are
     open. Raises NodeFailed if `target` does not hear from `source`.
     """
     third = {view.id: view for view in views.values() if view.id not in (source.id, target.id)}
-    seen = await listed(fleet, source, source, *third.values())
-    others = [third[peer.id] for peer in seen if peer.id in third and peer.seen and not peer.replica]
+    seen = await read_peers(fleet, source, source, *third.values())
+    others = [third[peer.id] for peer in seen if peer.id in third and peer.healthy and not peer.is_replica]
     if others:
-        async with idle(others[0].name):
-            await _hear(fleet, source, target, others[0])
+        async with keep_idle(others[0].name):
+            await _reclaim_one_slot(fleet, source, target, others[0])
 
 
-async def _hear(fleet: Asker, source: View, target: View, other: View) -> None:
+async def _reclaim_one_slot(fleet: Asker, source: View, target: View, other: View) -> None:
     common = await _common_slots(fleet, source, target)
     if not common:
         return
@@ -59,58 +61,58 @@ async def _hear(fleet: Asker, source: View, target: View, other: View) -> None:
     # First make sure that the source knows the third primary's current epoch. If the target knew a newer one,
     # it would tell the source that the third primary owns the slot. The source would then give up the slot
     # and delete its keys (CLUSTERMSG_TYPE_UPDATE in clusterProcessPacket).
-    [other_line] = await listed(fleet, other, other)
+    [other_line] = await read_peers(fleet, other, other)
 
     async def epoch_known() -> bool:
-        seen = await listed(fleet, source, source, other)
+        seen = await read_peers(fleet, source, source, other)
         return any(peer.id == other.id and peer.epoch >= other_line.epoch for peer in seen)
 
     async def slot_returned() -> bool:
         return slot in await _common_slots(fleet, source, target)
 
-    await _claims(fleet, [other], source, epoch_known)
+    await _send_claims(fleet, [other], source, epoch_known)
     await set_slots(fleet, target, [slot], "NODE", other.id)
     try:
         # The third primary does not claim the slot, so the source gets it back regardless of their epochs.
-        await _claims(fleet, [other, source], target, slot_returned)
+        await _send_claims(fleet, [other, source], target, slot_returned)
     except NodeFailed:
         await set_slots(fleet, target, [slot], "NODE", source.id)
         raise
 
 
-async def _claims(
-    fleet: Asker, senders: Sequence[View], hearer: View, heard: Callable[[], Awaitable[bool]]
+async def _send_claims(
+    fleet: Asker, senders: Sequence[View], receiver: View, heard: Callable[[], Awaitable[bool]]
 ) -> None:
-    """Have `senders` send their slot claims to `hearer` until `heard()` is true, or raise NodeFailed."""
-    asked = -inf
+    """Have `senders` send their slot claims to `receiver` until `heard()` is true, or raise NodeFailed."""
+    sent_at = -inf
 
     async def unheard() -> bool:
-        nonlocal asked
+        nonlocal sent_at
         if await heard():
             return False
-        if now() >= asked + _CLAIM_AGAIN:
-            asked = now()
+        if now() >= sent_at + _RESEND_SECONDS:
+            sent_at = now()
             for sender in senders:
-                await greet(fleet, sender, hearer)
+                await send_meet(fleet, sender, receiver)
         return True
 
-    if await poll_while(unheard, HEARS, _CLAIM_LOOK):
-        raise changed(senders[-1], f"{hearer.name} does not hear from it")
+    if await poll_while(unheard, GOSSIP_SECONDS, _POLL_SECONDS):
+        raise node_changed_error(senders[-1], f"{receiver.name} does not hear from it")
 
 
-async def greet(fleet: Asker, sender: View, hearer: View) -> None:
-    """Have `sender` send a MEET to `hearer`. The MEET carries the sender's slot claims."""
-    for peer in await listed(fleet, sender, sender, hearer):
-        if peer.id == hearer.id:
+async def send_meet(fleet: Asker, sender: View, receiver: View) -> None:
+    """Have `sender` send a MEET to `receiver`. The MEET carries the sender's slot claims."""
+    for peer in await read_peers(fleet, sender, sender, receiver):
+        if peer.id == receiver.id:
             # A node may list an announced hostname instead of the IP address, but MEET accepts only IPs.
-            ip = peer.ip if is_numeric(peer.ip) else fleet.ip(hearer.name)
+            ip = peer.ip if is_ip_address(peer.ip) else fleet.ip(receiver.name)
             bus = [str(peer.bus_port)] if peer.bus_port else []
             await fleet.ask(sender.name, ("CLUSTER", "MEET", ip, str(peer.port), *bus))
 
 
 async def _common_slots(fleet: Asker, source: View, target: View) -> Slots:
     """Return the slots of `source` that `target` also lists under `source` and is not importing."""
-    lines = {peer.id: peer for peer in await listed(fleet, target, target, source)}
+    lines = {peer.id: peer for peer in await read_peers(fleet, target, target, source)}
     if source.id not in lines:
         return Slots()
     importing = Slots.from_numbers(slot for slot, _ in lines[target.id].importing)

@@ -12,24 +12,31 @@ from collections import defaultdict
 from collections.abc import Callable, Container
 from shlex import quote
 
-from clusterboot.base.deadline import progress
+from clusterboot.base.deadline import note_progress
 from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import Cause, ClusterbootError, Kind, NodeFailed, Problem, Refused, refusal, warning
-from clusterboot.keys.big_keys import max_dumped
-from clusterboot.keys.compare_values import same_value
-from clusterboot.keys.node_keys import ASKING, ask_each, ask_in, count_commands, keys_in, unwatched_afterward
-from clusterboot.moves.slot_owners import replication
-from clusterboot.nodes.ports import port
-from clusterboot.nodes.views import View, number
-from clusterboot.results import Keep
-from clusterboot.wire.ask import Asker, text
+from clusterboot.keys.big_keys import max_dump_bytes
+from clusterboot.keys.compare_values import has_same_value
+from clusterboot.keys.node_keys import (
+    ASKING,
+    ask_in_db,
+    ask_per_key,
+    count_commands,
+    iter_keys,
+    unwatch_on_exit,
+)
+from clusterboot.moves.slot_owners import read_replication
+from clusterboot.nodes.ports import peer_port
+from clusterboot.nodes.views import View, to_int
+from clusterboot.results import SaveValue
+from clusterboot.wire.ask import Asker, as_text
 
 # A primary's replication offset also grows by 14 with each PING to its replicas. These are the totals for
 # zero to three PINGs. Even a single write adds more, because a SELECT is sent before it.
-_PINGS = (0, 14, 28, 42)
+_PING_BYTES = (0, 14, 28, 42)
 # Max characters of a key name to show.
-_MAX_SHOWN = 60
-_WRITABLE = "set CLUSTERBOOT_STATE to a writable directory; or, "
+_MAX_KEY_CHARS = 60
+_STATE_DIRECTORY_HINT = "set CLUSTERBOOT_STATE to a writable directory; or, "
 
 
 async def outdated_keys(
@@ -42,32 +49,35 @@ async def outdated_keys(
     so the target may have received them late, while the source still served them.
     """
     outdated: defaultdict[int, list[str]] = defaultdict(list)
-    if await _unwritten(fleet, source):
-        counted = zip(slots, await ask_in(fleet, source, 0, *count_commands(slots)), strict=True)
+    if await _is_unwritten_since_promotion(fleet, source):
+        counted = zip(slots, await ask_in_db(fleet, source, 0, *count_commands(slots)), strict=True)
         sizes = {slot: keys for slot, keys in counted if isinstance(keys, int)}
-        async for keys in keys_in(fleet, source, 0, slots, sizes):
-            at_target = await ask_each(fleet, target, 0, "EXISTS", keys)
+        async for keys in iter_keys(fleet, source, 0, slots, sizes):
+            at_target = await ask_per_key(fleet, target, 0, "EXISTS", keys)
             for key, moved in zip(keys, at_target, strict=True):
                 if moved == 1 and (0, key) not in copies:
                     outdated[slot_of(key)].append(key)
     return outdated
 
 
-async def _unwritten(fleet: Asker, name: str) -> bool:
-    fields = await replication(fleet, name)
-    promoted_at = number(fields.get("second_repl_offset", ""))
-    written = number(fields.get("master_repl_offset", "")) + 1 - promoted_at
-    return promoted_at > 0 and written in _PINGS
+async def _is_unwritten_since_promotion(fleet: Asker, name: str) -> bool:
+    fields = await read_replication(fleet, name)
+    promoted_at = to_int(fields.get("second_repl_offset", ""))
+    written = to_int(fields.get("master_repl_offset", "")) + 1 - promoted_at
+    return promoted_at > 0 and written in _PING_BYTES
 
 
 class ConflictingValues:
     """Removes one of a key's two values, saves it to a file, and calls `warn` with the file's name."""
 
     def __init__(
-        self, fleet: Asker, keep: Keep | None, warn: Callable[[Problem], None] = lambda problem: None
+        self,
+        fleet: Asker,
+        save_value: SaveValue | None,
+        warn: Callable[[Problem], None] = lambda problem: None,
     ) -> None:
         self._fleet = fleet
-        self._keep = keep
+        self._save_value = save_value
         self._warn = warn
         self._warned = False
 
@@ -75,30 +85,32 @@ class ConflictingValues:
         """Remove the values that `outdated_keys` finds on `source`, because `target` has newer ones."""
         for keys in (await outdated_keys(self._fleet, source.name, target.name, slots)).values():
             for key in keys:
-                if not await same_value(self._fleet, source, target, 0, key):
-                    await self.give_way(source, target, 0, key)
+                if not await has_same_value(self._fleet, source, target, 0, key):
+                    await self.save_and_remove(source, target, 0, key)
 
-    async def give_way(self, view: View, owner: View, database: int, key: str) -> None:
+    async def save_and_remove(self, view: View, owner: View, database: int, key: str) -> None:
         """Save `view`'s value of `key` to the file, and delete the key from that node.
 
         `owner` is the slot's current or future owner. If the value cannot be saved, the key is kept and
         Refused is raised.
         """
-        [size] = await ask_in(self._fleet, view.name, database, ("MEMORY", "USAGE", key), asking=True)
-        if isinstance(size, int) and size > max_dumped(owner):
-            raise Refused(_not_kept(view, owner, database, key, "it is too large"))
-        async with unwatched_afterward(self._fleet, view.name):
-            await self._save_and_delete(view, owner, database, key)
+        [size] = await ask_in_db(self._fleet, view.name, database, ("MEMORY", "USAGE", key), asking=True)
+        if isinstance(size, int) and size > max_dump_bytes(owner):
+            raise Refused(_unsaved_refusal(view, owner, database, key, "it is too large"))
+        async with unwatch_on_exit(self._fleet, view.name):
+            await self._remove_watched(view, owner, database, key)
 
-    async def _save_and_delete(self, view: View, owner: View, database: int, key: str) -> None:
-        where = (self._fleet, view.name, database)
+    async def _remove_watched(self, view: View, owner: View, database: int, key: str) -> None:
+        location = (self._fleet, view.name, database)
         done = None
         while done is None:  # retry if a client changed the key after WATCH
-            _, dump, ttl = await ask_in(*where, ("WATCH", key), ("DUMP", key), ("PTTL", key), asking=True)
+            _, dump, ttl = await ask_in_db(
+                *location, ("WATCH", key), ("DUMP", key), ("PTTL", key), asking=True
+            )
             if dump is None:
                 return  # it has expired
             value = {
-                "dump": b64encode(text(dump).encode(errors="surrogateescape")).decode(),
+                "dump": b64encode(as_text(dump).encode(errors="surrogateescape")).decode(),
                 "database": database,
                 "key": key,
                 "slot": slot_of(key),
@@ -106,48 +118,54 @@ class ConflictingValues:
                 "node": view.name,
             }
             try:
-                if self._keep is None:
+                if self._save_value is None:
                     raise Refused
-                file = self._keep(value)
+                file = self._save_value(value)
             except ClusterbootError as failed:
-                raise Refused(_not_kept(view, owner, database, key, str(failed), _WRITABLE)) from failed
+                raise Refused(
+                    _unsaved_refusal(view, owner, database, key, str(failed), _STATE_DIRECTORY_HINT)
+                ) from failed
             if not self._warned:
                 self._warned = True
-                self._warn(_value_kept(view, file))
+                self._warn(_values_saved_warning(view, file))
             try:
-                *_, done = await ask_in(*where, ASKING, ("MULTI",), ("DEL", key), ("EXEC",))
+                *_, done = await ask_in_db(*location, ASKING, ("MULTI",), ("DEL", key), ("EXEC",))
             except NodeFailed as failed:
                 if failed.problems[0].cause is not Cause.OUT_OF_MEMORY:
                     raise
                 # A node that is out of memory rejects commands after MULTI. But it also rejects clients'
                 # writes, so a plain DEL cannot lose one.
-                [done] = await ask_in(*where, ("DEL", key), asking=True)
-        progress()
+                [done] = await ask_in_db(*location, ("DEL", key), asking=True)
+        note_progress()
 
 
-def _value_kept(view: View, file: str) -> Problem:
+def _values_saved_warning(view: View, file: str) -> Problem:
     message = "some keys had two values, or were on a node that does not own their slot. The values that "
     message += f"clients could not see were saved to {file}, one per line."
-    restore = f"{view.kind}-cli -c -h {view.ip} -p {port(view, tls=False)} -x RESTORE NEW-KEY 0"
+    restore = f"{view.kind}-cli -c -h {view.ip} -p {peer_port(view, tls=False)} -x RESTORE NEW-KEY 0"
     line = f"sed -n 1p {quote(file)} | cut -d'\"' -f4 | base64 -d | {restore}"
     hint = f"to restore the value on line 1 as NEW-KEY, run: {line}"
     return warning("values-kept", message, hint=hint, kind=Kind.KEYS_AT_RISK)
 
 
-def _not_kept(view: View, owner: View, database: int, key: str, why: str, first: str = "") -> Problem:
+def _unsaved_refusal(
+    view: View, owner: View, database: int, key: str, reason: str, prefix: str = ""
+) -> Problem:
     slot = slot_of(key)
-    shown = key if len(key) <= _MAX_SHOWN else key[:_MAX_SHOWN] + "…"
-    where = f" in database {database}" if database else ""
+    shown = key if len(key) <= _MAX_KEY_CHARS else key[:_MAX_KEY_CHARS] + "…"
+    location = f" in database {database}" if database else ""
     select = f"'SELECT {database}', " if database else ""
-    message = f'{view.name} has a value for the key "{shown}"{where} that clients cannot see and that cannot '
-    message += f"be saved to a file: {why.removesuffix('.')}. Slot {slot} was left as it is."
-    hint = f"{first}if you do not need this value, open one {view.kind}-cli session to {view.name} and run "
-    hint += f"{select}'CLUSTER SETSLOT {slot} IMPORTING {owner.id}', 'ASKING' and 'DEL {_quoted(key)}'; "
+    message = (
+        f'{view.name} has a value for the key "{shown}"{location} that clients cannot see and that cannot '
+    )
+    message += f"be saved to a file: {reason.removesuffix('.')}. Slot {slot} was left as it is."
+    hint = f"{prefix}if you do not need this value, open one {view.kind}-cli session to {view.name} and run "
+    hint += f"{select}'CLUSTER SETSLOT {slot} IMPORTING {owner.id}', 'ASKING' and 'DEL {_quote_key(key)}'; "
     hint += "then rerun the same command"
     return refusal("key-differs", message, view.name, owner.name, hint)
 
 
-def _quoted(key: str) -> str:
+def _quote_key(key: str) -> str:
     """Return a key quoted for redis-cli."""
     raw = key.encode(errors="surrogateescape")
     plain = (chr(byte) if 32 <= byte < 127 and byte not in b'"\\' else f"\\x{byte:02x}" for byte in raw)

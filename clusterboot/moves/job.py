@@ -10,18 +10,18 @@ from contextlib import suppress
 from math import inf
 from typing import ClassVar, NamedTuple
 
-from clusterboot.base.slots import NONE, Slots
+from clusterboot.base.slots import NO_SLOTS, Slots
 from clusterboot.errors import Cause, Kind, NodeFailed, Problem, node_problem, refusal
 from clusterboot.nodes.parsing import parse_nodes
-from clusterboot.nodes.views import View, number
-from clusterboot.plan.copy_pace import first_with
-from clusterboot.wire.ask import CLUSTER_NODES, Asker, now, poll_while, text
-from clusterboot.wire.replies import Command, Reply, items, raise_errors
+from clusterboot.nodes.views import View, to_int
+from clusterboot.plan.copy_pace import leading_slots
+from clusterboot.wire.ask import CLUSTER_NODES, Asker, as_text, now, poll_while
+from clusterboot.wire.replies import Command, Reply, as_list, raise_errors
 
 # A job is abandoned once a node has not answered for SILENT seconds. Retries are _BACK_OFF seconds apart.
-SILENT, _BACK_OFF = 10.0, 0.1
+MAX_SILENT_SECONDS, _RETRY_SECONDS = 10.0, 0.1
 # After Ctrl-C, a job gets _GRACE seconds to finish. It is then canceled, and gets _CANCELLED_GRACE to stop.
-_GRACE, _CANCELLED_GRACE = 2.0, 3.0
+_GRACE_SECONDS, _CANCEL_SECONDS = 2.0, 3.0
 
 
 class Job(NamedTuple):
@@ -46,22 +46,22 @@ class Job(NamedTuple):
     retries: int = 0
 
 
-def entries(reply: Reply) -> Iterator[Mapping[str, str]]:
+def job_fields(reply: Reply) -> Iterator[Mapping[str, str]]:
     """Yield the fields of each job in a reply; a missing field is empty."""
-    for entry in items(reply):
-        fields = [str(word).strip() for word in items(entry)]
+    for entry in as_list(reply):
+        fields = [str(word).strip() for word in as_list(entry)]
         yield defaultdict(str, zip(fields[::2], fields[1::2], strict=False))
 
 
-def shown(ranges: str) -> str:
+def format_ranges(ranges: str) -> str:
     """Format a job's slots for a message; the server lists them as "0-5 7-7"."""
     try:
-        return Slots.parse(ranges.replace(" ", ",")).short
+        return Slots.parse(ranges.replace(" ", ",")).summary
     except ValueError:
         return ranges
 
 
-def unanswered(failed: NodeFailed) -> NodeFailed:
+def retryable_or_raise(failed: NodeFailed) -> NodeFailed:
     """Return the error if the node may still answer; raise it if the node's process has exited.
 
     Jobs exist only in memory, so they do not survive the process.
@@ -71,57 +71,57 @@ def unanswered(failed: NodeFailed) -> NodeFailed:
     return failed
 
 
-def slots_moving(node: str, what: str, hint: str = "wait for that move to finish") -> Problem:
-    """Return the refusal for slots that are already moving. `what` describes the move or quotes the node."""
-    message = f"{node} is already part of a slot move: {what}"
+def slots_moving_refusal(node: str, detail: str, hint: str = "wait for that move to finish") -> Problem:
+    """Return the refusal for slots that are already moving. `detail` describes the move or quotes the node."""
+    message = f"{node} is already part of a slot move: {detail}"
     return refusal("slots-moving", message, node, hint=f"{hint}, then rerun the same command")
 
 
-def key_bytes(source: View) -> int:
+def average_key_bytes(source: View) -> int:
     """Return the average size of a key on `source` in bytes, at least 100."""
-    return max(100, number(source.info.get("used_memory_dataset", "")) // max(source.keys, 1))
+    return max(100, to_int(source.info.get("used_memory_dataset", "")) // max(source.keys, 1))
 
 
-def job_seconds(blocked: float) -> float:
+def ideal_job_seconds(blocked: float) -> float:
     """Return how long a job should take if even the smallest job blocks its source for `blocked` seconds.
 
     Normally this is _GRACE, so that a job can still finish after Ctrl-C. A source with a lot of data takes
     long to fork, so its jobs run longer, up to 10 s, to keep forks within 5% of the total time.
     """
-    return min(10.0, max(_GRACE, 20 * blocked))
+    return min(10.0, max(_GRACE_SECONDS, 20 * blocked))
 
 
 class JobPace(ABC):
     """Limits how many `slots` and `keys` one job may move.
 
-    `alone` means that a target imports from only one source at a time. `rest` is the pause before the next
+    `alone` means that a target imports from only one source at a time. `rest_seconds` is the pause before the next
     job, in seconds.
     """
 
     slots: int
     keys: int
     alone: ClassVar[bool]
-    rest = 0.0
+    rest_seconds = 0.0
 
-    def cut(self, left: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
-        """Return as many slots from the start of `left` as one job may move, at least one.
+    def cut(self, remaining: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
+        """Return as many slots from the start of `remaining` as one job may move, at least one.
 
         `served` is the number of slots that the target owns so far. Only key-by-key moves use it.
         """
-        return first_with(left[: self.slots], keys, self.keys)
+        return leading_slots(remaining[: self.slots], keys, self.keys)
 
     @abstractmethod
     def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
         """Adjust the pace after a job that took `seconds` and paused its source for `paused` seconds."""
 
-    def tried_first(self, target: str, slots: Slots, keys: Mapping[int, int]) -> Slots:
+    def trial_slots(self, target: str, slots: Slots, keys: Mapping[int, int]) -> Slots:
         """Return the `slots` that must move to `target` first, in a separate trial job. By default, none.
 
         `keys` is the number of keys in each non-empty slot.
         """
-        return NONE
+        return NO_SLOTS
 
-    def starved(self, slots: int) -> None:  # noqa: B027  # only Valkey waits for a gap in the writes
+    def record_starvation(self, slots: int) -> None:  # noqa: B027  # only Valkey waits for a gap in the writes
         """Adjust the pace after a job with this many `slots` starved (see `Window`)."""
 
 
@@ -149,16 +149,16 @@ class Window(ABC):
         self.starved = False
         try:
             await self.start()
-            return await self.follow()
+            return await self.wait_for_end()
         except NodeFailed:
             with suppress(NodeFailed):  # the next run finds the job
                 await self.cancel()
             raise
         except asyncio.CancelledError:
             with suppress(NodeFailed):
-                if not (await self.follow(now() + _GRACE)).ended:
+                if not (await self.wait_for_end(now() + _GRACE_SECONDS)).ended:
                     await self.cancel()
-                    await self.follow(now() + _CANCELLED_GRACE)
+                    await self.wait_for_end(now() + _CANCEL_SECONDS)
             raise
 
     @abstractmethod
@@ -166,7 +166,7 @@ class Window(ABC):
         """Start the job, unless it is already running because a reply was lost or a run was killed."""
 
     @abstractmethod
-    async def follow(self, end: float = inf) -> Job:
+    async def wait_for_end(self, end: float = inf) -> Job:
         """Wait until the job has finished on both nodes, or until `end` (loop time)."""
 
     @abstractmethod
@@ -187,22 +187,22 @@ class Window(ABC):
             try:
                 replies = await self.fleet.ask(node.name, *commands)
             except NodeFailed as failed:
-                return unanswered(failed)
+                return retryable_or_raise(failed)
             return None
 
-        if failed := await poll_while(silent, SILENT, _BACK_OFF):
+        if failed := await poll_while(silent, MAX_SILENT_SECONDS, _RETRY_SECONDS):
             raise failed
         raise_errors(node.name, *replies)
         return replies
 
-    async def by_owner(self) -> Job:
+    async def infer_outcome(self) -> Job:
         """Infer the outcome of a job that is no longer listed, by checking which node owns its slots now."""
-        peers = parse_nodes(text(await self.ask(self.target, CLUSTER_NODES)))
+        peers = parse_nodes(as_text(await self.ask(self.target, CLUSTER_NODES)))
         moved = any(peer.id == self.target.id and not self.slots - peer.slots for peer in peers)
-        ends = self.source.id, self.target.id
-        return Job("", "", True, "", *ends, "", "the job is no longer listed", ended=True, moved=moved)
+        ids = self.source.id, self.target.id
+        return Job("", "", True, "", *ids, "", "the job is no longer listed", ended=True, moved=moved)
 
-    def why_failed(self, job: Job) -> Problem:
+    def failure_problem(self, job: Job) -> Problem:
         """Return the problem for a job that moved nothing."""
         source, target, reason = self.source.name, self.target.name, (job.message or job.state).rstrip(".")
         hint = f"check the logs of {source} and {target}, then rerun the same command"
@@ -210,13 +210,13 @@ class Window(ABC):
             reason = "clients never stop writing to the keys being moved"
             hint = f"run 'CONFIG SET slot-migration-max-failover-repl-bytes 16mb' on {source}, "
             hint += "then rerun the same command"
-        message = f"{source} could not move {self.slots.named} to {target}: {reason}."
+        message = f"{source} could not move {self.slots.phrase} to {target}: {reason}."
         return node_problem("move-failed", message, source, target, hint)
 
-    def lost_writes(self, job: Job) -> Problem:
+    def lost_writes_problem(self, job: Job) -> Problem:
         """Return the problem for a job that failed on the source after the target took over the slots."""
         source, target = self.source.name, self.target.name
-        message = f"{target} took over {self.slots.named} so late that {source} may still have accepted "
+        message = f"{target} took over {self.slots.phrase} so late that {source} may still have accepted "
         message += f"writes to the moved keys. Any such writes are lost: {job.message}."
         hint = "check the load on both nodes and what clients wrote during those seconds, "
         hint += "then rerun the same command"

@@ -12,46 +12,54 @@ from collections.abc import Mapping, Sequence
 from itertools import chain
 
 from clusterboot.base.slots import Slots, union
-from clusterboot.base.wording import shortened
+from clusterboot.base.wording import join_some
 from clusterboot.errors import (
     Cause,
     NodeFailed,
     Problem,
-    from_problems,
+    error_from,
     node_problem,
     raise_problems,
     refusal,
 )
-from clusterboot.keys.big_keys import too_big
-from clusterboot.keys.functions import cannot_copy_functions
-from clusterboot.keys.modules import unreadable
-from clusterboot.keys.node_keys import cannot_select, count_keys
-from clusterboot.moves.target_memory import too_little_memory
-from clusterboot.nodes.versions import Method, cannot_move, why_copied
+from clusterboot.keys.big_keys import big_key_refusals
+from clusterboot.keys.functions import function_copy_problems
+from clusterboot.keys.modules import module_refusals
+from clusterboot.keys.node_keys import count_keys, select_rejection
+from clusterboot.moves.target_memory import memory_refusals
+from clusterboot.nodes.versions import MoveMethod, move_version_refusal, non_atomic_reason
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.contents import Contents
 from clusterboot.plan.steps import MoveSlots
-from clusterboot.results import Transfer
+from clusterboot.results import PlannedMove
 from clusterboot.safety.preflight import databases_needed
 from clusterboot.wire.ask import Asker
-from clusterboot.wire.node_commands import probes
+from clusterboot.wire.node_commands import acl_probes
 from clusterboot.wire.permissions import missing_permissions
-from clusterboot.wire.replies import Command, Rejected, allow, explain, items, settings, words
+from clusterboot.wire.replies import (
+    Command,
+    Rejected,
+    acl_remedy,
+    as_list,
+    as_strings,
+    explain_reply,
+    parse_config,
+)
 
 # The commands that each method sends to the source and to the target.
-_COUNT = "CLUSTER COUNTKEYSINSLOT"
-_SENT = {
+_COUNT_KEYS = "CLUSTER COUNTKEYSINSLOT"
+_PROBES = {
     "valkey": (
-        probes(_COUNT, "CLUSTER MIGRATESLOTS", "CLUSTER GETSLOTMIGRATIONS"),
-        probes(_COUNT, "CLUSTER GETSLOTMIGRATIONS"),
+        acl_probes(_COUNT_KEYS, "CLUSTER MIGRATESLOTS", "CLUSTER GETSLOTMIGRATIONS"),
+        acl_probes(_COUNT_KEYS, "CLUSTER GETSLOTMIGRATIONS"),
     ),
     "redis": (
-        probes(_COUNT, "CLUSTER MIGRATION", "COMMAND INFO", "ACL CAT"),
-        probes(_COUNT, "CLUSTER MIGRATION", "COMMAND INFO"),
+        acl_probes(_COUNT_KEYS, "CLUSTER MIGRATION", "COMMAND INFO", "ACL CAT"),
+        acl_probes(_COUNT_KEYS, "CLUSTER MIGRATION", "COMMAND INFO"),
     ),
     "copy": (
-        probes(_COUNT, "CLUSTER SETSLOT", "CLUSTER GETKEYSINSLOT", "MIGRATE"),
-        probes(_COUNT, "CLUSTER SETSLOT", "RESTORE-ASKING"),
+        acl_probes(_COUNT_KEYS, "CLUSTER SETSLOT", "CLUSTER GETKEYSINSLOT", "MIGRATE"),
+        acl_probes(_COUNT_KEYS, "CLUSTER SETSLOT", "RESTORE-ASKING"),
     ),
 }
 
@@ -60,10 +68,12 @@ _SENT = {
 _NOT_STREAMED = frozenset({"flushall", "flushdb", "migrate", "restore-asking"})
 
 
-def _sent(source: View, target: View, how: Method) -> list[tuple[str, Command]]:
+def _probes_for(source: View, target: View, method: MoveMethod) -> list[tuple[str, Command]]:
     """Return (node, command) for each command that a method sends."""
-    ends = zip((source.name, target.name), _SENT[source.kind if how == "atomic" else how], strict=True)
-    return [(name, command) for name, commands in ends for command in commands]
+    by_node = zip(
+        (source.name, target.name), _PROBES[source.kind if method == "atomic" else method], strict=True
+    )
+    return [(name, command) for name, commands in by_node for command in commands]
 
 
 # For a Valkey job, the source logs in to the target. These are the ACL permissions that its user needs, and
@@ -72,9 +82,9 @@ _LOGIN_RULES = ("+cluster|syncslots", "~*", "+select", "+@write")
 _LOGIN_TESTS: tuple[Command, ...] = (("CLUSTER", "SYNCSLOTS", "x"), ("SELECT", "0"), ("SET", "x", "x"))
 
 
-async def measure(
+async def measure_moves(
     fleet: Asker, steps: Sequence[MoveSlots], views: Views, contents: Contents | None = None
-) -> tuple[Transfer, ...]:
+) -> tuple[PlannedMove, ...]:
     """Return what each step would move, and how. `contents` has the contents of the slots, if known.
 
     Raises Refused with all problems that forbid any of the steps. Raises NodeFailed instead if a node does
@@ -82,67 +92,71 @@ async def measure(
     """
     names = sorted({(step.node, step.peer) for step in steps})
     pairs = [(views[source], views[target]) for source, target in names]
-    why = {pair: await _why_copied(fleet, *ends, views) for pair, ends in zip(names, pairs, strict=True)}
-    moves = [(source, target, _method(why[source.name, target.name])) for source, target in pairs]
-    problems = [problem for move in moves if (problem := cannot_move(*move))]
-    lacking: list[Problem] = []
+    reasons = {
+        pair: await _find_copy_reason(fleet, *ends, views) for pair, ends in zip(names, pairs, strict=True)
+    }
+    moves = [(source, target, _method(reasons[source.name, target.name])) for source, target in pairs]
+    problems = [problem for move in moves if (problem := move_version_refusal(*move))]
+    denied: list[Problem] = []
     try:
-        lacking += await missing_permissions(fleet, [command for move in moves for command in _sent(*move)])
+        denied += await missing_permissions(
+            fleet, [command for move in moves for command in _probes_for(*move)]
+        )
         for source, target, method in moves:
-            if method == "atomic" and (no_login := await cannot_log_in(fleet, source, target)):
-                lacking.append(no_login)
-        problems += await _too_few_databases(fleet, pairs, views)
+            if method == "atomic" and (no_login := await job_login_problem(fleet, source, target)):
+                denied.append(no_login)
+        problems += await _database_refusals(fleet, pairs, views)
         # A source may still be a replica, which takes over before the slots move.
         by_id = {view.id: view for view in views.values()}
-        given = {name: union(step.slots for step in steps if step.node == name) for name, _ in names}
-        owners = {name: by_id.get(views[name].me.primary or "", views[name]) for name in given}
-        counts = await asyncio.gather(*(count_keys(fleet, owners[name], given[name]) for name in given))
-        keys = dict(zip(given, counts, strict=True))
-        transfers = tuple(
-            _transfer(step, keys[step.node], why[step.node, step.peer], contents) for step in steps
+        outgoing = {name: union(step.slots for step in steps if step.node == name) for name, _ in names}
+        owners = {name: by_id.get(views[name].me.primary or "", views[name]) for name in outgoing}
+        counts = await asyncio.gather(*(count_keys(fleet, owners[name], outgoing[name]) for name in outgoing))
+        keys = dict(zip(outgoing, counts, strict=True))
+        measured = tuple(
+            _planned_move(step, keys[step.node], reasons[step.node, step.peer], contents) for step in steps
         )
-        problems += too_little_memory(transfers, views)
+        problems += memory_refusals(measured, views)
         moving = ((owners[step.node], views[step.peer], step.slots) for step in steps)
-        problems += chain(*await asyncio.gather(*(unreadable(fleet, *move) for move in moving)))
-        problems += await cannot_copy_functions(fleet, pairs)
+        problems += chain(*await asyncio.gather(*(module_refusals(fleet, *move) for move in moving)))
+        problems += await function_copy_problems(fleet, pairs)
         timeout = min(view.node_timeout for view in views.values())
-        for name in dict.fromkeys(transfer.step.node for transfer in transfers if transfer.method == "copy"):
-            problems += await too_big(fleet, owners[name], given[name], keys[name], timeout)
+        for name in dict.fromkeys(planned.step.node for planned in measured if planned.method == "copy"):
+            problems += await big_key_refusals(fleet, owners[name], outgoing[name], keys[name], timeout)
     except NodeFailed as failed:
         # A failed check must not hide the other checks' results. Report a missing permission only once.
-        others = (
-            problem for problem in failed.problems if not (lacking and problem.cause in Cause.FORBIDDEN)
-        )
-        raise from_problems((*problems, *lacking, *others)) from failed
-    raise_problems((*problems, *lacking))
-    return transfers
+        others = (problem for problem in failed.problems if not (denied and problem.cause in Cause.FORBIDDEN))
+        raise error_from((*problems, *denied, *others)) from failed
+    raise_problems((*problems, *denied))
+    return measured
 
 
-def _transfer(step: MoveSlots, keys: Mapping[int, int], why: str, contents: Contents | None) -> Transfer:
+def _planned_move(
+    step: MoveSlots, keys: Mapping[int, int], reason: str, contents: Contents | None
+) -> PlannedMove:
     memory = contents.memory if contents is not None else {}
     size = sum(memory.get(slot, 0) for slot in step.slots) if memory else None
-    return Transfer(step, keys, _method(why), why, size)
+    return PlannedMove(step, keys, _method(reason), reason, size)
 
 
-def _method(why: str) -> Method:
-    return "copy" if why else "atomic"
+def _method(copy_reason: str) -> MoveMethod:
+    return "copy" if copy_reason else "atomic"
 
 
-async def _why_copied(fleet: Asker, source: View, target: View, views: Views) -> str:
+async def _find_copy_reason(fleet: Asker, source: View, target: View, views: Views) -> str:
     """Return why slots must be copied rather than migrated atomically, or "" if they need not be.
 
-    Besides the reasons in `why_copied`, a Redis node may forbid or lack a required command.
+    Besides the reasons in `non_atomic_reason`, a Redis node may forbid or lack a required command.
     """
-    why = why_copied(source, target, views.values())
-    if why or source.kind == "valkey":
-        return why
-    if lacking := await missing_permissions(fleet, _sent(source, target, "atomic")):
+    reason = non_atomic_reason(source, target, views.values())
+    if reason or source.kind == "valkey":
+        return reason
+    if denied := await missing_permissions(fleet, _probes_for(source, target, "atomic")):
         rights = "+cluster|migration, +command|info and +acl|cat"
-        return f"{lacking[0].message} All members need {rights} for atomic slot migration"
-    return await _unknown_command(fleet, source, target)
+        return f"{denied[0].message} All members need {rights} for atomic slot migration"
+    return await _missing_command_reason(fleet, source, target)
 
 
-async def _unknown_command(fleet: Asker, source: View, target: View) -> str:
+async def _missing_command_reason(fleet: Asker, source: View, target: View) -> str:
     """Return why a renamed command could make atomic slot migration in Redis lose keys, or "" if none can.
 
     If the target lacks a command that the source sends, it only logs an error, and the key is lost. The
@@ -151,31 +165,33 @@ async def _unknown_command(fleet: Asker, source: View, target: View) -> str:
     """
     # Ask the server, because each version adds write commands and uses some of them to transfer keys.
     [listed] = await fleet.ask(source.name, ("ACL", "CAT", "write"))
-    if not words(listed):
+    if not as_strings(listed):
         return f"{source.name} does not list its write commands, and atomic slot migration needs all of them"
-    names = sorted({"select", *words(listed)} - _NOT_STREAMED)
+    names = sorted({"select", *as_strings(listed)} - _NOT_STREAMED)
     for view in (source, target):
         [reply] = await fleet.ask(view.name, ("COMMAND", "INFO", *names))
         # Each entry starts with the command's original name, or is nil if there is no such command.
-        entries = zip(names, items(reply), strict=False)
-        present = {name for name, entry in entries if words(entry)[:1] == [name]}
+        entries = zip(names, as_list(reply), strict=False)
+        present = {name for name, entry in entries if as_strings(entry)[:1] == [name]}
         if missing := [name.upper().replace("|", " ") for name in names if name not in present]:
-            return f"{view.name} lacks {shortened(missing)}, which atomic slot migration needs"
+            return f"{view.name} lacks {join_some(missing)}, which atomic slot migration needs"
     return ""
 
 
-async def cannot_copy(fleet: Asker, source: View, target: View, slots: Slots) -> list[Problem]:
+async def copy_problems(fleet: Asker, source: View, target: View, slots: Slots) -> list[Problem]:
     """Return the problems that forbid copying `slots` after their job has failed. Raises NodeFailed."""
-    if unread := cannot_move(source, target, "copy"):
-        return [unread]
-    if problems := await missing_permissions(fleet, _sent(source, target, "copy")):
+    if problem := move_version_refusal(source, target, "copy"):
+        return [problem]
+    if problems := await missing_permissions(fleet, _probes_for(source, target, "copy")):
         return problems
-    problems = await unreadable(fleet, source, target, slots)
+    problems = await module_refusals(fleet, source, target, slots)
     timeout = min(source.node_timeout, target.node_timeout)
-    return problems + await too_big(fleet, source, slots, await count_keys(fleet, source, slots), timeout)
+    return problems + await big_key_refusals(
+        fleet, source, slots, await count_keys(fleet, source, slots), timeout
+    )
 
 
-async def cannot_log_in(fleet: Asker, source: View, target: View, failure: str = "") -> Problem | None:
+async def job_login_problem(fleet: Asker, source: View, target: View, failure: str = "") -> Problem | None:
     """Return a problem if the user that `source`'s jobs log in as is known to lack permissions on `target`.
 
     `failure` is the message of a failed job. Redis members use a shared secret instead of a user.
@@ -183,7 +199,7 @@ async def cannot_log_in(fleet: Asker, source: View, target: View, failure: str =
     if source.kind == "redis":
         return None
     [login] = await fleet.ask(source.name, ("CONFIG", "GET", "masteruser"))
-    user = settings(login).get("masteruser") or "default"
+    user = parse_config(login).get("masteruser") or "default"
     if named := re.search(r"NOPERM User (\S+) has", failure):
         user = named[1]
     else:
@@ -191,12 +207,12 @@ async def cannot_log_in(fleet: Asker, source: View, target: View, failure: str =
         # The reply is OK or names the missing permission. An error means that we may not run ACL DRYRUN.
         if all(reply == "OK" or isinstance(reply, Rejected) for reply in replies):
             return None
-    what = f"to migrate slots, but {source.name} logs in as that user (primaryuser)"
-    message = f"{target.name} does not allow the user {user} {what}."
-    return node_problem("no-permission", message, target.name, source.name, **allow(user, _LOGIN_RULES))
+    detail = f"to migrate slots, but {source.name} logs in as that user (primaryuser)"
+    message = f"{target.name} does not allow the user {user} {detail}."
+    return node_problem("no-permission", message, target.name, source.name, **acl_remedy(user, _LOGIN_RULES))
 
 
-async def _too_few_databases(fleet: Asker, pairs: Sequence[tuple[View, View]], views: Views) -> list[Problem]:
+async def _database_refusals(fleet: Asker, pairs: Sequence[tuple[View, View]], views: Views) -> list[Problem]:
     """Return a refusal for each target that lacks a database in which one of its sources has keys."""
     by_last_database = sorted(pairs, key=lambda pair: pair[0].last_database)
     # For each target, check only the source that uses the highest database. A target that has this database
@@ -210,10 +226,10 @@ async def _too_few_databases(fleet: Asker, pairs: Sequence[tuple[View, View]], v
 async def _databases(fleet: Asker, source: View, target: View, needed: int) -> list[Problem]:
     """Return a refusal if `target` lacks `source`'s last database. The hint asks for `needed` databases."""
     database = source.last_database
-    if (reply := await cannot_select(fleet, target.name, database)) is None:
+    if (reply := await select_rejection(fleet, target.name, database)) is None:
         return []
-    if reply.refuses_permission:
-        raise NodeFailed(explain(reply, target.name))
+    if reply.denied_or_unknown:
+        raise NodeFailed(explain_reply(reply, target.name))
     message = f"{source.name} has keys in database {database}, which {target.name} does not have: {reply}"
     hint = f"set cluster-databases to {needed} in the config file of {target.name}, "
     hint += "run 'SHUTDOWN SAVE' on it to keep its keys, and start it again"

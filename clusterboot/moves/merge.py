@@ -13,73 +13,73 @@ from itertools import accumulate
 
 from clusterboot.base.deadline import work_counter
 from clusterboot.base.slots import slot_of
-from clusterboot.base.wording import count
+from clusterboot.base.wording import count_of
 from clusterboot.control.write_disks import read_disk
 from clusterboot.errors import ClusterbootError, Exit, Kind, Problem, Refused, warning
-from clusterboot.keys.big_keys import max_dumped
-from clusterboot.keys.node_keys import ask_each, ask_in, batches, restored
-from clusterboot.nodes.history import has_met, was_promoted
-from clusterboot.nodes.views import View, Views, grouped
-from clusterboot.results import ListAdded
-from clusterboot.safety.held_copies import KEYS_COME_BACK
+from clusterboot.keys.big_keys import max_dump_bytes
+from clusterboot.keys.node_keys import add_missing_keys, ask_in_db, ask_per_key, batches
+from clusterboot.nodes.history import has_exchanged_meet, was_promoted
+from clusterboot.nodes.views import View, Views, group_pairs
+from clusterboot.results import RecordAddedKeys
+from clusterboot.safety.held_copies import OLD_KEYS_CAUTION
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.replies import Command
 
 # Max keys copied to their owner in one batch, and max bytes per request on top of its first value. Requests
 # and replies count toward a node's maxmemory.
-_AT_ONCE, _BYTES = 64, 2**20
+_BATCH_KEYS, _REQUEST_BYTES = 64, 2**20
 
 
-async def from_disk(fleet: Asker, views: Views, unserved: Container[str]) -> frozenset[str]:
+async def nodes_to_merge(fleet: Asker, views: Views, unserved: Container[str]) -> frozenset[str]:
     """Return the primaries whose keys in other nodes' slots came from their disks, and not from a move.
 
     The nodes themselves show this, so that a resumed merge ends as an uninterrupted one does. `unserved`
     names the nodes with unreachable keys.
     """
 
-    async def loaded(view: View) -> bool:
+    async def has_keys_from_disk(view: View) -> bool:
         disk = await read_disk(fleet, view)
         # A node that starts without nodes.conf claims the slots of its keys, and gives them up to join.
-        gave_up = disk.ran("cluster|delslots", "cluster|delslotsrange")
+        gave_up = disk.has_run("cluster|delslots", "cluster|delslotsrange")
         # Redis 6.2 reports neither subcommands nor this field, and a plain AOF leaves it at 0.
         read_file = view.info.get("rdb_last_load_keys_loaded") != "0"
         if view.me.slots:
-            joined = gave_up and read_file and has_met(view)
+            joined = gave_up and read_file and has_exchanged_meet(view)
         else:
             joined = gave_up or read_file or len(view.peers) == 1
         # With nodes.conf, it loads keys that have moved since its file was written. Before Redis 8.4, it
         # keeps them, and marks their slots as importing. A move's target has received keys since it started.
-        received = disk.ran("restore-asking", "cluster|syncslots")
-        stale = (read_file or disk.aof) and not (received or gave_up)
+        received = disk.has_run("restore-asking", "cluster|syncslots")
+        stale = (read_file or disk.has_aof) and not (received or gave_up)
         return joined or (stale and (bool(view.me.importing) or view.version.major >= 7))
 
-    holders = [
+    candidates = [
         view
         for view in views.primaries
         if view.keys and not was_promoted(view)
         if view.name in unserved or view.me.importing or not view.me.slots
     ]
-    answers = zip(holders, await asyncio.gather(*map(loaded, holders)), strict=True)
+    answers = zip(candidates, await asyncio.gather(*map(has_keys_from_disk, candidates)), strict=True)
     return frozenset(view.name for view, merged in answers if merged)
 
 
-async def planned_merges(fleet: Asker, views: Views, unserved: Container[str]) -> list[Problem]:
-    """Return a dry run's warning for each node that `from_disk` finds."""
+async def merge_warnings(fleet: Asker, views: Views, unserved: Container[str]) -> list[Problem]:
+    """Return a dry run's warning for each node that `nodes_to_merge` finds."""
     warnings = []
-    for name in sorted(await from_disk(fleet, views, unserved)):
+    for name in sorted(await nodes_to_merge(fleet, views, unserved)):
         message = f"{name} has keys from its own disk, and any that the cluster lacks would be added to it. "
         hint = "the run lists the added keys in a file, for your application to check"
-        warnings.append(warning("merge-planned", f"{message}{KEYS_COME_BACK}.", name, hint=hint))
+        warnings.append(warning("merge-planned", f"{message}{OLD_KEYS_CAUTION}.", name, hint=hint))
     return warnings
 
 
 class Merge:
-    """Copies keys to their slots' owners. `nodes` names the nodes whose keys are merged (see `from_disk`).
+    """Copies keys to their slots' owners. `nodes` names the nodes whose keys are merged (see `nodes_to_merge`).
 
     Other nodes' keys are not copied, because a move left them behind and the owner has had them since.
     """
 
-    def __init__(self, fleet: Asker, list_added: ListAdded | None = None) -> None:
+    def __init__(self, fleet: Asker, list_added: RecordAddedKeys | None = None) -> None:
         self._fleet = fleet
         self._list_added = list_added or (lambda node_id, keys: None)
         self._added: Counter[str] = Counter()
@@ -92,26 +92,26 @@ class Merge:
     async def add(self, view: View, owner: View, database: int, keys: Sequence[str]) -> frozenset[str]:
         """Copy those of a node's `keys` that `owner` lacks, and return the keys that `owner` accepted."""
         fleet, added = self._fleet, set[str]()
-        copied = work_counter("merge", view.name)
-        for batch in batches(keys if self.includes(view) else [], _AT_ONCE):
-            exist = await ask_each(fleet, owner.name, database, "EXISTS", batch)
-            sizes = await ask_each(fleet, view.name, database, "MEMORY USAGE", batch)
-            light = {
+        note_progress = work_counter("merge", view.name)
+        for batch in batches(keys if self.includes(view) else [], _BATCH_KEYS):
+            exist = await ask_per_key(fleet, owner.name, database, "EXISTS", batch)
+            sizes = await ask_per_key(fleet, view.name, database, "MEMORY USAGE", batch)
+            missing = {
                 key: size
                 for key, exists, size in zip(batch, exist, sizes, strict=True)
-                if exists != 1 and isinstance(size, int) and size <= max_dumped(owner)
+                if exists != 1 and isinstance(size, int) and size <= max_dump_bytes(owner)
             }
-            self._list(view, database, light)
-            requests = (total // _BYTES for total in accumulate(light.values()))
-            for part in grouped(zip(requests, light, strict=True)).values():
+            self._record_keys(view, database, missing)
+            requests = (total // _REQUEST_BYTES for total in accumulate(missing.values()))
+            for part in group_pairs(zip(requests, missing, strict=True)).values():
                 reading: list[Command] = [(command, key) for key in part for command in ("PTTL", "DUMP")]
-                values = await ask_in(fleet, view.name, database, *reading, asking=True)
-                added |= (accepted := await restored(fleet, owner.name, database, part, values))
+                values = await ask_in_db(fleet, view.name, database, *reading, asking=True)
+                added |= (accepted := await add_missing_keys(fleet, owner.name, database, part, values))
                 self._added[view.name] += len(accepted)
-                copied()
+                note_progress()
         return frozenset(added)
 
-    def _list(self, view: View, database: int, keys: Iterable[str]) -> None:
+    def _record_keys(self, view: View, database: int, keys: Iterable[str]) -> None:
         """List keys before they are added, so that a killed run cannot have added others. Raises Refused."""
         lines = [{"key": key, "database": database, "slot": slot_of(key)} for key in keys]
         try:
@@ -127,7 +127,7 @@ class Merge:
             keys, file = self._added.pop(view.name, 0), self._list_added(view.id, ())
             if keys or file:
                 message = (
-                    f"recovered {count(keys, 'key') if keys else 'keys'} that only {view.name} had. This can "
+                    f"recovered {count_of(keys, 'key') if keys else 'keys'} that only {view.name} had. This can "
                     "include writes that no other node had, but also keys that clients had deleted."
                 )
                 message += f" All added keys are listed in {file}." if file else ""

@@ -6,7 +6,7 @@ replicas have the new keys. When keys are copied, a target also receives only on
 blocks both nodes, so two sources would only make each other and their clients wait.
 
 Progress is not stored. A run that stops early leaves completed windows and, at worst, open slots, which
-`half_moved_slots.settle` finishes.
+`half_moved_slots.settle_slots` finishes.
 """
 
 from __future__ import annotations
@@ -19,28 +19,28 @@ from functools import partial
 
 from clusterboot.base.slots import Slots, union
 from clusterboot.errors import Cause, ClusterbootError, Exit, Kind, NodeFailed, Problem, raise_problems
-from clusterboot.events import Done, Moved, Note, Reporter, Warned
+from clusterboot.events import MoveProgress, Note, Reporter, StepDone, Warned
 from clusterboot.moves.atomic import JobMover
-from clusterboot.moves.claims import hear_claims, may_lose_slots
+from clusterboot.moves.claims import clear_stale_flags, may_lose_slots
 from clusterboot.moves.conflicting_values import ConflictingValues
 from clusterboot.moves.copying import CopyMover, WindowState
 from clusterboot.moves.job import JobPace
 from clusterboot.moves.merge import Merge
 from clusterboot.moves.resurrected_keys import warn_of_resurrected
-from clusterboot.moves.running_jobs import pace as pace_of
+from clusterboot.moves.running_jobs import pace_for as pace_of
 from clusterboot.moves.schedule import Schedule
-from clusterboot.moves.slot_owners import agreed, until_ok
+from clusterboot.moves.slot_owners import wait_for_agreement, wait_for_state_ok
 from clusterboot.moves.successors import Successors
-from clusterboot.nodes.views import View, Views, grouped
+from clusterboot.nodes.views import View, Views, group_pairs
 from clusterboot.plan.copy_pace import Pace, first_window
 from clusterboot.plan.steps import MoveSlots
-from clusterboot.results import Keep, ListAdded, MoveReport, Transfer
-from clusterboot.wire.ask import Asker, finish, now
+from clusterboot.results import MoveReport, PlannedMove, RecordAddedKeys, SaveValue
+from clusterboot.wire.ask import Asker, finish_tasks, now
 
 # Seconds that a window in progress gets to finish when the run is stopping, before it is canceled.
-_GRACE = 5.0
+_GRACE_SECONDS = 5.0
 # Seconds between progress reports.
-_TELL_SECONDS = 1.0
+_PROGRESS_SECONDS = 1.0
 # Max retries of a window that fails with CLUSTERDOWN. If another primary has died, the error clears after the
 # failover. But a slot with no owner also causes CLUSTERDOWN, so without a limit we could retry forever.
 _MAX_RETRIES = 5
@@ -53,15 +53,19 @@ class Mover:
     """
 
     def __init__(
-        self, fleet: Asker, report: Reporter, keep: Keep | None = None, list_added: ListAdded | None = None
+        self,
+        fleet: Asker,
+        report: Reporter,
+        save_value: SaveValue | None = None,
+        list_added: RecordAddedKeys | None = None,
     ) -> None:
         self._fleet = fleet
         self.report = report
-        self.doubles = ConflictingValues(fleet, keep, self.warn)
+        self.conflicts = ConflictingValues(fleet, save_value, self.warn)
         self.merge = Merge(fleet, list_added)
         self._received: Counter[str] = Counter()  # number of slots received, by target ID
         self._schedule = Schedule()
-        self._first_windows: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # by target
+        self._first_window_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # by target
         self._paces: defaultdict[str, Pace] = defaultdict(Pace)  # by source name
         self._moved: set[int] = set()
         # Windows whose move was started but not confirmed, by source and target name.
@@ -81,32 +85,32 @@ class Mover:
         return MoveReport(len(self._moved), self.keys, self.seconds)
 
     @property
-    def _open(self) -> Slots:
+    def _stuck_slots(self) -> Slots:
         return Slots.from_numbers(self.stuck)
 
-    async def run(self, transfers: Sequence[Transfer], views: Views) -> None:
+    async def run(self, moves: Sequence[PlannedMove], views: Views) -> None:
         """Move all slots except the `stuck` ones. `views` has every member, by name.
 
         If a source dies, the move continues with the replica that replaces it. On cancellation or any other
         failure, windows in progress get a few seconds to finish. Raises NodeFailed or Refused with the
         problems of all sources.
         """
-        self._ending = False
+        self._stopping = False
         self._members = Successors(self._fleet, views, self.report)
         self._start = now() - self.seconds
-        self._all_slots = len(self._moved) + sum(len(transfer.step.slots) for transfer in transfers)
-        self._all_keys = self.keys + sum(transfer.keys for transfer in transfers)
-        by_source = grouped((transfer.step.node, transfer) for transfer in transfers)
+        self._all_slots = len(self._moved) + sum(len(move.step.slots) for move in moves)
+        self._all_keys = self.keys + sum(move.keys for move in moves)
+        by_source = group_pairs((move.step.node, move) for move in moves)
         try:
-            await self._drain_all(by_source.values())
+            await self._run_sources(by_source.values())
         except (NodeFailed, asyncio.CancelledError):
-            self.count_arrived(await self._members.own_lines())
+            self.count_arrived(await self._members.read_own_slots())
             self._report_moved()
             raise
-        for transfer in transfers:
+        for move in moves:
             # Include the replicas, because clients also ask them where a slot is.
-            slots, target = transfer.step.slots - self._open, self._members.current(transfer.step.peer)
-            agree = partial(agreed, self._fleet, self._members.views, target, slots)
+            slots, target = move.step.slots - self._stuck_slots, self._members.current(move.step.peer)
+            agree = partial(wait_for_agreement, self._fleet, self._members.views, target, slots)
             await self._retry_after_failovers(agree, target)
 
     async def _retry_after_failovers(self, work: Callable[[], Awaitable[None]], target: View) -> None:
@@ -116,7 +120,7 @@ class Mover:
         before it gets more keys.
         """
         while True:
-            primaries = [view for view in self._members.views.values() if not view.me.replica]
+            primaries = [view for view in self._members.views.values() if not view.me.is_replica]
             try:
                 return await work()
             except NodeFailed:
@@ -128,11 +132,11 @@ class Mover:
         """Count the slots that arrived even though their window failed. `views` must be fresh."""
         for (source, _), slots in self._unconfirmed.items():
             # The target may have failed over since, so check every primary outside the source's shard.
-            others = (view for name, view in views.items() if not self._members.share_shard(name, source))
-            self._moved.update(slots & union(view.me.slots for view in others if not view.me.replica))
+            others = (view for name, view in views.items() if not self._members.in_same_shard(name, source))
+            self._moved.update(slots & union(view.me.slots for view in others if not view.me.is_replica))
 
-    async def _drain_all(self, by_source: Iterable[Sequence[Transfer]]) -> None:
-        tasks = [asyncio.ensure_future(self._drain(transfers)) for transfers in by_source]
+    async def _run_sources(self, by_source: Iterable[Sequence[PlannedMove]]) -> None:
+        tasks = [asyncio.ensure_future(self._run_source(moves)) for moves in by_source]
         try:
             if tasks:
                 await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
@@ -140,8 +144,8 @@ class Mover:
             self.report(Note("stopping: finishing the slot moves in progress first"))
             raise
         finally:
-            self._ending = True
-            if cancelled := await finish(tasks, _GRACE):
+            self._stopping = True
+            if cancelled := await finish_tasks(tasks, _GRACE_SECONDS):
                 raise cancelled
         errors = [task.exception() for task in tasks if not task.cancelled()]
         for error in errors:
@@ -150,110 +154,114 @@ class Mover:
         failures = [error for error in errors if isinstance(error, ClusterbootError)]
         raise_problems(dict.fromkeys(problem for failure in failures for problem in failure.problems))
 
-    async def _drain(self, transfers: Sequence[Transfer]) -> None:
+    async def _run_source(self, moves: Sequence[PlannedMove]) -> None:
         """Move one source's slots, one transfer at a time."""
-        jobs = pace_of(self._members.current(transfers[0].step.node))
-        for transfer in transfers:
-            if not await self._transfer(transfer, self._window_mover(transfer, jobs)):
+        job_pace = pace_of(self._members.current(moves[0].step.node))
+        for move in moves:
+            if not await self._run_move(move, self._window_mover(move, job_pace)):
                 return
-            self.report(Done(transfer.step))
+            self.report(StepDone(move.step))
 
-    def _window_mover(self, transfer: Transfer, jobs: JobPace) -> CopyMover | JobMover:
-        """Return the mover for a transfer's windows. `jobs` is the source's pace for migration jobs."""
-        step, shared = transfer.step, (self._fleet, self.doubles, self._report_arriving)
-        if transfer.method == "copy":
+    def _window_mover(self, move: PlannedMove, job_pace: JobPace) -> CopyMover | JobMover:
+        """Return the mover for a transfer's windows. `job_pace` is the source's pace for migration jobs."""
+        step, shared = move.step, (self._fleet, self.conflicts, self._report_progress)
+        if move.method == "copy":
             return CopyMover(*shared, self._paces[step.node])
-        return JobMover(*shared, jobs, partial(self._schedule.alone_with, step.peer))
+        return JobMover(*shared, job_pace, partial(self._schedule.reserve_target, step.peer))
 
-    async def _transfer(self, transfer: Transfer, mover: CopyMover | JobMover) -> bool:
+    async def _run_move(self, move: PlannedMove, mover: CopyMover | JobMover) -> bool:
         """Move slots to one target, highest number first. Returns False if the run stops before the end."""
-        step, keys, members = transfer.step, transfer.keys_by_slot, self._members
+        step, keys, members = move.step, move.keys_by_slot, self._members
         target = members.current(step.peer)
-        remaining: Sequence[int] = sorted(step.slots - self._open, reverse=True)
+        remaining: Sequence[int] = sorted(step.slots - self._stuck_slots, reverse=True)
 
-        def turn(source: str) -> AbstractAsyncContextManager[None]:
+        def reserve(source: str) -> AbstractAsyncContextManager[None]:
             # The schedule keeps using the names in the plan, even after a replica has replaced a node.
-            return self._schedule.window(source, step.peer, alone=mover.pace.alone)
+            return self._schedule.reserve(source, step.peer, exclusive=mover.pace.alone)
 
-        async def hear() -> None:
+        async def clear_flags() -> None:
             source, views = members.current(step.node), Views(members.views)
-            await hear_claims(self._fleet, source, target, views, lambda name: turn(members.original(name)))
+            await clear_stale_flags(
+                self._fleet, source, target, views, lambda name: reserve(members.original(name))
+            )
 
         async def move_window() -> None:
             nonlocal remaining
-            async with turn(step.node):
-                if self._ending:
+            async with reserve(step.node):
+                if self._stopping:
                     return
-                served = self._served(members.current(step.peer))
+                served = self._slot_count(members.current(step.peer))
                 window = mover.pace.cut(remaining, keys, served) if served else first_window(remaining, keys)
-                await self._window(step, Slots.from_numbers(window), mover)
+                await self._move_window(step, Slots.from_numbers(window), mover)
                 moved = frozenset(window)
                 remaining = [slot for slot in remaining if slot not in moved]
 
         # A target gets its first slot before other sources may send it keys. If it died while it owned no
         # slots, its replicas could not take over.
-        async with self._first_windows[step.peer]:
+        async with self._first_window_locks[step.peer]:
             if may_lose_slots(target) and step.peer not in self.joined:
-                await self._retry_after_failovers(hear, target)
-            if remaining and not self._served(target):
+                await self._retry_after_failovers(clear_flags, target)
+            if remaining and not self._slot_count(target):
                 await move_window()
-        while remaining and not self._ending:
+        while remaining and not self._stopping:
             await move_window()
         return not remaining
 
-    def _served(self, target: View) -> int:
+    def _slot_count(self, target: View) -> int:
         return len(target.me.slots) + self._received[target.id]
 
-    async def _window(self, step: MoveSlots, slots: Slots, mover: CopyMover | JobMover) -> None:
+    async def _move_window(self, step: MoveSlots, slots: Slots, mover: CopyMover | JobMover) -> None:
         """Move one window, and wait until all primaries and the target's replicas have caught up.
 
         If the source or target dies, the window is finished with the primary that replaces it. If the target
         died, NodeFailed is raised afterward, because the new primary must get no more keys until it has a
         replica.
         """
-        sent, target_lost, remaining, retries = WindowState(), None, slots, 0
+        state, target_lost, remaining, retries = WindowState(), None, slots, 0
         members = self._members
         source, target = members.current(step.node), members.current(step.peer)
         self._unconfirmed[step.node, step.peer] = slots
         while remaining:
             try:
-                await mover.move(source, target, remaining, sent)
+                await mover.move(source, target, remaining, state)
                 break
             except NodeFailed as failed:
                 lost_writes = (problem for problem in failed.problems if problem.kind is Kind.KEYS_AT_RISK)
                 for problem in lost_writes:  # warn even if the rest of the window still succeeds
                     self.warn(problem._replace(exit=Exit.DONE))
-                ends = None
-                if sent.resumes:
-                    ends = await members.follow(source, target, remaining, sent.copies, marks=mover.marks)
-                if ends is None:
+                pair = None
+                if state.resumable:
+                    pair = await members.follow_failover(
+                        source, target, remaining, state.copies, reopen=mover.opens_slots
+                    )
+                if pair is None:
                     retries += 1
-                    resumes = sent.resumes and retries <= _MAX_RETRIES
-                    if resumes and await self._serves_again(source, target, failed):
+                    resumes = state.resumable and retries <= _MAX_RETRIES
+                    if resumes and await self._has_recovered(source, target, failed):
                         continue
-                    await warn_of_resurrected(self._fleet, source, target, sent, self.warn)
+                    await warn_of_resurrected(self._fleet, source, target, state, self.warn)
                     raise
                 self.failed_over = True
-                if ends[1].name != target.name:
+                if pair[1].name != target.name:
                     target_lost = failed
-                if await mover.lingers(source, ends[1]):
+                if await mover.has_stale_job(source, pair[1]):
                     raise
-                source, target = ends
+                source, target = pair
                 remaining -= target.me.slots
-        await warn_of_resurrected(self._fleet, source, target, sent, self.warn)
-        self.stuck |= sent.stuck
-        slots -= self._open
+        await warn_of_resurrected(self._fleet, source, target, state, self.warn)
+        self.stuck |= state.stuck
+        slots -= self._stuck_slots
         self._moved.update(slots)
         del self._unconfirmed[step.node, step.peer]
         self._received[target.id] += len(slots)
-        self.keys += sent.keys
-        await self._retry_after_failovers(partial(mover.arrive, members, source, target, slots), target)
+        self.keys += state.keys
+        await self._retry_after_failovers(partial(mover.confirm_move, members, source, target, slots), target)
         self.seconds = now() - self._start
         self._report_moved()
         if target_lost is not None:
             raise target_lost
 
-    async def _serves_again(self, source: View, target: View, failed: NodeFailed) -> bool:
+    async def _has_recovered(self, source: View, target: View, failed: NodeFailed) -> bool:
         """Return whether a window failed only because an uninvolved primary died, and is now replaced.
 
         Until that failover, the dead primary's slots are unserved, so nodes reject commands for all slots.
@@ -261,19 +269,25 @@ class Mover:
         if {problem.cause for problem in failed.problems} != {Cause.CLUSTER_DOWN}:
             return False
         others = [view for view in self._members.views.values() if view.id not in (source.id, target.id)]
-        self.failed_over |= await self._members.replace_dead(view for view in others if not view.me.replica)
+        self.failed_over |= await self._members.replace_dead(
+            view for view in others if not view.me.is_replica
+        )
         try:
-            return all(await asyncio.gather(until_ok(self._fleet, source), until_ok(self._fleet, target)))
+            return all(
+                await asyncio.gather(
+                    wait_for_state_ok(self._fleet, source), wait_for_state_ok(self._fleet, target)
+                )
+            )
         except NodeFailed:
             return True  # one of the two has also died, which the window's next attempt handles
 
     @asynccontextmanager
-    async def _report_arriving(self, keys: Callable[[], Awaitable[int]]) -> AsyncIterator[None]:
+    async def _report_progress(self, keys: Callable[[], Awaitable[int]]) -> AsyncIterator[None]:
         """Report a window's progress every second, because a single slot can take minutes."""
 
         async def report() -> None:
             while True:
-                await asyncio.sleep(_TELL_SECONDS)
+                await asyncio.sleep(_PROGRESS_SECONDS)
                 with suppress(NodeFailed):
                     self._report_moved(await keys())
 
@@ -285,7 +299,9 @@ class Mover:
 
     def _report_moved(self, arriving: int = 0) -> None:
         seconds = now() - self._start
-        self.report(Moved(len(self._moved), self._all_slots, self.keys + arriving, self._all_keys, seconds))
+        self.report(
+            MoveProgress(len(self._moved), self._all_slots, self.keys + arriving, self._all_keys, seconds)
+        )
 
     def warn(self, problem: Problem) -> None:
         """Report a warning."""

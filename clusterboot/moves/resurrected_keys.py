@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from clusterboot.base.wording import count, shortened
+from clusterboot.base.wording import count_of, join_some
 from clusterboot.errors import Kind, NodeFailed, Problem, warning
-from clusterboot.keys.node_keys import ask_each, batches
+from clusterboot.keys.node_keys import ask_per_key, batches
 from clusterboot.moves.copying import WindowState
-from clusterboot.moves.slot_owners import times_run
-from clusterboot.nodes.views import View, grouped
+from clusterboot.moves.slot_owners import command_calls
+from clusterboot.nodes.views import View, group_pairs
 from clusterboot.wire.ask import Asker, poll_while
 
 # The target has finished restoring keys once _SAME_LOOKS polls in a row show the same count. Polls are
 # _LOOK_SECONDS apart, and stop after _SECONDS.
-_SAME_LOOKS, _LOOK_SECONDS, _SECONDS = 3, 0.02, 5.0
+_STABLE_POLLS, _POLL_SECONDS, _MAX_WAIT_SECONDS = 3, 0.02, 5.0
 # Max keys in one pipeline.
-_MAX_ASKED = 1000
-_MAX_KEY_SHOWN = 60
+_BATCH_KEYS = 1000
+_MAX_KEY_CHARS = 60
 
 
 async def warn_of_resurrected(
-    fleet: Asker, source: View, target: View, sent: WindowState, warn: Callable[[Problem], None]
+    fleet: Asker, source: View, target: View, state: WindowState, warn: Callable[[Problem], None]
 ) -> None:
     """Warn about keys whose MIGRATE got no reply (`sent.unanswered`) and that exist only on the target.
 
@@ -33,44 +33,44 @@ async def warn_of_resurrected(
     the keys are named in a warning rather than deleted. If a node does not answer, all unanswered keys are
     named. `target` must still be importing their slots.
     """
-    keys = tuple(sent.unanswered)
+    keys = tuple(state.unanswered)
     if not keys:
         return
-    looks: list[str] = []
+    calls: list[str] = []
 
     async def restoring() -> bool:
         """Return whether the target is still restoring keys. It does a few per event loop iteration."""
-        looks.append(await times_run(fleet, target.name, "restore-asking"))
-        return len(looks) < _SAME_LOOKS or len({*looks[-_SAME_LOOKS:]}) > 1
+        calls.append(await command_calls(fleet, target.name, "restore-asking"))
+        return len(calls) < _STABLE_POLLS or len({*calls[-_STABLE_POLLS:]}) > 1
 
     try:
-        await poll_while(restoring, _SECONDS, _LOOK_SECONDS)
-        keys = await _moved(fleet, source, target, keys)
+        await poll_while(restoring, _MAX_WAIT_SECONDS, _POLL_SECONDS)
+        keys = await _keys_only_on_target(fleet, source, target, keys)
     except NodeFailed:
         pass
     if not keys:
         return
     names = [
-        f'"{key[:_MAX_KEY_SHOWN]}"' + (f" in database {database}" if database else "")
+        f'"{key[:_MAX_KEY_CHARS]}"' + (f" in database {database}" if database else "")
         for database, key in keys
     ]
     message = (
-        f"{target.name} answered too late while receiving {count(len(keys), 'key')} from {source.name}. If "
-        f"clients deleted any of these keys at that time, they may have come back: {shortened(names)}."
+        f"{target.name} answered too late while receiving {count_of(len(keys), 'key')} from {source.name}. If "
+        f"clients deleted any of these keys at that time, they may have come back: {join_some(names)}."
     )
     hint = "if your application deletes keys, check which of these should not exist, and delete them again"
     warn(warning("keys-may-be-back", message, source.name, target.name, hint, kind=Kind.KEYS_AT_RISK))
 
 
-async def _moved(
+async def _keys_only_on_target(
     fleet: Asker, source: View, target: View, keys: Sequence[tuple[int, str]]
 ) -> tuple[tuple[int, str], ...]:
     """Return the `keys` that are on the target but not on the source."""
     moved: list[tuple[int, str]] = []
-    for database, in_database in grouped(keys).items():
-        for batch in batches(in_database, _MAX_ASKED):
-            at_source = await ask_each(fleet, source.name, database, "EXISTS", batch, asking=False)
-            at_target = await ask_each(fleet, target.name, database, "EXISTS", batch)
+    for database, in_database in group_pairs(keys).items():
+        for batch in batches(in_database, _BATCH_KEYS):
+            at_source = await ask_per_key(fleet, source.name, database, "EXISTS", batch, asking=False)
+            at_target = await ask_per_key(fleet, target.name, database, "EXISTS", batch)
             answers = zip(batch, at_source, at_target, strict=True)
             # Only a reply of 0 proves that the target lacks a key, so any other reply counts as present.
             moved += [(database, key) for key, stays, arrived in answers if stays != 1 and arrived != 0]

@@ -1,6 +1,6 @@
 """Lists, cancels and reports a cluster's migration jobs, on either Redis or Valkey. Most clusters have none.
 
-`running_jobs` asks the nodes for the atomic moves in progress. `View.moves` shows, without an extra query,
+`running_jobs` asks the nodes for the atomic moves in progress. `View.in_atomic_move` shows, without an extra query,
 whether there may be any. Neither detects key-by-key moves, which appear as open slots in CLUSTER NODES
 (`plan/open_slots`).
 """
@@ -15,21 +15,21 @@ from clusterboot.base.slots import Slots
 from clusterboot.base.wording import join_words
 from clusterboot.errors import Problem, Refused, warning
 from clusterboot.moves import redis_jobs, valkey_jobs
-from clusterboot.moves.job import Job, JobPace, Window, shown, slots_moving
-from clusterboot.nodes.views import View, Views, grouped
+from clusterboot.moves.job import Job, JobPace, Window, format_ranges, slots_moving_refusal
+from clusterboot.nodes.views import View, Views, group_pairs
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.replies import Rejected
 
 
-def window(fleet: Asker, source: View, target: View, slots: Slots) -> Window:
+def job_window(fleet: Asker, source: View, target: View, slots: Slots) -> Window:
     """Return the window that moves `slots` with the right kind of job for the source."""
     kind = valkey_jobs.JobWindow if source.kind == "valkey" else redis_jobs.TaskWindow
     return kind(fleet, source, target, slots)
 
 
-def pace(source: View) -> JobPace:
+def pace_for(source: View) -> JobPace:
     """Return the pace for a source's jobs."""
-    return valkey_jobs.Pace(source) if source.kind == "valkey" else redis_jobs.Pace(source)
+    return valkey_jobs.ValkeyPace(source) if source.kind == "valkey" else redis_jobs.RedisPace(source)
 
 
 async def running_jobs(fleet: Asker, views: Views) -> list[Job]:
@@ -38,35 +38,35 @@ async def running_jobs(fleet: Asker, views: Views) -> list[Job]:
     Both the source and the target list a job. Raises NodeFailed if a node does not answer, and Refused if a
     node has jobs but rejects the command that lists them.
     """
-    primaries = [view for view in views.primaries if view.moves is not None]
-    listed = await asyncio.gather(*(_listed(fleet, view) for view in primaries))
+    primaries = [view for view in views.primaries if view.in_atomic_move is not None]
+    listed = await asyncio.gather(*(_list_jobs(fleet, view) for view in primaries))
     return [job for jobs in listed for job in jobs if not job.ended]
 
 
-async def _listed(fleet: Asker, view: View) -> list[Job]:
+async def _list_jobs(fleet: Asker, view: View) -> list[Job]:
     command, parse = (
-        (valkey_jobs.JOBS, valkey_jobs.parse)
+        (valkey_jobs.LIST_JOBS, valkey_jobs.parse)
         if view.kind == "valkey"
-        else (redis_jobs.TASKS, redis_jobs.parse)
+        else (redis_jobs.LIST_TASKS, redis_jobs.parse)
     )
     [reply] = await fleet.ask(view.name, command)
-    if isinstance(reply, Rejected) and view.moves:
-        raise Refused(slots_moving(view.name, f"'{' '.join(command)}' shows the details."))
+    if isinstance(reply, Rejected) and view.in_atomic_move:
+        raise Refused(slots_moving_refusal(view.name, f"'{' '.join(command)}' shows the details."))
     return parse(view.name, reply)
 
 
-async def cancel(fleet: Asker, jobs: Iterable[Job], views: Views) -> None:
+async def cancel_jobs(fleet: Asker, jobs: Iterable[Job], views: Views) -> None:
     """Cancel jobs; `jobs` contains the entries from both the source and the target."""
-    for ends in grouped((job.id, job) for job in jobs).values():
-        await (valkey_jobs if views[ends[0].node].kind == "valkey" else redis_jobs).cancel(fleet, ends)
+    for entries in group_pairs((job.id, job) for job in jobs).values():
+        await (valkey_jobs if views[entries[0].node].kind == "valkey" else redis_jobs).cancel(fleet, entries)
 
 
 def foreign_job_refusals(jobs: Iterable[Job], views: Views) -> list[Problem]:
     """Return a refusal for each of `jobs`, which this run did not start."""
     problems = []
-    for target, what, cancelling in _described(jobs, views):
-        hint = f", or {cancelling} (a failed task never stops on its own)" if cancelling else ""
-        problems.append(slots_moving(target, f"{what}.", f"wait for that move to finish{hint}"))
+    for target, detail, cancel_hint in _describe_jobs(jobs, views):
+        hint = f", or {cancel_hint} (a failed task never stops on its own)" if cancel_hint else ""
+        problems.append(slots_moving_refusal(target, f"{detail}.", f"wait for that move to finish{hint}"))
     return problems
 
 
@@ -84,19 +84,23 @@ def running_job_warnings(jobs: Iterable[Job], views: Views) -> list[Problem]:
 
 def _warnings(jobs: Iterable[Job], views: Views, message: str, hint: str) -> list[Problem]:
     return [
-        warning("slots-moving", message.format(target, what), target, hint=hint)
-        for target, what, _ in _described(jobs, views)
+        warning("slots-moving", message.format(target, detail), target, hint=hint)
+        for target, detail, _ in _describe_jobs(jobs, views)
     ]
 
 
-def _described(jobs: Iterable[Job], views: Views) -> Iterator[tuple[str, str, str]]:
+def _describe_jobs(jobs: Iterable[Job], views: Views) -> Iterator[tuple[str, str, str]]:
     """Yield each job's target, what it moves and, on Redis, how to cancel it (on the target first)."""
     by_target = sorted(jobs, key=lambda job: job.exports)
-    for job_id, ends in grouped((job.id, job) for job in by_target).items():
-        job = ends[0]
+    for job_id, entries in group_pairs((job.id, job) for job in by_target).items():
+        job = entries[0]
         source, target = views.names.get(job.source, job.source), views.names.get(job.target, job.target)
         kind = "task" if views[job.node].kind == "redis" else "job"
-        why = f": {job.message}" if job.message and not job.ended else ""
-        what = f"slots {shown(job.slots)} from {source} in {kind} {job_id} ({job.state}{why})"
-        nodes = join_words([end.node for end in ends])
-        yield target, what, f"run 'CLUSTER MIGRATION CANCEL ID {job_id}' on {nodes}" if kind == "task" else ""
+        reason = f": {job.message}" if job.message and not job.ended else ""
+        detail = f"slots {format_ranges(job.slots)} from {source} in {kind} {job_id} ({job.state}{reason})"
+        nodes = join_words([entry.node for entry in entries])
+        yield (
+            target,
+            detail,
+            f"run 'CLUSTER MIGRATION CANCEL ID {job_id}' on {nodes}" if kind == "task" else "",
+        )

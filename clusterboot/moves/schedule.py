@@ -23,46 +23,46 @@ class Schedule:
     """
 
     def __init__(self) -> None:
-        self._free = asyncio.Condition()
-        self._sends: Counter[str] = Counter()
-        self._takes: Counter[str] = Counter()
+        self._changed = asyncio.Condition()
+        self._exports: Counter[str] = Counter()
+        self._imports: Counter[str] = Counter()
 
     @asynccontextmanager
-    async def window(self, source: str, target: str, *, alone: bool) -> AsyncIterator[None]:
+    async def reserve(self, source: str, target: str, *, exclusive: bool) -> AsyncIterator[None]:
         """Wait until `source` is idle and `target` is not exporting, and keep it that way within the block.
 
-        With `alone`, the target must not be importing from other sources either.
+        With `exclusive`, the target must not be importing from other sources either.
         """
 
-        def free() -> bool:
-            busy = self._sends[source] or self._takes[source] or self._sends[target]
-            return not (busy or (self._takes[target] and alone))
+        def can_start() -> bool:
+            busy = self._exports[source] or self._imports[source] or self._exports[target]
+            return not (busy or (self._imports[target] and exclusive))
 
-        async with self._free:
-            await self._free.wait_for(free)
-            self._sends[source] += 1
-            self._takes[target] += 1
+        async with self._changed:
+            await self._changed.wait_for(can_start)
+            self._exports[source] += 1
+            self._imports[target] += 1
         try:
             yield
         finally:
-            self._sends[source] -= 1
-            self._takes[target] -= 1
-            async with self._free:
-                self._free.notify_all()
+            self._exports[source] -= 1
+            self._imports[target] -= 1
+            async with self._changed:
+                self._changed.notify_all()
             await asyncio.sleep(0)  # let waiting windows go first
 
     @asynccontextmanager
-    async def alone_with(self, target: str) -> AsyncIterator[None]:
-        """Within `window`, wait until `target` has no other imports, and allow none within the block."""
-        self._sends[target] += 1  # keeps other windows from starting
+    async def reserve_target(self, target: str) -> AsyncIterator[None]:
+        """Within `reserve`, wait until `target` has no other imports, and allow none within the block."""
+        self._exports[target] += 1  # keeps other windows from starting
         try:
-            self._takes[target] -= 1
+            self._imports[target] -= 1
             try:
-                async with self._free:
-                    self._free.notify_all()
-                    await self._free.wait_for(lambda: not self._takes[target])
+                async with self._changed:
+                    self._changed.notify_all()
+                    await self._changed.wait_for(lambda: not self._imports[target])
             finally:
-                self._takes[target] += 1
+                self._imports[target] += 1
             yield
         finally:
-            self._sends[target] -= 1
+            self._exports[target] -= 1

@@ -14,51 +14,51 @@ from collections.abc import Awaitable, Callable, Iterable
 from math import inf
 
 from clusterboot.base.command_lines import STATUS
-from clusterboot.base.deadline import Deadline, progress, work_counter
+from clusterboot.base.deadline import Deadline, note_progress, work_counter
 from clusterboot.base.slots import Slots
 from clusterboot.base.wording import duration
 from clusterboot.errors import Cause, Kind, NodeFailed, Problem, node_problem
-from clusterboot.keys.node_keys import setslot
+from clusterboot.keys.node_keys import setslot_commands
 from clusterboot.nodes.parsing import parse_fields, parse_nodes
-from clusterboot.nodes.views import TROUBLE, Peer, View, Views, number
+from clusterboot.nodes.views import UNHEALTHY_FLAGS, Peer, View, Views, to_int
 from clusterboot.wire.ask import (
     CLUSTER_INFO,
     CLUSTER_NODES,
     COMMAND_STATS,
+    FAST_POLL_SECONDS,
     REPLICATION,
-    SHORT_PAUSE,
     Asker,
+    as_text,
     ask_or_raise,
     now,
     poll_while,
-    text,
 )
 from clusterboot.wire.replies import Command, Rejected
 
 # Members that do not list the new owner are told again every _AGAIN seconds, and the move fails after _AGREE
 # seconds. The new owner must list itself within _AGAIN seconds.
-_AGAIN, _AGREE = 1.0, 30.0
+_RESEND_SECONDS, _AGREE_SECONDS = 1.0, 30.0
 # The move fails if a replica makes no progress for this many seconds.
-_STALLED = 10.0
+_STALL_SECONDS = 10.0
 # HEARS: max seconds for a node to hear from another node.
 # _TRIMS: max seconds for Redis to delete the keys of slots that it has migrated atomically.
-HEARS, _TRIMS = 10.0, 10.0
+GOSSIP_SECONDS, _TRIM_SECONDS = 10.0, 10.0
 _BUMP_EPOCH: Command = ("CLUSTER", "BUMPEPOCH")  # a no-op if the node already has the highest epoch
 # Max SETSLOTs per request (the node serves no clients during one), and that request's timeout in seconds.
-_MAX_SETS, _SETSLOT_SECONDS = 64, 30.0
-# On servers where each SETSLOT waits for the replicas (see `waits`), use several connections if there are at
+_MAX_SETSLOTS, _SETSLOT_SECONDS = 64, 30.0
+# On servers where each SETSLOT waits for the replicas (see `replicates_setslot`), use several connections if there are at
 # least this many commands.
-_SPREAD = 12
-# `until_ok` waits for twice the node timeout, plus this many seconds.
-_OK_SECONDS = 5.0
-_GO_ON = "rerun the same command to resume"
+_MIN_PARALLEL_SETSLOTS = 12
+# `wait_for_state_ok` waits for twice the node timeout, plus this many seconds.
+_OK_MARGIN_SECONDS = 5.0
+_RESUME_HINT = "rerun the same command to resume"
 
-Tell = Callable[[str], Awaitable[None]]
+TellOwner = Callable[[str], Awaitable[None]]
 """Tells a member about the new owner again."""
 
 
-async def agreed(
-    fleet: Asker, names: Iterable[str], target: View, slots: Slots, tell: Tell | None = None
+async def wait_for_agreement(
+    fleet: Asker, names: Iterable[str], target: View, slots: Slots, tell: TellOwner | None = None
 ) -> None:
     """Wait until every member in `names` reports that `target` owns all of `slots`.
 
@@ -70,14 +70,16 @@ async def agreed(
     disagrees after half a minute.
     """
     disagreeing, start = list(names), now()
-    last_told = start if waits(target) else -inf
+    last_told = start if replicates_setslot(target) else -inf
 
     async def agrees(name: str) -> bool:
         [reply] = await ask_or_raise(fleet, name, CLUSTER_NODES)
         # Parse only the target's line and the node's own line.
-        lines = [line for line in text(reply).splitlines() if line.startswith(target.id) or "myself" in line]
+        lines = [
+            line for line in as_text(reply).splitlines() if line.startswith(target.id) or "myself" in line
+        ]
         try:
-            peers = parse_nodes("\n".join(lines), fleet.lines)
+            peers = parse_nodes("\n".join(lines), fleet.peer_cache)
         except ValueError:
             return False
         return any(peer.id == target.id and not slots - peer.slots for peer in peers)
@@ -87,34 +89,34 @@ async def agreed(
         answers = await asyncio.gather(*map(agrees, disagreeing))
         disagreeing = [name for name, agreed in zip(disagreeing, answers, strict=True) if not agreed]
         if target.name in disagreeing:
-            if now() - start > _AGAIN:
-                message = f"{target.name} received {slots.named} but is no longer the owner: another node "
+            if now() - start > _RESEND_SECONDS:
+                message = f"{target.name} received {slots.phrase} but is no longer the owner: another node "
                 message += "has taken over."
-                raise NodeFailed.of("slots-disagree", message, node=target.name, hint=_GO_ON)
-        elif disagreeing and tell is not None and now() - last_told > _AGAIN:
+                raise NodeFailed.of("slots-disagree", message, node=target.name, hint=_RESUME_HINT)
+        elif disagreeing and tell is not None and now() - last_told > _RESEND_SECONDS:
             last_told = now()
             # Gossip would tell them anyway, since the target has a new epoch, but that takes longer.
             await asyncio.gather(*map(tell, disagreeing))
             return await ask_again()
         return disagreeing
 
-    if await poll_while(ask_again, _AGREE, SHORT_PAUSE):
-        raise NodeFailed(_no_agreement(disagreeing[0], target, slots))
+    if await poll_while(ask_again, _AGREE_SECONDS, FAST_POLL_SECONDS):
+        raise NodeFailed(_disagreement_problem(disagreeing[0], target, slots))
 
 
-def _no_agreement(name: str, target: View, slots: Slots) -> Problem:
-    message = f"{name} still does not list {target.name} as the owner of {slots.named}, {duration(_AGREE)} "
+def _disagreement_problem(name: str, target: View, slots: Slots) -> Problem:
+    message = f"{name} still does not list {target.name} as the owner of {slots.phrase}, {duration(_AGREE_SECONDS)} "
     message += "after the move."
     hint = f"check the bus links of {name} with '{STATUS}', then rerun the same command"
     return node_problem("slots-disagree", message, name, target.name, hint)
 
 
-async def replication(fleet: Asker, name: str) -> dict[str, str]:
+async def read_replication(fleet: Asker, name: str) -> dict[str, str]:
     """Return a node's INFO replication fields, or none if it rejects the command."""
     return parse_fields(*await fleet.ask(name, REPLICATION))
 
 
-async def times_run(fleet: Asker, name: str, command: str) -> str:
+async def command_calls(fleet: Asker, name: str, command: str) -> str:
     """Return how often a node has run a command, in INFO's format ("calls=7"), or "" if not reported."""
     return parse_fields(*await fleet.ask(name, COMMAND_STATS)).get(f"cmdstat_{command}", "").partition(",")[0]
 
@@ -129,119 +131,121 @@ async def wait_for_replicas(fleet: Asker, target: View, views: Views) -> float:
     replicas = [
         view.name
         for view in views.values()
-        if view.me.replica and view.me.primary == target.id and view.in_sync
+        if view.me.is_replica and view.me.primary == target.id and view.in_sync
     ]
     if not replicas:
         return 0.0
     start = now()
-    fields = await replication(fleet, target.name)
+    fields = await read_replication(fleet, target.name)
     if fields.get("role") != "master":
-        raise _other_role(target.name, "a primary")
-    written = number(fields.get("master_repl_offset", ""))
+        raise _role_changed_error(target.name, "a primary")
+    written = to_int(fields.get("master_repl_offset", ""))
 
-    async def follow(name: str) -> None:
-        deadline = Deadline(_STALLED, bounded=False)
-        while (offset := await _offset(fleet, name)) < written:
-            deadline.progress(offset)
-            progress(offset, of=("replicate", name))
-            if deadline.over:
-                raise NodeFailed(_lagging(name, target.name))
-            await asyncio.sleep(SHORT_PAUSE)
+    async def wait_for_replica(name: str) -> None:
+        deadline = Deadline(_STALL_SECONDS, bounded=False)
+        while (offset := await _replica_offset(fleet, name)) < written:
+            deadline.note_progress(offset)
+            note_progress(offset, key=("replicate", name))
+            if deadline.expired:
+                raise NodeFailed(_lag_problem(name, target.name))
+            await asyncio.sleep(FAST_POLL_SECONDS)
 
-    await asyncio.gather(*map(follow, replicas))
+    await asyncio.gather(*map(wait_for_replica, replicas))
     return now() - start
 
 
-async def _offset(fleet: Asker, name: str) -> int:
+async def _replica_offset(fleet: Asker, name: str) -> int:
     """Return a replica's offset, or -1 if it is disconnected, as the offset may be from another primary."""
-    fields = await replication(fleet, name)
+    fields = await read_replication(fleet, name)
     if fields.get("role") != "slave":
-        raise _other_role(name, "a replica")
-    return number(fields.get("slave_repl_offset", "")) if fields.get("master_link_status") == "up" else -1
+        raise _role_changed_error(name, "a replica")
+    return to_int(fields.get("slave_repl_offset", "")) if fields.get("master_link_status") == "up" else -1
 
 
-def _other_role(name: str, role: str) -> NodeFailed:
+def _role_changed_error(name: str, role: str) -> NodeFailed:
     message = f"{name} is no longer {role}: its role changed while slots were moving."
-    return NodeFailed.of("role-changed", message, node=name, hint=_GO_ON)
+    return NodeFailed.of("role-changed", message, node=name, hint=_RESUME_HINT)
 
 
-def _lagging(name: str, primary: str) -> Problem:
+def _lag_problem(name: str, primary: str) -> Problem:
     what = f"the moved keys from its primary {primary}"
-    message = f"{name} has made no progress replicating {what} for {duration(_STALLED)}."
+    message = f"{name} has made no progress replicating {what} for {duration(_STALL_SECONDS)}."
     hint = f"check the replication link and load of {name}, then rerun the same command"
     return node_problem("replica-lags", message, name, primary, hint)
 
 
-def waits(node: View) -> bool:
+def replicates_setslot(node: View) -> bool:
     """Return whether a node delays its reply to SETSLOT until its replicas have received the command."""
     return node.kind == "valkey" and node.version.major >= 8
 
 
-async def set_slots(fleet: Asker, node: View, slots: Iterable[int], *how: str, insist: bool = False) -> None:
+async def set_slots(
+    fleet: Asker, node: View, slots: Iterable[int], *arguments: str, retry_all: bool = False
+) -> None:
     """Send `CLUSTER SETSLOT n how…` to a node for each of `slots`. Raises NodeFailed if one is rejected.
 
     Retries for a few seconds while Redis is still deleting the keys of atomically moved slots, or while the
-    node does not yet know that another node is a primary. With `insist`, retries after any rejection.
+    node does not yet know that another node is a primary. With `retry_all`, retries after any rejection.
     """
-    commands = setslot(slots, *how)
-    spread = waits(node) and len(commands) >= _SPREAD
-    accepted = work_counter("setslot", node.name, *how)
+    commands = setslot_commands(slots, *arguments)
+    spread = replicates_setslot(node) and len(commands) >= _MIN_PARALLEL_SETSLOTS
+    note_progress = work_counter("setslot", node.name, *arguments)
 
-    async def refused() -> NodeFailed | None:
+    async def try_send() -> NodeFailed | None:
         try:
-            while batch := commands[:_MAX_SETS]:
-                await ask_or_raise(fleet, node.name, *batch, timeout=_SETSLOT_SECONDS, spread=spread)
-                del commands[:_MAX_SETS]
-                accepted()
+            while batch := commands[:_MAX_SETSLOTS]:
+                await ask_or_raise(fleet, node.name, *batch, timeout=_SETSLOT_SECONDS, parallel=spread)
+                del commands[:_MAX_SETSLOTS]
+                note_progress()
         except NodeFailed as failed:
             refusals = (problem for problem in failed.problems if problem.cause is Cause.REFUSED)
-            if not any(insist or problem.passes for problem in refusals):
+            if not any(retry_all or problem.transient for problem in refusals):
                 raise
             return failed
         return None
 
-    if failed := await poll_while(refused, _TRIMS, SHORT_PAUSE):
+    if failed := await poll_while(try_send, _TRIM_SECONDS, FAST_POLL_SECONDS):
         raise failed
 
 
-async def until_ok(fleet: Asker, view: View) -> bool:
+async def wait_for_state_ok(fleet: Asker, view: View) -> bool:
     """Wait a few seconds for a node to serve clients, and return whether it does."""
 
     async def down() -> bool:
         return parse_fields(*await fleet.ask(view.name, CLUSTER_INFO)).get("cluster_state") != "ok"
 
     # A node may report the cluster as down for up to twice its node timeout after a slot's owner is back.
-    return not await poll_while(down, 2 * view.node_timeout + _OK_SECONDS)
+    return not await poll_while(down, 2 * view.node_timeout + _OK_MARGIN_SECONDS)
 
 
-async def take(fleet: Asker, source: View, target: View, slots: Slots) -> None:
+async def hand_over_slots(fleet: Asker, source: View, target: View, slots: Slots) -> None:
     """Make `target`, which has all the keys, the owner of `slots`, and then tell `source`.
 
     Raises NodeFailed, without changing anything, if `source` is no longer migrating these slots.
     """
-    marks = {(slot, target.id) for slot in slots}
+    migrating = {(slot, target.id) for slot in slots}
 
     async def unheard() -> bool:
         """Return whether the target has yet to learn the source's epoch."""
-        [sender] = await listed(fleet, source, source)
-        if sender.replica or not marks <= set(sender.migrating):
-            raise changed(source, "it is no longer migrating these slots")
-        seen = {peer.id: peer for peer in await listed(fleet, target, target, source)}
+        [sender] = await read_peers(fleet, source, source)
+        if sender.is_replica or not migrating <= set(sender.migrating):
+            raise node_changed_error(source, "it is no longer migrating these slots")
+        seen = {peer.id: peer for peer in await read_peers(fleet, target, target, source)}
         source_line = seen.get(source.id)
-        if source_line is None or source_line.replica or source_line.flags & TROUBLE:
+        if source_line is None or source_line.is_replica or source_line.flags & UNHEALTHY_FLAGS:
             return True
         # If two nodes claim a slot, the higher epoch wins. The target's new epoch is based on the highest one
         # that it knows of, so it must know the source's. If the two have the same epoch, wait as well,
         # because one of them gets a new epoch within moments.
         return source_line.epoch < sender.epoch or sender.epoch == seen[target.id].epoch
 
-    if await poll_while(unheard, HEARS):
-        raise changed(source, f"{target.name} disagrees about its role, state or epoch")
+    if await poll_while(unheard, GOSSIP_SECONDS):
+        raise node_changed_error(source, f"{target.name} disagrees about its role, state or epoch")
     # If the user may not run BUMPEPOCH, the epoch still rises with each importing slot that the target
     # claims.
     [bumped] = await fleet.ask(target.name, _BUMP_EPOCH)
     if target.kind == "redis" and not isinstance(bumped, Rejected):
-        await ask_or_raise(fleet, target.name, *_taking(target, slots), timeout=_SETSLOT_SECONDS)
+        await ask_or_raise(fleet, target.name, *_claim_commands(target, slots), timeout=_SETSLOT_SECONDS)
     else:
         await set_slots(fleet, target, slots, "NODE", target.id)
     try:
@@ -250,12 +254,12 @@ async def take(fleet: Asker, source: View, target: View, slots: Slots) -> None:
         # A source with no slots left may already have become the target's replica, which is fine. It then
         # rejects SETSLOT, or in the case of Valkey 8, disconnects.
         if failed.problems[0].kind is not Kind.SETSLOT_AT_REPLICA:
-            [sender] = await listed(fleet, source, source)
+            [sender] = await read_peers(fleet, source, source)
             if sender.primary != target.id:
                 raise
 
 
-def _taking(target: View, slots: Slots) -> list[Command]:
+def _claim_commands(target: View, slots: Slots) -> list[Command]:
     """Return the cheapest commands that assign `slots` to the target, which already has the highest epoch.
 
     Whenever Redis 7.0 or later claims an importing slot, it broadcasts this to all members, and each of them
@@ -264,21 +268,27 @@ def _taking(target: View, slots: Slots) -> list[Command]:
     """
     *others, last = slots
     own = ("NODE", target.id)
-    taking = [command for slot in others for command in setslot([slot], "STABLE") + setslot([slot], *own)]
-    return [*taking, *setslot([last], *own)]
+    claims = [
+        command
+        for slot in others
+        for command in setslot_commands([slot], "STABLE") + setslot_commands([slot], *own)
+    ]
+    return [*claims, *setslot_commands([last], *own)]
 
 
-async def listed(fleet: Asker, asked: View, *nodes: View) -> list[Peer]:
-    """Run CLUSTER NODES on `asked`, and return the lines for `nodes`, which must include `asked`."""
-    [reply] = await ask_or_raise(fleet, asked.name, CLUSTER_NODES)
+async def read_peers(fleet: Asker, view: View, *nodes: View) -> list[Peer]:
+    """Run CLUSTER NODES on `view`, and return the lines for `nodes`, which must include `view`."""
+    [reply] = await ask_or_raise(fleet, view.name, CLUSTER_NODES)
     ids = tuple(node.id for node in nodes)
     try:
-        return list(parse_nodes("\n".join(line for line in text(reply).splitlines() if line.startswith(ids))))
+        return list(
+            parse_nodes("\n".join(line for line in as_text(reply).splitlines() if line.startswith(ids)))
+        )
     except ValueError as error:
-        raise changed(asked, str(error)) from error
+        raise node_changed_error(view, str(error)) from error
 
 
-def changed(node: View, why: str) -> NodeFailed:
+def node_changed_error(node: View, reason: str) -> NodeFailed:
     """Return the error for a node whose state has changed since the move began."""
-    message = f"{node.name} changed while slots were moving: {why}."
-    return NodeFailed.of("role-changed", message, node=node.name, hint=_GO_ON)
+    message = f"{node.name} changed while slots were moving: {reason}."
+    return NodeFailed.of("role-changed", message, node=node.name, hint=_RESUME_HINT)

@@ -19,19 +19,26 @@ from itertools import compress
 from clusterboot.base.slots import Slots
 from clusterboot.errors import Cause, NodeFailed
 from clusterboot.events import Note, Reporter
-from clusterboot.keys.node_keys import setslot
+from clusterboot.keys.node_keys import setslot_commands
 from clusterboot.moves.conflicting_values import outdated_keys
-from clusterboot.moves.slot_owners import Tell, agreed, changed, listed, set_slots, wait_for_replicas
+from clusterboot.moves.slot_owners import (
+    TellOwner,
+    node_changed_error,
+    read_peers,
+    set_slots,
+    wait_for_agreement,
+    wait_for_replicas,
+)
 from clusterboot.nodes.parsing import parse_fields
-from clusterboot.nodes.views import View, Views, grouped
+from clusterboot.nodes.views import View, Views, group_pairs
 from clusterboot.observe.look import look_at
-from clusterboot.wire.ask import REPLICATION, SHORT_PAUSE, Asker
+from clusterboot.wire.ask import FAST_POLL_SECONDS, REPLICATION, Asker
 from clusterboot.wire.replies import Command, Rejected
 
 # Pauses writes to a newly promoted replica until it has the marks. The timeout (in milliseconds) ends the
 # pause if clusterboot is killed. Available since Redis 6.2.
-_PAUSE: Command = ("CLIENT", "PAUSE", "500", "WRITE")
-_UNPAUSE: Command = ("CLIENT", "UNPAUSE")
+_CLIENT_PAUSE: Command = ("CLIENT", "PAUSE", "500", "WRITE")
+_CLIENT_UNPAUSE: Command = ("CLIENT", "UNPAUSE")
 _MYID: Command = ("CLUSTER", "MYID")
 # Max seconds for asking all members for their slots when a move stops early.
 _LOOK_SECONDS = 2.0
@@ -50,10 +57,10 @@ class Successors:
         self._fleet = fleet
         self._report = report
         self.views = dict(views)
-        self._primaries = [view.name for view in views.values() if not view.me.replica]
+        self._primaries = [view.name for view in views.values() if not view.me.is_replica]
         self._successors: dict[str, str] = {}
         # Each shard's nodes at the start, under the ID of every primary that the shard has had since.
-        self._shards = grouped((view.me.primary or view.id, view) for view in views.values())
+        self._shards = group_pairs((view.me.primary or view.id, view) for view in views.values())
 
     def current(self, name: str) -> View:
         """Return the named primary, or its successor if it has been replaced."""
@@ -65,52 +72,54 @@ class Successors:
         """Return the original primary that `name` has replaced, or `name` if it has replaced none."""
         return next(primary for primary in self._primaries if self.current(primary).name == name)
 
-    async def own_lines(self) -> Views:
+    async def read_own_slots(self) -> Views:
         """Return fresh views of the members that answer quickly, with only their own CLUSTER NODES lines."""
 
         async def own_line(view: View) -> View | None:
             with suppress(NodeFailed, TimeoutError):
                 async with asyncio.timeout(_LOOK_SECONDS):
-                    return replace(view, peers=tuple(await listed(self._fleet, view, view)))
+                    return replace(view, peers=tuple(await read_peers(self._fleet, view, view)))
             return None
 
         views = await asyncio.gather(*map(own_line, self.views.values()))
         return Views({view.name: view for view in views if view is not None})
 
-    async def follow(
-        self, source: View, target: View, slots: Slots, copies: Container[tuple[int, str]], *, marks: bool
+    async def follow_failover(
+        self, source: View, target: View, slots: Slots, copies: Container[tuple[int, str]], *, reopen: bool
     ) -> tuple[View, View] | None:
         """Return current views of a move's source and target, or of their successors if they have died.
 
         Returns None if neither has died, or if a dead node has no replica. Waits until the dead node is back
         or one of its replicas takes over, so the caller must set a time limit.
 
-        If `marks` is true, `slots` were open between the two nodes, and are reopened between the returned
+        If `reopen` is true, `slots` were open between the two nodes, and are reopened between the returned
         nodes. `copies` are keys that the target may have received late, while the source still served them.
         Raises NodeFailed if a node rejects a command, or if a different node answers at its address.
         """
-        ends = (source, target)
-        dead = await self._dead(ends)
+        before = (source, target)
+        dead = await self._find_dead(before)
         if not dead:
             return None
-        if ends[0] in dead:
+        if before[0] in dead:
             outdated = partial(outdated_keys, self._fleet, target=target.name, slots=slots, copies=copies)
-            commands = setslot(slots, "MIGRATING", target.id) if marks else []
-            source = await self._successor(source, *commands, outdated=outdated)
-            if ends[1] not in dead:
-                target = await self._loaded(target.name)  # it may own some of the slots by now
-                if marks and source.id != ends[0].id:
+            commands = setslot_commands(slots, "MIGRATING", target.id) if reopen else []
+            source = await self._wait_for_successor(source, *commands, outdated=outdated)
+            if before[1] not in dead:
+                target = await self._wait_until_loaded(target.name)  # it may own some of the slots by now
+                if reopen and source.id != before[0].id:
                     # Tell the target the new owner. It rejects this until it has heard of the new primary.
                     remaining = slots - target.me.slots
-                    await set_slots(self._fleet, target, remaining, "NODE", source.id, insist=True)
-        if ends[1] in dead:
+                    await set_slots(self._fleet, target, remaining, "NODE", source.id, retry_all=True)
+        if before[1] in dead:
             # Mark the target first, then the source. The other order would redirect clients in a loop.
-            target = await self._successor(target, *(setslot(slots, "IMPORTING", source.id) if marks else ()))
-            if marks:
+            target = await self._wait_for_successor(
+                target, *(setslot_commands(slots, "IMPORTING", source.id) if reopen else ())
+            )
+            if reopen:
                 remaining = slots - target.me.slots
-                await set_slots(self._fleet, source, remaining, "MIGRATING", target.id, insist=True)
-        for old, new in zip(ends, (source, target), strict=True):
-            self._take_place(old, new)
+                await set_slots(self._fleet, source, remaining, "MIGRATING", target.id, retry_all=True)
+        for old, new in zip(before, (source, target), strict=True):
+            self._record_successor(old, new)
         return source, target
 
     async def replace_dead(self, primaries: Iterable[View]) -> bool:
@@ -119,25 +128,25 @@ class Successors:
         The caller must set a time limit. Returns False if a dead primary has no replica, because the other
         primaries cannot continue in that case.
         """
-        dead = await self._dead(tuple(primaries))
+        dead = await self._find_dead(tuple(primaries))
         for view in dead:
-            self._take_place(view, await self._successor(view))
+            self._record_successor(view, await self._wait_for_successor(view))
         return bool(dead)
 
-    async def arrived(self, target: View, slots: Slots, tell: Tell | None = None) -> float:
+    async def confirm_move(self, target: View, slots: Slots, tell: TellOwner | None = None) -> float:
         """Wait until all primaries know that `target` owns `slots`, and its replicas have the new keys.
 
-        Returns how many seconds the replicas took. `tell` is passed to `agreed`.
+        Returns how many seconds the replicas took. `tell` is passed to `wait_for_agreement`.
         """
         views = Views(self.views)
-        await agreed(self._fleet, [view.name for view in views.primaries], target, slots, tell)
+        await wait_for_agreement(self._fleet, [view.name for view in views.primaries], target, slots, tell)
         return await wait_for_replicas(self._fleet, target, views)
 
-    def share_shard(self, name: str, other: str) -> bool:
+    def in_same_shard(self, name: str, other: str) -> bool:
         """Return whether two members were in the same shard at the start."""
         return any({name, other} <= {view.name for view in shard} for shard in self._shards.values())
 
-    def _take_place(self, old: View, new: View) -> None:
+    def _record_successor(self, old: View, new: View) -> None:
         self._shards[new.id] = self._shards.get(old.id, [])
         self.views.pop(old.name, None)  # another source's window may have removed it already
         self.views[new.name] = new
@@ -145,7 +154,7 @@ class Successors:
         if new.name != old.name:
             self._successors[old.name] = new.name
 
-    async def _dead(self, primaries: Sequence[View]) -> list[View]:
+    async def _find_dead(self, primaries: Sequence[View]) -> list[View]:
         """Return the dead nodes among `primaries`, or [] if any of them has no replica to succeed it."""
         dead = [*compress(primaries, await asyncio.gather(*map(self._has_died, primaries)))]
         if not all(len(self._shards.get(view.id, ())) > 1 for view in dead):
@@ -163,53 +172,59 @@ class Successors:
             return True
         return fields.get("run_id", view.run_id) != view.run_id or fields.get("role") != "master"
 
-    async def _successor(self, dead: View, *marks: Command, outdated: FindOutdated | None = None) -> View:
+    async def _wait_for_successor(
+        self, dead: View, *setslots: Command, outdated: FindOutdated | None = None
+    ) -> View:
         """Wait until `dead` is back as a primary or one of its replicas is promoted, and return that view.
 
-        The `marks` commands are sent to the new primary while its writes are paused. If the pause succeeded,
+        The `setslots` commands are sent to the new primary while its writes are paused. If the pause succeeded,
         its `outdated` keys are also deleted before clients can write again.
         """
         shard = self._shards[dead.id]
-        waiting = [asyncio.ensure_future(self._promoted(view, marks, outdated)) for view in shard]
+        waiting = [
+            asyncio.ensure_future(self._wait_for_promotion(view, setslots, outdated)) for view in shard
+        ]
         try:
             done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for task in waiting:
                 task.cancel()
             await asyncio.gather(*waiting, return_exceptions=True)
-        return await self._loaded(next(iter(done)).result())
+        return await self._wait_until_loaded(next(iter(done)).result())
 
-    async def _loaded(self, name: str) -> View:
+    async def _wait_until_loaded(self, name: str) -> View:
         """Return a node's view once it has loaded its data."""
         while name not in (look := await look_at(self._fleet, [name])).views:
             if look.away[name].cause is not Cause.LOADING:
                 raise NodeFailed(look.away[name])
-            await asyncio.sleep(SHORT_PAUSE)
+            await asyncio.sleep(FAST_POLL_SECONDS)
         return look.views[name]
 
-    async def _promoted(self, view: View, marks: Sequence[Command], outdated: FindOutdated | None) -> str:
-        """Wait until a node is a primary, then send it the `marks` and delete its `outdated` keys.
+    async def _wait_for_promotion(
+        self, view: View, setslots: Sequence[Command], outdated: FindOutdated | None
+    ) -> str:
+        """Wait until a node is a primary, then send it the `setslots` and delete its `outdated` keys.
 
         Raises NodeFailed if another node answers at its address.
         """
-        name, pause = view.name, [_PAUSE] if marks else []
+        name, pause = view.name, [_CLIENT_PAUSE] if setslots else []
         while True:
             with suppress(NodeFailed):  # it may come back
                 *paused, id_, reply = await self._fleet.ask(name, *pause, _MYID, REPLICATION)
                 if isinstance(id_, str) and not isinstance(id_, Rejected) and id_ != view.id:
                     break
                 if parse_fields(reply).get("role") == "master":
-                    if marks:
-                        await self._fleet.ask(name, *marks)
+                    if setslots:
+                        await self._fleet.ask(name, *setslots)
                         if outdated is not None and paused == ["OK"]:
-                            await self._delete(name, outdated)
-                        await self._fleet.ask(name, _UNPAUSE)
+                            await self._delete_outdated(name, outdated)
+                        await self._fleet.ask(name, _CLIENT_UNPAUSE)
                     return name
-            await asyncio.sleep(SHORT_PAUSE)
-        raise changed(view, "another node answers at its address")
+            await asyncio.sleep(FAST_POLL_SECONDS)
+        raise node_changed_error(view, "another node answers at its address")
 
-    async def _delete(self, name: str, outdated: FindOutdated) -> None:
+    async def _delete_outdated(self, name: str, outdated: FindOutdated) -> None:
         with suppress(NodeFailed):  # the target may have died too
             for keys in (await outdated(name)).values():
                 # The pause also blocks our own writes, so lift it for the DEL.
-                await self._fleet.ask(name, _UNPAUSE, ("DEL", *keys), _PAUSE)
+                await self._fleet.ask(name, _CLIENT_UNPAUSE, ("DEL", *keys), _CLIENT_PAUSE)

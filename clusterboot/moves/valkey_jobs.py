@@ -13,47 +13,47 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from math import ceil, inf
 
-from clusterboot.base.slots import COUNT
+from clusterboot.base.slots import SLOT_COUNT
 from clusterboot.errors import NodeFailed, Refused
 from clusterboot.moves.job import (
-    SILENT,
+    MAX_SILENT_SECONDS,
     Job,
     JobPace,
     Window,
-    entries,
-    job_seconds,
-    key_bytes,
-    slots_moving,
-    unanswered,
+    average_key_bytes,
+    ideal_job_seconds,
+    job_fields,
+    retryable_or_raise,
+    slots_moving_refusal,
 )
 from clusterboot.nodes.views import View
-from clusterboot.plan.copy_pace import first_with
-from clusterboot.wire.ask import SHORT_PAUSE, Asker, now, poll_while, text
-from clusterboot.wire.replies import Command, Rejected, Reply, explain
+from clusterboot.plan.copy_pace import leading_slots
+from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, as_text, now, poll_while
+from clusterboot.wire.replies import Command, Rejected, Reply, explain_reply
 
-JOBS: Command = ("CLUSTER", "GETSLOTMIGRATIONS")
-CANCEL: Command = ("CLUSTER", "CANCELSLOTMIGRATIONS")
-_CLIENTS: Command = ("INFO", "clients")
+LIST_JOBS: Command = ("CLUSTER", "GETSLOTMIGRATIONS")
+CANCEL_JOBS: Command = ("CLUSTER", "CANCELSLOTMIGRATIONS")
+_INFO_CLIENTS: Command = ("INFO", "clients")
 
 # Before a job pauses its source, it waits indefinitely for a moment with no unsent writes, checking every
 # 100 ms. After MAX_WAITING_TO_PAUSE seconds in this state, the job counts as stuck.
 _WAITING_TO_PAUSE = "waiting-to-pause"
-MAX_WAITING_TO_PAUSE = 2.0
-_FINAL = frozenset({"success", "failed", "cancelled"})
+STARVED_SECONDS = 2.0
+_FINAL_STATES = frozenset({"success", "failed", "cancelled"})
 
 # Appears in INFO clients while a job has paused writes on the source.
 _PAUSED = "paused_reason:slot_migration_in_progress"
 # Attempts to start a job are _BACK_OFF seconds apart. Polls of the job list are at least _LOOK seconds apart.
-_BACK_OFF, _LOOK = 0.25, 0.1
+_RETRY_SECONDS, _POLL_SECONDS = 0.25, 0.1
 # If a job has more slot ranges than this, Valkey 9.0.0 to 9.0.4 write to freed memory in
 # generateSyncSlotsEstablishCommand (fixed by valkey-io/valkey#3283).
 _MAX_RANGES = 7
 
 
-def max_ranges(*ends: View) -> int:
+def max_ranges(*nodes: View) -> int:
     """Return the maximum number of slot ranges in a job between two nodes."""
-    breaks = (view.kind == "valkey" and (9, 0, 0) <= view.version < (9, 0, 5) for view in ends)
-    return _MAX_RANGES if any(breaks) else COUNT
+    has_bug = (view.kind == "valkey" and (9, 0, 0) <= view.version < (9, 0, 5) for view in nodes)
+    return _MAX_RANGES if any(has_bug) else SLOT_COUNT
 
 
 def parse(node: str, reply: Reply) -> list[Job]:
@@ -62,20 +62,20 @@ def parse(node: str, reply: Reply) -> list[Job]:
         Job(
             *(fields["name"], node, fields["operation"] == "EXPORT", fields["slot_ranges"]),
             *(fields["source_node"], fields["target_node"], fields["state"], fields["message"]),
-            ended=fields["state"] in _FINAL,
+            ended=fields["state"] in _FINAL_STATES,
             moved=fields["state"] == "success",
             stuck=fields["state"] == _WAITING_TO_PAUSE and fields["operation"] == "EXPORT",
         )
-        for fields in entries(reply)
+        for fields in job_fields(reply)
         if fields["name"]
     ]
 
 
-async def cancel(fleet: Asker, ends: Iterable[Job]) -> None:
+async def cancel(fleet: Asker, jobs: Iterable[Job]) -> None:
     """Cancel all jobs on a source; Valkey cannot cancel a single job."""
-    for job in ends:
+    for job in jobs:
         if job.exports:
-            await fleet.ask(job.node, CANCEL)
+            await fleet.ask(job.node, CANCEL_JOBS)
 
 
 class JobWindow(Window):
@@ -88,36 +88,36 @@ class JobWindow(Window):
 
     async def start(self) -> None:
         """Start the job, unless it is already running."""
-        ends = [str(end) for pair in self.slots.ranges for end in pair]
-        command = ("CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", *ends, "NODE", self.target.id)
-        again = False
+        bounds = [str(end) for pair in self.slots.ranges for end in pair]
+        command = ("CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", *bounds, "NODE", self.target.id)
+        was_running = False
 
-        async def refused() -> NodeFailed | None:
-            nonlocal again
+        async def try_start() -> NodeFailed | None:
+            nonlocal was_running
             try:
                 [reply] = await self.fleet.ask(self.source.name, command)
-            except NodeFailed as silent:
+            except NodeFailed as error:
                 # The job may have started anyway. If so, a second one for the same slots is rejected.
-                return unanswered(silent)
+                return retryable_or_raise(error)
             if not isinstance(reply, Rejected):
                 return None
             running, done = "already migrating" in reply, "not served by this node" in reply
             if running or done:
-                job, _ = await self._jobs()
+                job, _ = await self._read_jobs()
                 if job is not None and (job.moved if done else not job.ended):
                     return None
-            if "manually" in reply or (running and again):
-                raise Refused(slots_moving(self.source.name, reply))
-            again = running  # the job may have finished since this reply; the next reply will show
-            failed = NodeFailed(explain(reply, self.source.name))
+            if "manually" in reply or (running and was_running):
+                raise Refused(slots_moving_refusal(self.source.name, reply))
+            was_running = running  # the job may have finished since this reply; the next reply will show
+            failed = NodeFailed(explain_reply(reply, self.source.name))
             if not running and not reply.transient and "Unknown node name" not in reply:
                 raise failed
             return failed
 
-        if failed := await poll_while(refused, SILENT, _BACK_OFF):
+        if failed := await poll_while(try_start, MAX_SILENT_SECONDS, _RETRY_SECONDS):
             raise failed
 
-    async def follow(self, end: float = inf) -> Job:
+    async def wait_for_end(self, end: float = inf) -> Job:
         """Wait until the job has finished on both nodes, or until `end` (loop time).
 
         This mainly polls INFO, which shows whether writes are paused. Listing the jobs is more expensive: it
@@ -125,78 +125,78 @@ class JobWindow(Window):
         that showed no pause, so it also covers the time spent forking and deleting the keys.
         """
         longest, was_paused = 0.0, False
-        start = waiting_since = look_at = unpaused_at = now()
+        start = waiting_since = next_poll = unpaused_at = now()
         while True:
-            paused = _PAUSED in text(await self.ask(self.source, _CLIENTS))
+            paused = _PAUSED in as_text(await self.ask(self.source, _INFO_CLIENTS))
             if paused:
                 # An idle target does not claim the slots until its next tick, up to 100 ms later, and writes
                 # stay paused until then. Any request wakes it up.
                 with suppress(NodeFailed):
-                    await self.fleet.ask(self.target.name, _CLIENTS, timeout=1.0)
+                    await self.fleet.ask(self.target.name, _INFO_CLIENTS, timeout=1.0)
             else:
                 longest, unpaused_at = max(longest, now() - unpaused_at), now()
             was_paused |= paused
-            if (was_paused and not paused) or now() >= look_at:
-                looked = now()
-                job, jobs = await self._jobs()
+            if (was_paused and not paused) or now() >= next_poll:
+                polled_at = now()
+                job, jobs = await self._read_jobs()
                 if job is None:
-                    job = await self.by_owner()
+                    job = await self.infer_outcome()
                 if job.ended or now() > end:
-                    return await self._both_ends(job._replace(paused=max(longest, now() - unpaused_at)))
-                look_at = now() + max(_LOOK, 4 * (now() - looked))
+                    return await self._wait_for_target(job._replace(paused=max(longest, now() - unpaused_at)))
+                next_poll = now() + max(_POLL_SECONDS, 4 * (now() - polled_at))
                 if not job.stuck:
                     waiting_since = now()
-                elif now() - waiting_since > MAX_WAITING_TO_PAUSE and self._alone(jobs):
+                elif now() - waiting_since > STARVED_SECONDS and self._is_only_job(jobs):
                     self.starved = True
-                    await self.ask(self.source, CANCEL)
+                    await self.ask(self.source, CANCEL_JOBS)
             # Poll less often after a second: such a job is waiting for a child process, possibly for minutes.
-            between = SHORT_PAUSE if now() - start < 1 else 4 * SHORT_PAUSE
-            await asyncio.sleep(SHORT_PAUSE / 5 if paused else between)
+            interval = FAST_POLL_SECONDS if now() - start < 1 else 4 * FAST_POLL_SECONDS
+            await asyncio.sleep(FAST_POLL_SECONDS / 5 if paused else interval)
 
     async def cancel(self) -> None:
         """Cancel the job, unless the source is running another job, which would be canceled with it."""
-        if self._alone((await self._jobs())[1]):
-            await self.ask(self.source, CANCEL)
+        if self._is_only_job((await self._read_jobs())[1]):
+            await self.ask(self.source, CANCEL_JOBS)
 
-    async def _jobs(self) -> tuple[Job | None, list[Job]]:
+    async def _read_jobs(self) -> tuple[Job | None, list[Job]]:
         """Return the newest job for these slots (None if none is listed) and all of the source's jobs."""
-        jobs = parse(self.source.name, await self.ask(self.source, JOBS))
+        jobs = parse(self.source.name, await self.ask(self.source, LIST_JOBS))
         own = (job for job in jobs if job.exports and job.slots == self._ranges)
         return next((job for job in own if job.target == self.target.id), None), jobs
 
-    async def _both_ends(self, job: Job) -> Job:
+    async def _wait_for_target(self, job: Job) -> Job:
         """Wait until a failed job has also stopped on the target; return it with both nodes' messages.
 
         Until then, the target is still deleting keys in these slots.
         """
-        end = now() + SILENT
+        end = now() + MAX_SILENT_SECONDS
         while job.ended and not job.moved:
-            jobs = parse(self.target.name, await self.ask(self.target, JOBS))
+            jobs = parse(self.target.name, await self.ask(self.target, LIST_JOBS))
             at_target = next((listed for listed in jobs if listed.id == job.id), None)
             if at_target is None:
                 break
             if at_target.moved:
-                raise NodeFailed(self.lost_writes(job))
+                raise NodeFailed(self.lost_writes_problem(job))
             if at_target.ended:
-                return job._replace(message=_joined(job.message, at_target.message))
+                return job._replace(message=_join_messages(job.message, at_target.message))
             if now() > end:
-                raise NodeFailed(self.why_failed(at_target))
-            await asyncio.sleep(_LOOK)
+                raise NodeFailed(self.failure_problem(at_target))
+            await asyncio.sleep(_POLL_SECONDS)
         return job
 
-    def _alone(self, jobs: list[Job]) -> bool:
+    def _is_only_job(self, jobs: list[Job]) -> bool:
         """Whether this job is the only one running on the source."""
         running = [job for job in jobs if job.exports and not job.ended]
         return len(running) == 1 and running[0].slots == self._ranges
 
 
-def _joined(source: str, target: str) -> str:
+def _join_messages(source: str, target: str) -> str:
     """Join the source's and the target's messages, omitting any that only point to the other node."""
     messages = dict.fromkeys(text for text in (source, target) if text and "GETSLOTMIGRATIONS on" not in text)
     return "; ".join(messages) or source or target
 
 
-class Pace(JobPace):
+class ValkeyPace(JobPace):
     """Limits the size of a job according to how long it blocks the source's clients.
 
     Every job waits about 100 ms for the servers' ticks. At the end, the source pauses all writes for about
@@ -216,48 +216,50 @@ class Pace(JobPace):
     # average, more than _MANY_KEYS keys or _MANY_BYTES bytes.
     _SMALL_SLOTS, _MANY_KEYS, _MANY_BYTES = 600, 25_000, 50_000_000
     # For small and for large jobs: (keys in the first job, seconds for which a job should block its source).
-    _SMALL, _LARGE = (8_000, 0.05), (25_000, 0.18)
+    _SMALL_JOB, _LARGE_JOB = (8_000, 0.05), (25_000, 0.18)
     # Deleting this many keys adds little to the fork and the pause.
     _FEW_KEYS = 2_500
     # A starved job (see `Window`) halves the slot limit. The limit doubles every _RECOVERY successful jobs.
-    _RECOVERY = 8
+    _RECOVERY_JOBS = 8
     # If a job blocked clients for more than _NOTICED seconds, rest for half as long, at most _MAX_REST
     # seconds, so that they can catch up.
-    _NOTICED, _MAX_REST = 0.08, 0.25
+    _NOTICEABLE_SECONDS, _MAX_REST_SECONDS = 0.08, 0.25
 
     def __init__(self, source: View) -> None:
         """Start with a job that is short even on a slow host or with large values."""
-        by_bytes = max(1, self._MANY_BYTES // key_bytes(source))
+        by_bytes = max(1, self._MANY_BYTES // average_key_bytes(source))
         large = source.keys * self._SMALL_SLOTS > min(self._MANY_KEYS, by_bytes) * len(source.me.slots)
-        self.slots = self._most_slots = COUNT if large else self._SMALL_SLOTS
-        keys, self._aim = self._LARGE if large else self._SMALL
+        self.slots = self._max_slots = SLOT_COUNT if large else self._SMALL_SLOTS
+        keys, self._ideal_pause = self._LARGE_JOB if large else self._SMALL_JOB
         self.keys = min(keys, by_bytes)
-        self._least_keys = max(1, self.keys // 16)
-        self._least_pause, self._had_small_job = inf, False
-        self._since_starved = 0
+        self._min_keys = max(1, self.keys // 16)
+        self._min_pause, self._had_small_job = inf, False
+        self._jobs_since_starved = 0
 
-    def cut(self, left: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
-        """Return the slots for the next job, spreading the keys in `left` evenly over the remaining jobs."""
-        allowed = super().cut(left, keys, served)
-        total = sum(keys.get(slot, 0) for slot in left)
+    def cut(self, remaining: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
+        """Return the slots for the next job, spreading the keys in `remaining` evenly over the remaining jobs."""
+        allowed = super().cut(remaining, keys, served)
+        total = sum(keys.get(slot, 0) for slot in remaining)
         share = total / max(1, ceil(total / self.keys))
-        return allowed[: len(first_with(left, keys, share)) + 1]
+        return allowed[: len(leading_slots(remaining, keys, share)) + 1]
 
     def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
         """Adjust the pace after a job that took `seconds` and blocked its source for `paused` seconds."""
-        self.rest = min(paused / 2, self._MAX_REST) if paused > self._NOTICED else 0.0
-        self._since_starved += 1
-        if self._since_starved % self._RECOVERY == 0:
-            self.slots = min(self._most_slots, 2 * self.slots)
-        self._least_pause = min(self._least_pause, paused)
+        self.rest_seconds = (
+            min(paused / 2, self._MAX_REST_SECONDS) if paused > self._NOTICEABLE_SECONDS else 0.0
+        )
+        self._jobs_since_starved += 1
+        if self._jobs_since_starved % self._RECOVERY_JOBS == 0:
+            self.slots = min(self._max_slots, 2 * self.slots)
+        self._min_pause = min(self._min_pause, paused)
         self._had_small_job |= keys <= self._FEW_KEYS or slots == 1
-        unavoidable = self._least_pause if self._had_small_job else 0.0
-        room = job_seconds(unavoidable) / max(seconds, 0.001)
-        if keys > self.keys // 4 or room < 1:  # a job far below the key limit says little about that limit
-            room = min(room, max(self._aim, 1.5 * unavoidable) / max(paused, 0.001))
-            wanted = (keys + keys / slots / 2) * room  # `cut` rounds down to whole slots
-            self.keys = max(self._least_keys, self.keys // 4, min(4 * self.keys, int(wanted)))
+        unavoidable = self._min_pause if self._had_small_job else 0.0
+        factor = ideal_job_seconds(unavoidable) / max(seconds, 0.001)
+        if keys > self.keys // 4 or factor < 1:  # a job far below the key limit says little about that limit
+            factor = min(factor, max(self._ideal_pause, 1.5 * unavoidable) / max(paused, 0.001))
+            wanted = (keys + keys / slots / 2) * factor  # `cut` rounds down to whole slots
+            self.keys = max(self._min_keys, self.keys // 4, min(4 * self.keys, int(wanted)))
 
-    def starved(self, slots: int) -> None:
+    def record_starvation(self, slots: int) -> None:
         """Halve the slot limit after a job with this many `slots` starved (see `Window`)."""
-        self.slots, self._since_starved = min(self.slots, max(1, slots // 2)), 0
+        self.slots, self._jobs_since_starved = min(self.slots, max(1, slots // 2)), 0

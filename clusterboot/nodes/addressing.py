@@ -13,24 +13,28 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
-from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_loopback_address, is_numeric
-from clusterboot.base.command_lines import call, configure
-from clusterboot.base.wording import agree, clause, join_words, shortened
+from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_ip_address, is_loopback_address
+from clusterboot.base.command_lines import call_line, config_set_lines
+from clusterboot.base.wording import inflect, join_some, join_words, with_verb
 from clusterboot.errors import Problem, refusal
-from clusterboot.nodes.ports import port
-from clusterboot.nodes.views import View, Views, grouped, number
+from clusterboot.nodes.ports import peer_port
+from clusterboot.nodes.views import View, Views, group_pairs, to_int
 from clusterboot.topology import Announce, Node, Topology
 
 _CLIENT_IP, _HOSTNAME = "cluster-announce-client-ipv4", "cluster-announce-hostname"
 _ENDPOINT_TYPE = "cluster-preferred-endpoint-type"
-_PERSIST = "and update the config files to match, then rerun the same command"
-PUBLISH = "also publish the bus ports, each as client port + 10000"
-_ANNOUNCE_OWN = f"make each node announce its own address, {_PERSIST}"
+_PERSIST_HINT = "and update the config files to match, then rerun the same command"
+PUBLISH_BUS_PORTS = "also publish the bus ports, each as client port + 10000"
+_ANNOUNCE_HINT = f"make each node announce its own address, {_PERSIST_HINT}"
 
-IP, PORT, BUS_PORT = "cluster-announce-ip", "cluster-announce-port", "cluster-announce-bus-port"
+ANNOUNCE_IP, ANNOUNCE_PORT, ANNOUNCE_BUS_PORT = (
+    "cluster-announce-ip",
+    "cluster-announce-port",
+    "cluster-announce-bus-port",
+)
 
 
-def meeting_point(node: Node, view: View | None) -> tuple[str, int, int | None]:
+def meet_address(node: Node, view: View | None) -> tuple[str, int, int | None]:
     """Return the host, port and bus port (None for the default) at which other nodes should meet `node`.
 
     The topology's `announce` takes precedence, then the topology's other values, then what the node reports.
@@ -44,12 +48,12 @@ def meeting_point(node: Node, view: View | None) -> tuple[str, int, int | None]:
     """
     host, port, bus_port = node.host, node.port, node.bus_port
     if view is not None:
-        host = view.config.get(IP) or view.ip
+        host = view.config.get(ANNOUNCE_IP) or view.ip
         # If CONFIG is refused: a node that has an address before it knows any other node is announcing it.
-        announces = IP not in view.config and len(view.peers) == 1
-        own = "" if view.shows_client_address(view.ip) else view.me.ip
-        if own and (announces or (is_loopback_address(host) and not is_loopback_address(own))):
-            host = own
+        announces = ANNOUNCE_IP not in view.config and len(view.peers) == 1
+        own_ip = "" if view.shows_client_address(view.ip) else view.me.ip
+        if own_ip and (announces or (is_loopback_address(host) and not is_loopback_address(own_ip))):
+            host = own_ip
         port = view.me.port or port
         bus_port = bus_port or view.me.bus_port
     if node.announce is not None:
@@ -59,7 +63,7 @@ def meeting_point(node: Node, view: View | None) -> tuple[str, int, int | None]:
     return host, port, bus_port if bus_port and bus_port != port + BUS_OFFSET else None
 
 
-def listed_at(node: Node, ip: str | None) -> tuple[tuple[str, int], ...]:
+def possible_addresses(node: Node, ip: str | None) -> tuple[tuple[str, int], ...]:
     """Return the addresses at which others may list a node that does not answer; `ip` is its IP, if known."""
     hosts = [(node.host, node.port), (ip or node.host, node.port)]
     if node.announce is not None:
@@ -67,72 +71,78 @@ def listed_at(node: Node, ip: str | None) -> tuple[tuple[str, int], ...]:
     return tuple(hosts)
 
 
-def contradictions(topology: Topology, views: Views) -> Iterator[Problem]:
+def address_contradictions(topology: Topology, views: Views) -> Iterator[Problem]:
     """Yield a problem for every node whose announced address or bus port contradicts the topology."""
     for node in topology.nodes:
         view = views.get(node.name)
         if view is not None and node.announce is not None:
-            yield from _other_announcement(node, node.announce, view)
+            yield from _announce_refusals(node, node.announce, view)
         elif view is not None and node.bus_port and view.me.bus_port and node.bus_port != view.me.bus_port:
-            yield _other_bus_port(node, node.bus_port, view)
+            yield _bus_port_refusal(node, node.bus_port, view)
 
 
-def _other_announcement(node: Node, announce: Announce, view: View) -> Iterator[Problem]:
-    expected = {IP: announce.host, PORT: announce.port, BUS_PORT: announce.bus_port or node.bus_port}
-    announced = announcement(view)
-    if announced[IP] == "" and _same(view.ip, announce.host):
-        del announced[IP]  # other nodes use the source address of its packets
+def _announce_refusals(node: Node, announce: Announce, view: View) -> Iterator[Problem]:
+    expected = {
+        ANNOUNCE_IP: announce.host,
+        ANNOUNCE_PORT: announce.port,
+        ANNOUNCE_BUS_PORT: announce.bus_port or node.bus_port,
+    }
+    announced = announced_values(view)
+    if announced[ANNOUNCE_IP] == "" and _may_be_equal(view.ip, announce.host):
+        del announced[ANNOUNCE_IP]  # other nodes use the source address of its packets
     wrong = {
         setting: value
         for setting, value in announced.items()
-        if value is not None and expected[setting] is not None and not _same(value, str(expected[setting]))
+        if value is not None
+        and expected[setting] is not None
+        and not _may_be_equal(value, str(expected[setting]))
     }
     if wrong:
         announces = ", ".join(f"{value or 'nothing'} as {setting}" for setting, value in wrong.items())
         says = ", ".join(str(expected[setting]) for setting in wrong)
-        settings = {_name_at(setting, view): expected[setting] for setting in wrong}
+        settings = {_setting_name(setting, view): expected[setting] for setting in wrong}
         yield refusal(
             "announce-contradiction",
             f"{node.name} announces {announces}, but the topology says {says}. The node's setting wins.",
             node.name,
             hint=f"make {node.name} announce the topology's address (also in its config file), or correct "
             "'announce' in the topology",
-            commands=configure({node.name: settings}),
+            commands=config_set_lines({node.name: settings}),
         )
 
 
-def announcement(view: View) -> dict[str, str | None]:
+def announced_values(view: View) -> dict[str, str | None]:
     """Return what a node announces, by setting: "" for nothing, None if unknown.
 
     The node's own CLUSTER NODES line shows the announced ports, or else the real ones. The IP address in that
     line may have been learned from other nodes, so only CONFIG shows whether an address is announced.
     """
-    values = {IP: view.config.get(IP)}
-    for setting, actual in ((PORT, view.me.port), (BUS_PORT, view.me.bus_port)):
-        announced = view.config.get(_name_at(setting, view), "0")
+    values = {ANNOUNCE_IP: view.config.get(ANNOUNCE_IP)}
+    for setting, actual in ((ANNOUNCE_PORT, view.me.port), (ANNOUNCE_BUS_PORT, view.me.bus_port)):
+        announced = view.config.get(_setting_name(setting, view), "0")
         values[setting] = announced if announced != "0" else str(actual or "") or None
     return values
 
 
-def _name_at(setting: str, view: View) -> str:
+def _setting_name(setting: str, view: View) -> str:
     """Return the name of `setting` on a node: the TLS client port has a separate setting."""
-    clients = view.config.get("tls-port", "0") != "0" and view.me.port == port(view, tls=True)
+    clients = view.config.get("tls-port", "0") != "0" and view.me.port == peer_port(view, tls=True)
     tls = clients or view.config.get("tls-cluster") == "yes"
-    return "cluster-announce-tls-port" if tls and setting == PORT else setting
+    return "cluster-announce-tls-port" if tls and setting == ANNOUNCE_PORT else setting
 
 
-def _same(value: str, other: str) -> bool:
+def _may_be_equal(value: str, other: str) -> bool:
     """Whether two values may be the same. A hostname may match any address, since the nodes resolve it."""
     from ipaddress import ip_address
 
     if value == other or not (value and other):
         return value == other
-    if is_numeric(value) != is_numeric(other):
+    if is_ip_address(value) != is_ip_address(other):
         return True
-    return is_numeric(value) and ip_address(value) == ip_address(other)
+    return is_ip_address(value) and ip_address(value) == ip_address(other)
 
 
-def _other_bus_port(node: Node, wanted: int, view: View) -> Problem:
+def _bus_port_refusal(node: Node, wanted: int, view: View) -> Problem:
     instead = f", or set cluster-port {wanted} in the config file, run 'SHUTDOWN SAVE' and restart the node"
     # cluster-port was added in Redis 7.0; Valkey has always had it.
     if view.kind == "redis" and 0 < view.version.major < 7:
@@ -143,7 +153,7 @@ def _other_bus_port(node: Node, wanted: int, view: View) -> Problem:
     return refusal("bus-port-contradiction", message, node.name, hint=hint)
 
 
-class _Place(NamedTuple):
+class _Address(NamedTuple):
     """An address at which a node is expected, and the setting that can make that address unique.
 
     If the node announces no address, `hosts` has two candidates: the host that clusterboot reached, and the
@@ -159,110 +169,118 @@ class _Place(NamedTuple):
 def unusable_announcements(topology: Topology, views: Views) -> Iterator[Problem]:
     """Yield a problem for nodes that announce the same address, no port, or no hostname if one is needed."""
     nodes = [node for node in topology.nodes if node.name in views]
-    yield from _shared_places(nodes, views)
+    yield from _shared_address_refusals(nodes, views)
     if portless := [node for node in nodes if _lacks_port(views[node.name])]:
         names = [node.name for node in portless]
         yield refusal(
             "announce-unusable",
-            f"{clause(names, 'announces')} port 0, which clients and other nodes cannot reach. "
-            f"{agree('it has', names).capitalize()} only a TLS port, and before Redis 7.2 that port is "
+            f"{with_verb(names, 'announces')} port 0, which clients and other nodes cannot reach. "
+            f"{inflect('it has', names).capitalize()} only a TLS port, and before Redis 7.2 that port is "
             "announced only with tls-cluster.",
             names[0],
-            hint=_ANNOUNCE_OWN,
-            commands=configure({node.name: {PORT: node.port} for node in portless}),
+            hint=_ANNOUNCE_HINT,
+            commands=config_set_lines({node.name: {ANNOUNCE_PORT: node.port} for node in portless}),
         )
-    by_name = [node.name for node in nodes if _prefers_names(views[node.name])]
+    by_name = [node.name for node in nodes if _prefers_hostnames(views[node.name])]
     if by_name and (nameless := [node.name for node in nodes if not views[node.name].me.hostname]):
         yield refusal(
             "announce-unusable",
-            f"{clause(by_name, 'redirects')} clients to hostnames ({_ENDPOINT_TYPE}), but "
-            f"{clause(nameless, 'has')} no hostname, so clients get a question mark instead.",
+            f"{with_verb(by_name, 'redirects')} clients to hostnames ({_ENDPOINT_TYPE}), but "
+            f"{with_verb(nameless, 'has')} no hostname, so clients get a question mark instead.",
             nameless[0],
             hint=f"make {join_words(by_name)} redirect clients to IP addresses, or set {_HOSTNAME} on "
-            f"{join_words(nameless)}, {_PERSIST}",
-            commands=(call(by_name, f"CONFIG SET {_ENDPOINT_TYPE} ip"),),
+            f"{join_words(nameless)}, {_PERSIST_HINT}",
+            commands=(call_line(by_name, f"CONFIG SET {_ENDPOINT_TYPE} ip"),),
         )
 
 
-def _places(node: Node, view: View) -> Iterator[_Place]:
-    announced = announcement(view)
-    host = announced[IP]
-    port, bus_port = number(announced[PORT] or ""), number(announced[BUS_PORT] or "")
+def _public_addresses(node: Node, view: View) -> Iterator[_Address]:
+    announced = announced_values(view)
+    host = announced[ANNOUNCE_IP]
+    port, bus_port = to_int(announced[ANNOUNCE_PORT] or ""), to_int(announced[ANNOUNCE_BUS_PORT] or "")
     if not host and node.announce is not None:
-        # Assume the topology's address. If the node does not announce it, `contradictions` reports that.
+        # Assume the topology's address. If the node does not announce it, `address_contradictions` reports that.
         host, port = node.announce.host, node.announce.port or port
         bus_port = node.announce.bus_port or bus_port
     for_clients = view.shows_client_address(view.ip)
     hosts = (host, host) if host else (view.ip, "" if for_clients else view.me.ip)
     if port:
-        yield _Place(PORT, hosts, port)
+        yield _Address(ANNOUNCE_PORT, hosts, port)
     if bus_port:
-        yield _Place(BUS_PORT, hosts, bus_port)
+        yield _Address(ANNOUNCE_BUS_PORT, hosts, bus_port)
     if for_clients:
-        yield _Place(_CLIENT_IP, (view.me.ip, view.me.ip), view.me.port)
-    if _prefers_names(view) and view.me.hostname:
-        yield _Place(_HOSTNAME, (view.me.hostname, view.me.hostname), view.me.port)
+        yield _Address(_CLIENT_IP, (view.me.ip, view.me.ip), view.me.port)
+    if _prefers_hostnames(view) and view.me.hostname:
+        yield _Address(_HOSTNAME, (view.me.hostname, view.me.hostname), view.me.port)
 
 
-def _shared_places(nodes: Iterable[Node], views: Views) -> Iterator[Problem]:
-    at: defaultdict[_Place, dict[str, Node]] = defaultdict(dict)
+def _shared_address_refusals(nodes: Iterable[Node], views: Views) -> Iterator[Problem]:
+    nodes_at: defaultdict[_Address, dict[str, Node]] = defaultdict(dict)
     for node in nodes:
         view = views[node.name]
-        for place in _places(node, view):
+        for address in _public_addresses(node, view):
             # A process or an ID that is listed twice is a separate problem.
-            at[place].setdefault(view.run_id or view.id, node)
-    shared = grouped(
-        (tuple(sharers.values()), place)
-        for place, sharers in at.items()
+            nodes_at[address].setdefault(view.run_id or view.id, node)
+    shared = group_pairs(
+        (tuple(sharers.values()), address)
+        for address, sharers in nodes_at.items()
         if len({views[node.name].id for node in sharers.values()}) > 1
     )
-    for sharers, places in shared.items():
-        names, place = [node.name for node in sharers], places[0]
-        what = "bus address" if place.setting == BUS_PORT else "address"
+    for sharers, addresses in shared.items():
+        names, address = [node.name for node in sharers], addresses[0]
+        what = "bus address" if address.setting == ANNOUNCE_BUS_PORT else "address"
         yield refusal(
             "announce-unusable",
-            f"{shortened(names)} announce the same {what}, "
-            f"{Endpoint(place.hosts[0], place.port)}, but only one of them can be reached there.",
+            f"{join_some(names)} announce the same {what}, "
+            f"{Endpoint(address.hosts[0], address.port)}, but only one of them can be reached there.",
             names[0],
             names[1],
-            **_remedy(sharers, [place.setting for place in places], views),
+            **_unique_address_remedy(sharers, [address.setting for address in addresses], views),
         )
 
 
-def _remedy(nodes: Sequence[Node], settings: Sequence[str], views: Views) -> dict[str, Any]:
+def _unique_address_remedy(nodes: Sequence[Node], settings: Sequence[str], views: Views) -> dict[str, Any]:
     """Return the problem fields (hint, commands) that give each of `nodes` its own address."""
     view = views[nodes[-1].name]
-    ips = {node.name: {IP: views[node.name].ip} for node in nodes}
+    ips = {node.name: {ANNOUNCE_IP: views[node.name].ip} for node in nodes}
     if settings[0] == _HOSTNAME:
-        hint = f"give each node its own {_HOSTNAME}, or redirect clients to IP addresses, {_PERSIST}"
-        return {"hint": hint, "commands": (call(ips, f"CONFIG SET {_ENDPOINT_TYPE} ip"),)}
+        hint = f"give each node its own {_HOSTNAME}, or redirect clients to IP addresses, {_PERSIST_HINT}"
+        return {"hint": hint, "commands": (call_line(ips, f"CONFIG SET {_ENDPOINT_TYPE} ip"),)}
     if settings[0] == _CLIENT_IP:
-        return {"hint": f"give each node its own {_CLIENT_IP} or its own client port, {_PERSIST}"}
-    if view.config.get(IP) and len({views[name].ip for name in ips}) == len(nodes):
-        return {"hint": _ANNOUNCE_OWN, "commands": configure(ips)}
-    announced = {node.name: _announced(node, settings, views) for node in nodes}
+        return {"hint": f"give each node its own {_CLIENT_IP} or its own client port, {_PERSIST_HINT}"}
+    if view.config.get(ANNOUNCE_IP) and len({views[name].ip for name in ips}) == len(nodes):
+        return {"hint": _ANNOUNCE_HINT, "commands": config_set_lines(ips)}
+    announced = {node.name: _corrected_ports(node, settings, views) for node in nodes}
     if any(announced.values()):
-        return {"hint": _ANNOUNCE_OWN, "commands": configure(announced)}
+        return {"hint": _ANNOUNCE_HINT, "commands": config_set_lines(announced)}
     if not is_loopback_address(view.ip):
         # The nodes are reached through published ports, as with containers.
-        commands = configure({node.name: {**ips[node.name], **_ports(node)} for node in nodes})
-        return {"hint": _ANNOUNCE_OWN, "commands": commands, "unless": PUBLISH}
-    hint = f"set {IP} on each node to an address that other nodes and clients can reach (with "
-    return {"hint": f"{hint}published ports, also set {PORT} and {BUS_PORT}), {_PERSIST}"}
+        commands = config_set_lines(
+            {node.name: {**ips[node.name], **_topology_ports(node)} for node in nodes}
+        )
+        return {"hint": _ANNOUNCE_HINT, "commands": commands, "server_steps": PUBLISH_BUS_PORTS}
+    hint = f"set {ANNOUNCE_IP} on each node to an address that other nodes and clients can reach (with "
+    return {
+        "hint": f"{hint}published ports, also set {ANNOUNCE_PORT} and {ANNOUNCE_BUS_PORT}), {_PERSIST_HINT}"
+    }
 
 
-def _announced(node: Node, settings: Sequence[str], views: Views) -> dict[str, int]:
+def _corrected_ports(node: Node, settings: Sequence[str], views: Views) -> dict[str, int]:
     """Return the correct values for the port `settings`, but only for those that the node has set."""
     view = views[node.name]
-    ports = {_name_at(setting, view): port for setting, port in _ports(node).items() if setting in settings}
+    ports = {
+        _setting_name(setting, view): port
+        for setting, port in _topology_ports(node).items()
+        if setting in settings
+    }
     return {name: port for name, port in ports.items() if view.config.get(name, "0") != "0"}
 
 
-def _ports(node: Node) -> dict[str, int]:
-    return {PORT: node.port, BUS_PORT: node.bus_port or node.port + BUS_OFFSET}
+def _topology_ports(node: Node) -> dict[str, int]:
+    return {ANNOUNCE_PORT: node.port, ANNOUNCE_BUS_PORT: node.bus_port or node.port + BUS_OFFSET}
 
 
-def _prefers_names(view: View) -> bool:
+def _prefers_hostnames(view: View) -> bool:
     """Whether a node redirects clients to hostnames instead of IP addresses (since Redis 7.0)."""
     return view.config.get(_ENDPOINT_TYPE) == "hostname"
 
@@ -272,4 +290,8 @@ def _lacks_port(view: View) -> bool:
 
     Its own line still shows 0 if tls-cluster is turned on later.
     """
-    return not view.me.port and view.config.get("tls-cluster") != "yes" and announcement(view)[PORT] is None
+    return (
+        not view.me.port
+        and view.config.get("tls-cluster") != "yes"
+        and announced_values(view)[ANNOUNCE_PORT] is None
+    )

@@ -27,44 +27,53 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from clusterboot.nodes.timeouts import ENDING, high_timeout
-from clusterboot.nodes.views import View, Views, number
+from clusterboot.nodes.timeouts import TIMEOUT_SUFFIX, high_timeout
+from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.topology import Topology
 
-TIMEOUT = "cluster-node-timeout"
-DELAY = "repl-diskless-sync-delay"
-LOAD = "repl-diskless-load"
+NODE_TIMEOUT = "cluster-node-timeout"
+SYNC_DELAY = "repl-diskless-sync-delay"
+DISKLESS_LOAD = "repl-diskless-load"
 NO_FAILOVER = "cluster-replica-no-failover"
 BARRIER = "cluster-migration-barrier"
-MIGRATION = "cluster-allow-replica-migration"
-COUNTING = "cluster-slot-stats-enabled"
+ALLOW_MIGRATION = "cluster-allow-replica-migration"
+SLOT_STATS = "cluster-slot-stats-enabled"
 JOB_LOG = "cluster-slot-migration-log-max-len"
 
 # Older servers accept only one setting per command. They get the settings in this order, and are restored in
 # reverse. That way, whenever a node's timeout is low, its mark is set and its elections are off.
-SETTINGS = (BARRIER, JOB_LOG, COUNTING, MIGRATION, NO_FAILOVER, DELAY, LOAD, TIMEOUT)
+SETTINGS = (
+    BARRIER,
+    JOB_LOG,
+    SLOT_STATS,
+    ALLOW_MIGRATION,
+    NO_FAILOVER,
+    SYNC_DELAY,
+    DISKLESS_LOAD,
+    NODE_TIMEOUT,
+)
 
 # The server defaults, in the order in which a user should set them.
-DEFAULTS = {TIMEOUT: "15000", DELAY: "5", LOAD: "disabled", NO_FAILOVER: "no"}
+DEFAULTS = {NODE_TIMEOUT: "15000", SYNC_DELAY: "5", DISKLESS_LOAD: "disabled", NO_FAILOVER: "no"}
 
 # A new primary serves clients 0.5 s after it learns another primary's slots, at the earliest. To reach that
 # minimum, a run waits REJOIN_SECONDS after the node has learned the slots, and then sets its
 # cluster-node-timeout to REJOIN (ms). The server checks its cluster state every 100 ms.
-REJOIN, REJOIN_SECONDS = 400 + ENDING, 0.45
+REJOIN_TIMEOUT_MS, REJOIN_SECONDS = 400 + TIMEOUT_SUFFIX, 0.45
 
 Settings = Mapping[str, str]
 
 # The values that a run sets, in the order of `SETTINGS`. The remaining settings' values depend on the node.
-_LOW = {NO_FAILOVER: "yes", DELAY: "0", LOAD: "on-empty-db"}
-_BORROWED = {JOB_LOG: "10", MIGRATION: "no", **_LOW}
+_BOOST_VALUES = {NO_FAILOVER: "yes", SYNC_DELAY: "0", DISKLESS_LOAD: "on-empty-db"}
+_BORROWED_VALUES = {JOB_LOG: "10", ALLOW_MIGRATION: "no", **_BOOST_VALUES}
 
 # Values of cluster-slot-stats-enabled without CPU statistics, and what CONFIG GET returns once those are
 # added. Memory statistics must be kept, because they cannot be turned on again without a restart.
-_COUNTED = {"no": "", "net": "cpu net", "mem": "cpu mem", "net mem": "yes"}
+_WITH_CPU_STATS = {"no": "", "net": "cpu net", "mem": "cpu mem", "net mem": "yes"}
 
 # Each kind of mark has one field per setting, which lists every original value that the mark can store. None
 # means that the run did not change the setting. `_LOWERED_MARK` is for nodes with lowered timers, and
-# `_HELD_MARK` is for live nodes.
+# `_PINNED_MARK` is for live nodes.
 #
 # A mark is a mixed-radix number, added to the lowest mark of its kind. Each digit is the index of the
 # original value in its field, and the first field is the most significant. For example, a lowered node with
@@ -75,62 +84,65 @@ _COUNTED = {"no": "", "net": "cpu net", "mem": "cpu mem", "net mem": "yes"}
 # like `_JOB_LOG_MARK`. Marks stay below 2**31, the limit of cluster-migration-barrier.
 _Values = range | tuple[str | None, ...]
 _LOWERED_MARK: dict[str, _Values] = {
-    TIMEOUT: range(1_000_000),
-    DELAY: range(32),
+    NODE_TIMEOUT: range(1_000_000),
+    SYNC_DELAY: range(32),
     BARRIER: range(8),
-    LOAD: (None, "disabled"),
+    DISKLESS_LOAD: (None, "disabled"),
     NO_FAILOVER: (None, "no"),
 }
-_HELD_MARK: dict[str, _Values] = {
-    COUNTING: (None, *_COUNTED),
+_PINNED_MARK: dict[str, _Values] = {
+    SLOT_STATS: (None, *_WITH_CPU_STATS),
     BARRIER: range(1_000_000),
-    MIGRATION: (None, "yes"),
+    ALLOW_MIGRATION: (None, "yes"),
     NO_FAILOVER: (None, "no"),
 }
-_JOB_LOG_MARK: dict[str, _Values] = {JOB_LOG: ("1000",), **_HELD_MARK}
+_JOB_LOG_MARK: dict[str, _Values] = {JOB_LOG: ("1000",), **_PINNED_MARK}
 # The lowest mark of each kind is far above any barrier that has an effect. No range includes a number that
 # users choose to mean 'never', such as 99,999,999 or 1,000,000,000.
-_LOWEST = 1_100_000_000
-_MARKS = ((_LOWEST, _LOWERED_MARK), (60_000_000, _HELD_MARK), (620_000_000, _JOB_LOG_MARK))
+_LOWERED_MARK_BASE = 1_100_000_000
+_MARK_KINDS = ((_LOWERED_MARK_BASE, _LOWERED_MARK), (60_000_000, _PINNED_MARK), (620_000_000, _JOB_LOG_MARK))
 
 
 def _position(value: str | None, values: _Values) -> int | None:
     """Return the position of `value` among the `values` that a mark can store, or None if it is not one."""
     if isinstance(values, range):
-        return number(value) if value and value.isdigit() and number(value) in values else None
+        return to_int(value) if value and value.isdigit() and to_int(value) in values else None
     return values.index(value) if value in values else None
 
 
-def encode_mark(own: Settings) -> str | None:
-    """Pack the original values `own` into a mark; return None if a value is missing or does not fit."""
-    lowest, fields = _MARKS[0 if TIMEOUT in own else 2 if JOB_LOG in own else 1]
-    own = {DELAY: "0", **own}  # a placeholder: a run never changes a delay that the node does not report
+def encode_mark(original: Settings) -> str | None:
+    """Pack the original values `original` into a mark; return None if a value is missing or does not fit."""
+    base, fields = _MARK_KINDS[0 if NODE_TIMEOUT in original else 2 if JOB_LOG in original else 1]
+    original = {
+        SYNC_DELAY: "0",
+        **original,
+    }  # a placeholder: a run never changes a delay that the node does not report
     packed = 0
     for setting, values in fields.items():
-        position = _position(own.get(setting), values)
+        position = _position(original.get(setting), values)
         if position is None:
             return None
         packed = packed * len(values) + position
-    return str(lowest + packed)
+    return str(base + packed)
 
 
 def _unpack(mark: str) -> dict[str, str]:
     """Return the original values that are packed into `mark`; empty if it is not a mark."""
-    for lowest, fields in _MARKS:
-        own, rest = {}, number(mark) - lowest
+    for base, fields in _MARK_KINDS:
+        original, rest = {}, to_int(mark) - base
         for setting, values in reversed(fields.items()):
             rest, position = divmod(rest, len(values))
             if (value := values[position]) is not None:
-                own[setting] = str(value)
+                original[setting] = str(value)
         if rest == 0:  # otherwise the number is outside the range of this kind of mark
-            return own
+            return original
     return {}
 
 
-def too_large(own: Settings) -> str | None:
+def oversized_setting(original: Settings) -> str | None:
     """Return the setting whose value does not fit into the mark of a lowered node, or None."""
-    fields = ((setting, values) for setting, values in _LOWERED_MARK.items() if setting in own)
-    return next((setting for setting, values in fields if _position(own[setting], values) is None), None)
+    fields = ((setting, values) for setting, values in _LOWERED_MARK.items() if setting in original)
+    return next((setting for setting, values in fields if _position(original[setting], values) is None), None)
 
 
 def decode_mark(config: Settings) -> dict[str, str] | None:
@@ -139,39 +151,41 @@ def decode_mark(config: Settings) -> dict[str, str] | None:
     A user might have chosen a barrier that happens to look like a mark. So the mark counts only if at least
     one other setting also has the value that a run sets.
     """
-    own = _unpack(config.get(BARRIER, ""))
+    original = _unpack(config.get(BARRIER, ""))
     # A lowered node always has elections off, whether the run or the user turned them off. That setting
     # therefore confirms the mark, even if the mark does not store its original value.
-    signs = {TIMEOUT, NO_FAILOVER} if TIMEOUT in own else own.keys() - {BARRIER}
-    return own if any(_is_borrowed(setting, config) for setting in signs) else None
+    signs = {NODE_TIMEOUT, NO_FAILOVER} if NODE_TIMEOUT in original else original.keys() - {BARRIER}
+    return original if any(_is_borrowed(setting, config) for setting in signs) else None
 
 
-def is_low(timeout: str) -> bool:
+def is_boost_timeout(timeout: str) -> bool:
     """Whether this timeout looks like one that a boost sets."""
-    return number(timeout) % 100 == ENDING
+    return to_int(timeout) % 100 == TIMEOUT_SUFFIX
 
 
 def _is_borrowed(setting: str, config: Settings) -> bool:
     """Whether a setting has the value that a run gives it."""
-    if setting == TIMEOUT:
-        return is_low(config.get(TIMEOUT, ""))
-    return counts_load(config) if setting == COUNTING else config.get(setting) == _BORROWED[setting]
+    if setting == NODE_TIMEOUT:
+        return is_boost_timeout(config.get(NODE_TIMEOUT, ""))
+    return (
+        has_cpu_stats(config) if setting == SLOT_STATS else config.get(setting) == _BORROWED_VALUES[setting]
+    )
 
 
-def lowered(count: int) -> dict[str, str]:
-    """Return the settings to lower on `count` nodes, without the mark.
+def boost_settings(node_count: int) -> dict[str, str]:
+    """Return the settings to lower on `node_count` nodes, without the mark.
 
     A node pings every other node once per half timeout, so a low timeout spreads role changes faster. But the
     pings would overload a large cluster. It gets a high timeout instead (`timeouts`), which is lowered only
     briefly to trigger a round of pings (`forming/nudges`).
     """
-    timeout = high_timeout(count) or (300 if count <= 16 else 900) + ENDING
-    return {**_LOW, TIMEOUT: str(timeout)}
+    timeout = high_timeout(node_count) or (300 if node_count <= 16 else 900) + TIMEOUT_SUFFIX
+    return {**_BOOST_VALUES, NODE_TIMEOUT: str(timeout)}
 
 
-def eased(timeout: int) -> int:
+def relaxed_timeout(timeout: int) -> int:
     """Return four times `timeout` (in ms), for nodes that are too busy for `timeout`."""
-    return timeout // 100 * 400 + ENDING
+    return timeout // 100 * 400 + TIMEOUT_SUFFIX
 
 
 def handshake_seconds(node_timeout: float) -> float:
@@ -183,7 +197,7 @@ def handshake_seconds(node_timeout: float) -> float:
     return max(node_timeout, 1.0) + 0.3
 
 
-def own_values(view: View, config: Settings) -> dict[str, str]:
+def original_timers(view: View, config: Settings) -> dict[str, str]:
     """Return a node's original values for the settings to lower, from its `config`.
 
     On a node that is already lowered, these are the values to restore. `cluster-replica-no-failover` and
@@ -191,111 +205,127 @@ def own_values(view: View, config: Settings) -> dict[str, str]:
     also omitted on Redis, because changing it helps only on Valkey.
     """
     marked = decode_mark(config) or {}
-    config = {**config, **values_to_restore(config)}
-    switches = [NO_FAILOVER, LOAD] if view.kind == "valkey" or LOAD in marked else [NO_FAILOVER]
+    config = {**config, **values_to_revert(config)}
+    switches = (
+        [NO_FAILOVER, DISKLESS_LOAD] if view.kind == "valkey" or DISKLESS_LOAD in marked else [NO_FAILOVER]
+    )
     switches = [setting for setting in switches if config.get(setting) in _LOWERED_MARK[setting]]
-    return {setting: config[setting] for setting in (BARRIER, DELAY, TIMEOUT, *switches) if setting in config}
+    return {
+        setting: config[setting]
+        for setting in (BARRIER, SYNC_DELAY, NODE_TIMEOUT, *switches)
+        if setting in config
+    }
 
 
-def own_to_hold(
-    config: Settings, *, elections: bool, migration: bool, counting: bool, job_log: bool = False
+def originals_to_pin(
+    config: Settings, *, elections: bool, migration: bool, slot_stats: bool, job_log: bool = False
 ) -> dict[str, str]:
     """Return a node's original values for the barrier and the settings to override; empty if there are none.
 
     Settings that another run has overridden are included, so that this run restores them. Settings that the
     user has turned off or changed, or that the server does not have, are omitted.
     """
-    original = {**config, **values_to_restore(config)}
-    held = decode_mark(config) or {}
-    asked = {NO_FAILOVER: elections, MIGRATION: migration, COUNTING: counting, JOB_LOG: job_log}
-    settings = [setting for setting in asked if setting in original and (asked[setting] or setting in held)]
-    own = {setting: original[setting] for setting in settings if original[setting] in _JOB_LOG_MARK[setting]}
-    return {**own, BARRIER: original[BARRIER]} if own and BARRIER in original else {}
+    reverted = {**config, **values_to_revert(config)}
+    pinned = decode_mark(config) or {}
+    asked = {NO_FAILOVER: elections, ALLOW_MIGRATION: migration, SLOT_STATS: slot_stats, JOB_LOG: job_log}
+    settings = [setting for setting in asked if setting in reverted and (asked[setting] or setting in pinned)]
+    original = {
+        setting: reverted[setting] for setting in settings if reverted[setting] in _JOB_LOG_MARK[setting]
+    }
+    return {**original, BARRIER: reverted[BARRIER]} if original and BARRIER in reverted else {}
 
 
-def to_lower(own: Settings, timeout: float, high: int = 0) -> dict[str, str] | None:
-    """Return the settings that lower a node to `timeout` ms, or None if `own` does not fit into a mark.
+def lowered_values(original: Settings, timeout: float, high: int = 0) -> dict[str, str] | None:
+    """Return the settings that lower a node to `timeout` ms, or None if `original` does not fit into a mark.
 
     The timeout is capped at the node's original value, or at `high` if that is higher.
 
     The result includes settings that the node already has, because another run may be restoring them at the
     same moment. That way, whenever the node's timeout is low, its mark is set and its elections are off.
     """
-    mark = encode_mark(own)
-    if mark is None or TIMEOUT not in own:
+    mark = encode_mark(original)
+    if mark is None or NODE_TIMEOUT not in original:
         return None
-    low = {setting: value for setting, value in _LOW.items() if setting in own}
-    return {BARRIER: mark, **low, TIMEOUT: str(min(timeout, max(number(own[TIMEOUT]), high)))}
+    low = {setting: value for setting, value in _BOOST_VALUES.items() if setting in original}
+    return {BARRIER: mark, **low, NODE_TIMEOUT: str(min(timeout, max(to_int(original[NODE_TIMEOUT]), high)))}
 
 
-def counts_load(config: Settings) -> bool:
+def has_cpu_stats(config: Settings) -> bool:
     """Whether a node counts the CPU time of each slot."""
-    value = config.get(COUNTING, "")
+    value = config.get(SLOT_STATS, "")
     return value == "yes" or "cpu" in value.split()
 
 
-def with_load(counted: str, word: str) -> str:
-    """Return the cluster-slot-stats-enabled value that adds CPU statistics to the current value, `counted`.
+def with_cpu_stats(stats: str, cpu_value: str) -> str:
+    """Return the cluster-slot-stats-enabled value that adds CPU statistics to the current value, `stats`.
 
-    `word` is this server's value for CPU statistics alone.
+    `cpu_value` is this server's value for CPU statistics alone.
     """
-    return _COUNTED.get(counted) or word
+    return _WITH_CPU_STATS.get(stats) or cpu_value
 
 
-def to_hold(own: Settings, config: Settings, counting: str) -> dict[str, str] | None:
-    """Return the values that override the settings in `own`, or None if the original barrier is too large.
+def pinned_values(original: Settings, config: Settings, cpu_value: str) -> dict[str, str] | None:
+    """Return the values that override the settings in `original`, or None if the original barrier is too large.
 
-    `counting` is the value that turns on CPU statistics on this server, "yes" or "cpu".
+    `cpu_value` is the value that turns on CPU statistics on this server, "yes" or "cpu".
 
     Timers that another run left lowered are restored in the same step, because the new mark omits them.
     """
-    mark = encode_mark(own)
+    mark = encode_mark(original)
     if mark is None:
         return None
-    counted = config.get(COUNTING, "")
-    load = counted if counts_load(config) else with_load(counted, counting)
-    held = {**_BORROWED, COUNTING: load, BARRIER: mark}
-    values = {**values_to_restore(config), **{setting: held[setting] for setting in own}}
+    stats = config.get(SLOT_STATS, "")
+    new_stats = stats if has_cpu_stats(config) else with_cpu_stats(stats, cpu_value)
+    pinned = {**_BORROWED_VALUES, SLOT_STATS: new_stats, BARRIER: mark}
+    values = {**values_to_revert(config), **{setting: pinned[setting] for setting in original}}
     return {setting: values[setting] for setting in SETTINGS if setting in values}
 
 
-def what_is_borrowed(own: Settings) -> str:
-    """Return a phrase for the most important change that a run has made; `own` has the original values."""
-    if TIMEOUT in own:
+def describe_borrowed(original: Settings) -> str:
+    """Return a phrase for the most important change that a run has made; `original` has the original values."""
+    if NODE_TIMEOUT in original:
         return "lowered settings, with elections off"
-    if own.keys() & {NO_FAILOVER, MIGRATION}:
+    if original.keys() & {NO_FAILOVER, ALLOW_MIGRATION}:
         return "elections or replica migration turned off"
-    return "per-slot load statistics turned on" if COUNTING in own else f"a lowered {JOB_LOG}"
+    return "per-slot load statistics turned on" if SLOT_STATS in original else f"a lowered {JOB_LOG}"
 
 
-def lowered_without_mark(config: Settings) -> bool:
+def is_lowered_without_mark(config: Settings) -> bool:
     """Whether a node is lowered but has no mark, which is how earlier versions left it."""
-    return all(_is_borrowed(setting, config) for setting in (TIMEOUT, NO_FAILOVER, DELAY))
+    return all(_is_borrowed(setting, config) for setting in (NODE_TIMEOUT, NO_FAILOVER, SYNC_DELAY))
 
 
-def timeout_to_restore(config: Settings) -> dict[str, str]:
+def timeout_to_revert(config: Settings) -> dict[str, str]:
     """Return the timeout to restore first, while elections stay off; empty if there is none."""
-    own = decode_mark(config) or {}
-    if TIMEOUT not in own or not is_low(config.get(TIMEOUT, "")) or config[TIMEOUT] == own[TIMEOUT]:
+    original = decode_mark(config) or {}
+    if (
+        NODE_TIMEOUT not in original
+        or not is_boost_timeout(config.get(NODE_TIMEOUT, ""))
+        or config[NODE_TIMEOUT] == original[NODE_TIMEOUT]
+    ):
         return {}
     # If elections are on, restoring only the timeout would make the mark invalid, so restore everything.
-    return {TIMEOUT: own[TIMEOUT]} if config.get(NO_FAILOVER) == "yes" else values_to_restore(config)
+    return (
+        {NODE_TIMEOUT: original[NODE_TIMEOUT]}
+        if config.get(NO_FAILOVER) == "yes"
+        else values_to_revert(config)
+    )
 
 
-def values_to_restore(config: Settings) -> dict[str, str]:
+def values_to_revert(config: Settings) -> dict[str, str]:
     """Return everything to set on a node to restore its original values, with the mark last; may be empty.
 
     A value that a user has changed in the meantime is kept. The timeout is included even if it has already
     been restored, because another run may be lowering it.
     """
-    own = decode_mark(config) or {}
-    to_restore = {setting for setting in own if setting == BARRIER or _is_borrowed(setting, config)}
-    if TIMEOUT in own and config.get(TIMEOUT) == own[TIMEOUT]:
-        to_restore.add(TIMEOUT)
-    return {setting: own[setting] for setting in reversed(SETTINGS) if setting in to_restore}
+    original = decode_mark(config) or {}
+    to_revert = {setting for setting in original if setting == BARRIER or _is_borrowed(setting, config)}
+    if NODE_TIMEOUT in original and config.get(NODE_TIMEOUT) == original[NODE_TIMEOUT]:
+        to_revert.add(NODE_TIMEOUT)
+    return {setting: original[setting] for setting in reversed(SETTINGS) if setting in to_revert}
 
 
-def renewed_mark(own: Settings, config: Settings) -> dict[str, str]:
+def mark_repair_values(original: Settings, config: Settings) -> dict[str, str]:
     """Return the settings to apply if this run has changed a node, but the node's mark is no longer valid.
 
     This happens when a user changes the barrier or another setting during the run. If elections, migration or
@@ -304,15 +334,17 @@ def renewed_mark(own: Settings, config: Settings) -> dict[str, str]:
     """
     if decode_mark(config) is not None:
         return {}
-    borrowed = [setting for setting in own if setting != BARRIER and _is_borrowed(setting, config)]
-    to_restore = {setting: own[setting] for setting in borrowed if config[setting] != own[setting]}
-    if config.get(BARRIER) == encode_mark(own):
-        to_restore[BARRIER] = own[BARRIER]
-    mark = encode_mark({**(own if TIMEOUT in own else to_restore), BARRIER: config.get(BARRIER, "")})
-    return {BARRIER: mark} if mark and to_restore.keys() - {BARRIER, DELAY, LOAD} else to_restore
+    borrowed = [setting for setting in original if setting != BARRIER and _is_borrowed(setting, config)]
+    to_revert = {setting: original[setting] for setting in borrowed if config[setting] != original[setting]}
+    if config.get(BARRIER) == encode_mark(original):
+        to_revert[BARRIER] = original[BARRIER]
+    mark = encode_mark(
+        {**(original if NODE_TIMEOUT in original else to_revert), BARRIER: config.get(BARRIER, "")}
+    )
+    return {BARRIER: mark} if mark and to_revert.keys() - {BARRIER, SYNC_DELAY, DISKLESS_LOAD} else to_revert
 
 
-def why_no_boost(topology: Topology, views: Views, *, wanted: bool, replicas: bool) -> str | None:
+def no_boost_reason(topology: Topology, views: Views, *, wanted: bool, replicas: bool) -> str | None:
     """Return why a boost is not allowed, or None if it is.
 
     There is never a boost near live nodes: with low timers, a joining node can fail over a primary that is
@@ -325,11 +357,11 @@ def why_no_boost(topology: Topology, views: Views, *, wanted: bool, replicas: bo
         return f"{min(serving, key=lambda name: not views[name].me.slots)} is already live"
     for name, view in views.items():
         config = view.config
-        if TIMEOUT not in config or BARRIER not in config:
+        if NODE_TIMEOUT not in config or BARRIER not in config:
             return f"{name} rejects CONFIG GET"
         if replicas and NO_FAILOVER not in config:
             return f"{name} cannot turn off elections ({NO_FAILOVER} requires Redis 5.0)"
-        if setting := too_large(own_values(view, config)):
+        if setting := oversized_setting(original_timers(view, config)):
             return f"{name} has {setting} {config[setting]}, which is too high to save and restore"
     return None
 
@@ -346,10 +378,10 @@ def mark_from_record(view: View, record: Settings) -> dict[str, str] | None:
     if BARRIER not in view.config:
         return None
     restarted = record.get("run_id", view.run_id) != view.run_id
-    if restarted and not is_low(view.config.get(TIMEOUT, "")):
+    if restarted and not is_boost_timeout(view.config.get(NODE_TIMEOUT, "")):
         return {}
-    own = own_values(view, {**view.config, **record, BARRIER: view.config[BARRIER]})
-    return renewed_mark(own, view.config)
+    original = original_timers(view, {**view.config, **record, BARRIER: view.config[BARRIER]})
+    return mark_repair_values(original, view.config)
 
 
 def with_marks(views: Views, recorded: Mapping[str, Settings]) -> Views:
@@ -359,13 +391,13 @@ def with_marks(views: Views, recorded: Mapping[str, Settings]) -> Views:
         change = mark_from_record(views[name], recorded[name]) or {}
         if BARRIER in change:
             marked[name] = replace(views[name], config={**views[name].config, **change})
-    return views.updated(marked) if marked else views
+    return views.with_views(marked) if marked else views
 
 
-def waits_for_sync(config: Settings) -> bool:
+def is_pinned_until_synced(config: Settings) -> bool:
     """Whether a run has turned off this node's elections until it has synced its new shard's data."""
-    own = decode_mark(config) or {}
-    return NO_FAILOVER in own and TIMEOUT not in own
+    original = decode_mark(config) or {}
+    return NO_FAILOVER in original and NODE_TIMEOUT not in original
 
 
 def lowered_nodes(views: Views) -> list[str]:
@@ -373,12 +405,12 @@ def lowered_nodes(views: Views) -> list[str]:
     return [name for name, view in views.items() if decode_mark(view.config) is not None]
 
 
-def is_restored(own: Settings, config: Settings) -> bool:
+def is_reverted(original: Settings, config: Settings) -> bool:
     """Whether everything that this run borrowed from a node has been restored."""
-    return decode_mark(config) is None and not renewed_mark(own, config)
+    return decode_mark(config) is None and not mark_repair_values(original, config)
 
 
 def is_mark(barrier: str) -> bool:
     """Whether this barrier is a value that a run sets."""
     # A live node's mark always stores another setting besides the barrier.
-    return number(barrier) >= _LOWEST or len(_unpack(barrier)) > 1
+    return to_int(barrier) >= _LOWERED_MARK_BASE or len(_unpack(barrier)) > 1

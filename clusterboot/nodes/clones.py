@@ -10,40 +10,44 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from clusterboot.base.addresses import Endpoint
-from clusterboot.base.command_lines import call
-from clusterboot.base.wording import count, join_words
+from clusterboot.base.command_lines import call_line
+from clusterboot.base.wording import count_of, join_words
 from clusterboot.errors import Problem, Urgency, refusal
-from clusterboot.nodes.addressing import meeting_point
-from clusterboot.nodes.parsing import own_links
-from clusterboot.nodes.ports import port, redis_cli
-from clusterboot.nodes.views import View, number
+from clusterboot.nodes.addressing import meet_address
+from clusterboot.nodes.parsing import outbound_links
+from clusterboot.nodes.ports import peer_port, redis_cli_line
+from clusterboot.nodes.views import View, to_int
 from clusterboot.topology import Auth, Node
 
 # A link that is this many milliseconds old is stable, so no two servers share its ID.
-_LASTS = 500
-_UNITS = (("day", 86_400), ("hour", 3_600), ("minute", 60), ("second", 1))
+_STABLE_LINK_MS = 500
+_SECONDS_PER_UNIT = (("day", 86_400), ("hour", 3_600), ("minute", 60), ("second", 1))
 
 
-def lasting_links(links: Iterable[object], server: Mapping[str, str]) -> frozenset[str] | None:
+def stable_link_ids(links: Iterable[object], server: Mapping[str, str]) -> frozenset[str] | None:
     """Return the IDs to which a node has a stable link, or None if INFO does not show the node's clock.
 
     `links` is its reply to CLUSTER LINKS. `server` has the fields of INFO server, including its clock.
     """
-    time = number(server.get("server_time_usec", "")) // 1000
-    old = (link for link in own_links(links) if time - number(link.get("create-time", "")) >= _LASTS)
-    return frozenset(link.get("node", "") for link in old) if time else None
+    now_ms = to_int(server.get("server_time_usec", "")) // 1000
+    old = (
+        link
+        for link in outbound_links(links)
+        if now_ms - to_int(link.get("create-time", "")) >= _STABLE_LINK_MS
+    )
+    return frozenset(link.get("node", "") for link in old) if now_ms else None
 
 
 def listed_addresses(node: Node, view: View) -> Iterator[Endpoint]:
     """Yield every address under which others may list a node."""
-    yield Endpoint(*meeting_point(node, view)[:2])
+    yield Endpoint(*meet_address(node, view)[:2])
     yield Endpoint(view.ip, node.port)
     yield Endpoint(view.ip, view.me.port)
     if view.me.ip:
         yield Endpoint(view.me.ip, view.me.port)
 
 
-def same_id(
+def same_id_refusal(
     node: View, clones: Mapping[Endpoint, View], hidden: Collection[Endpoint] = (), auth: Auth | None = None
 ) -> Problem:
     """Return the problem of a node that shares its ID with `clones`, which are keyed by address.
@@ -51,16 +55,19 @@ def same_id(
     Servers at the `hidden` addresses do not answer clusterboot, or answer without a run_id.
     """
     silent = [at for at in hidden if at not in clones]
-    servers = [_facts(node.name, node), *(_facts(str(at), view) for at, view in clones.items())]
+    servers = [
+        _describe_server(node.name, node),
+        *(_describe_server(str(at), view) for at, view in clones.items()),
+    ]
     servers += [f"{at} (does not answer clusterboot)" for at in silent]
     copies = [str(at) for at in (*clones, *silent)]
     # If both have as many keys, keep the server that is in the topology. Uptime cannot decide, because an
     # original that has restarted has a lower uptime than its copy.
     other = next((at for at, view in clones.items() if view.keys <= node.keys), next(iter(silent), None))
-    stop, where = call([node.name], "SHUTDOWN SAVE"), f"List {copies[0]} in its place. "
+    stop, where = call_line([node.name], "SHUTDOWN SAVE"), f"List {copies[0]} in its place. "
     if other is not None:
-        plain = port(clones[other], tls=False) if other in clones else other.port
-        stop, where = f"{redis_cli(other.host, plain, auth)} SHUTDOWN SAVE", ""
+        plain_port = peer_port(clones[other], tls=False) if other in clones else other.port
+        stop, where = f"{redis_cli_line(other.host, plain_port, auth)} SHUTDOWN SAVE", ""
     return refusal(
         "same-id",
         f"{join_words(servers)} have the same node ID {node.id}, so other nodes and clients switch back and "
@@ -69,20 +76,22 @@ def same_id(
         copies[0],
         f"save and stop the copy, because clients have written to both servers. {where}To inspect the keys "
         "that only the copy has, start it on another port with '--cluster-enabled no'",
-        unless="make sure that the command below stops the copy (usually the server that started later), and "
+        server_steps="make sure that the command below stops the copy (usually the server that started later), and "
         "that no service unit restarts it",
         commands=(stop,),
         urgency=Urgency.CLONE,
-        replaces=frozenset({"state-fail"}),
+        hides=frozenset({"state-fail"}),
     )
 
 
-def _facts(name: str, view: View) -> str:
-    return f"{name} ({_age(view.uptime)}, {count(view.keys, 'key')})"
+def _describe_server(name: str, view: View) -> str:
+    return f"{name} ({_format_uptime(view.uptime)}, {count_of(view.keys, 'key')})"
 
 
-def _age(seconds: int) -> str:
+def _format_uptime(seconds: int) -> str:
     if seconds < 0:
         return "running"
-    unit, size = next(((unit, size) for unit, size in _UNITS if seconds >= 2 * size), _UNITS[-1])
-    return f"up for {count(seconds // size, unit)}"
+    unit, size = next(
+        ((unit, size) for unit, size in _SECONDS_PER_UNIT if seconds >= 2 * size), _SECONDS_PER_UNIT[-1]
+    )
+    return f"up for {count_of(seconds // size, unit)}"

@@ -16,10 +16,10 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from clusterboot.errors import Kind, Problem, warning
-from clusterboot.nodes.ports import port, redis_cli
-from clusterboot.nodes.views import View, number
+from clusterboot.nodes.ports import peer_port, redis_cli_line
+from clusterboot.nodes.views import View, to_int
 
-SAVE, REWRITE = "SAVE", "BGREWRITEAOF"
+SAVE, REWRITE_AOF = "SAVE", "BGREWRITEAOF"
 
 
 class Disk(NamedTuple):
@@ -30,51 +30,51 @@ class Disk(NamedTuple):
     config: Mapping[str, str]
 
     @property
-    def aof(self) -> bool:
+    def has_aof(self) -> bool:
         """Whether it loads an AOF at its next start, and ignores dump.rdb."""
         return self.info.get("aof_enabled") == "1"
 
     @property
     def has_functions(self) -> bool:
         """Whether it has function libraries in memory."""
-        return number(self.info.get("number_of_libraries", "")) > 0
+        return to_int(self.info.get("number_of_libraries", "")) > 0
 
-    def ran(self, *commands: str) -> bool:
+    def has_run(self, *commands: str) -> bool:
         """Whether any of these commands has succeeded since the node started. Probes do not count."""
         for command in commands:
-            counts = dict(
+            stats = dict(
                 pair.partition("=")[::2] for pair in self.info.get(f"cmdstat_{command}", "").split(",")
             )
-            if number(counts.get("calls", "")) > number(counts.get("failed_calls", "")):
+            if to_int(stats.get("calls", "")) > to_int(stats.get("failed_calls", "")):
                 return True
         return False
 
     @property
-    def changed(self) -> bool:
+    def has_unsaved_writes(self) -> bool:
         """Whether it has had writes since it last saved or loaded dump.rdb."""
         return self.info.get("rdb_changes_since_last_save", "0") != "0"
 
     @property
-    def flushed(self) -> bool:
+    def was_flushed(self) -> bool:
         """Whether an empty node may have been flushed since its last save, so that dump.rdb has the keys."""
-        return not self.aof and self.changed and self.ran("flushall", "flushdb")
+        return not self.has_aof and self.has_unsaved_writes and self.has_run("flushall", "flushdb")
 
     @property
-    def stale_rdb(self) -> bool:
+    def has_stale_rdb(self) -> bool:
         """Whether an empty node would load keys or functions from dump.rdb that it has since given up."""
         # Redis does not count the keys that it deletes after an atomic move as changes.
-        differs = self.changed or self.has_functions or self.ran("cluster|syncslots")
-        return differs and not self.aof and not self.flushed
+        differs = self.has_unsaved_writes or self.has_functions or self.has_run("cluster|syncslots")
+        return differs and not self.has_aof and not self.was_flushed
 
     @property
-    def after_reset(self) -> tuple[str, ...]:
+    def commands_after_reset(self) -> tuple[str, ...]:
         """The commands that empty the files of a node once it has been reset."""
         if self.node.keys:
-            return (SAVE, REWRITE) if self.aof else (SAVE,)
-        return (SAVE,) if self.stale_rdb else ()
+            return (SAVE, REWRITE_AOF) if self.has_aof else (SAVE,)
+        return (SAVE,) if self.has_stale_rdb else ()
 
 
-def logs_moves_wrongly(view: View) -> bool:
+def has_aof_move_bug(view: View) -> bool:
     """Whether a node has an AOF, and a version that can write moved keys to it wrongly.
 
     Before 7.0, Redis logs them with relative TTLs, which start again at every restart. Valkey 9 leaves the
@@ -84,14 +84,16 @@ def logs_moves_wrongly(view: View) -> bool:
     return faulty and view.info.get("aof_enabled") == "1"
 
 
-def not_written(disk: Disk, why: str) -> Problem:
+def outdated_disk_warning(disk: Disk, reason: str) -> Problem:
     """Return the warning that a node's files are out of date, with a remedy that stays safe."""
     view = disk.node
-    message = f"{view.name} would load outdated data at its next start, because {why}."
+    message = f"{view.name} would load outdated data at its next start, because {reason}."
     problem = warning("disk-outdated", message, view.name, kind=Kind.KEYS_AT_RISK)
-    if not disk.aof and disk.config.get("save") == "":
-        return problem.with_hint(unless=f"before {view.name} restarts, delete its dump.rdb if it has one")
-    command = f"{redis_cli(view.ip, port(view, tls=False), None)} {REWRITE if disk.aof else 'BGSAVE'}"
+    if not disk.has_aof and disk.config.get("save") == "":
+        return problem.with_hint(
+            server_steps=f"before {view.name} restarts, delete its dump.rdb if it has one"
+        )
+    command = f"{redis_cli_line(view.ip, peer_port(view, tls=False), None)} {REWRITE_AOF if disk.has_aof else 'BGSAVE'}"
     return problem.with_hint(
         "before it restarts, run this with an administrator's login and TLS options, if any:",
         commands=(command,),

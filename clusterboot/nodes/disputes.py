@@ -9,9 +9,9 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from clusterboot.base.slots import Slots
-from clusterboot.nodes.views import Views, grouped
+from clusterboot.nodes.views import Views, group_pairs
 
-_CORRECTED_SINCE = (7, 0, 13)
+_FIXED_SINCE = (7, 0, 13)
 
 
 class Dispute(NamedTuple):
@@ -23,20 +23,20 @@ class Dispute(NamedTuple):
     dissenters: tuple[str, ...]
 
 
-def disputes(views: Views) -> list[Dispute]:
+def find_disputes(views: Views) -> list[Dispute]:
     """Return the disputes that gossip will not resolve."""
-    old = [view for view in views.values() if view.version < _CORRECTED_SINCE]
+    old = [view for view in views.values() if view.version < _FIXED_SINCE]
     if not old:
         return []
     primaries = {view.id: view for view in views.primaries}
     listed = (line for line in views.lines if line.id in primaries)
     outdated = [(line, primaries[line.id]) for line in listed if line.slots != primaries[line.id].me.slots]
-    dissenters = grouped(
+    dissenters = group_pairs(
         ((owner.name, former.name, slots), view.name)
         for line, former in outdated
         for owner in primaries.values()
-        if owner.me.epoch < line.epoch and (named := former.knows(owner.id))
-        if (slots := (line.slots - former.me.slots) & owner.me.slots & named.slots)
+        if owner.me.epoch < line.epoch and (owner_line := former.line_for(owner.id))
+        if (slots := (line.slots - former.me.slots) & owner.me.slots & owner_line.slots)
         for view in old
         if line in view.peers
     )

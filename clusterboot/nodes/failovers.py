@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from clusterboot.nodes.history import took_over
-from clusterboot.nodes.views import View, Views, number
+from clusterboot.nodes.views import View, Views, to_int
 
 # `View.last_heard` stays below this for a peer that has been silent since the node started.
 _AT_START_SECONDS = 1.2
 # A primary that gets another's slots without their keys has twice the slots, and half the keys per slot.
-_CLEARLY = 1.3
+_IMBALANCE_FACTOR = 1.3
 
 
-def why_last_copy(former: Collection[str], views: Views) -> str | None:
+def last_copy_reason(former: Collection[str], views: Views) -> str | None:
     """Return why the disks of these former primaries (IDs) may have the last copy of their keys, or None.
 
     Nodes do not record whose slots they got. But every new owner has a higher epoch than the former one, and
@@ -36,16 +36,21 @@ def why_last_copy(former: Collection[str], views: Views) -> str | None:
         heard = (view.last_heard.get(node_id, _AT_START_SECONDS) for node_id in former)
         if (view.id in candidates or view.me.primary in latest) and min(heard) < _AT_START_SECONDS:
             return f"{view.name} has restarted since it last heard from it"
-    given = any("given_slots" in views[views.names[node_id]].info for node_id in candidates)
+    reassigned = any("given_slots" in views[views.names[node_id]].info for node_id in candidates)
     new = [views[views.names[node_id]] for node_id in latest]
     # Clients may have emptied the shard, but a copy of the directory is cheap.
     empty = not all(view.keys for view in new) and any(view.keys for view in views.values())
-    if given or empty or len(new) < len(former) or not all(had_data(view, views) for view in new):
+    if (
+        reassigned
+        or empty
+        or len(new) < len(former)
+        or not all(took_over_with_data(view, views) for view in new)
+    ):
         return "no running node is known to have taken over its data"
     return None
 
 
-def had_data(primary: View, views: Views) -> bool:
+def took_over_with_data(primary: View, views: Views) -> bool:
     """Whether a primary took over with data from its own shard. If it has no keys, see `was_elected`."""
     histories = {view.info.get("master_replid") for view in views.primaries}
     own_shard = primary.info.get("master_replid2") not in histories
@@ -60,7 +65,7 @@ def was_elected(primary: View) -> bool:
     voted = "cluster_stats_messages_auth-ack_received" in primary.cluster
     automatic = not primary.info.keys() & {"told_to_fail_over", "stats_reset"}
     checked = primary.config.get("cluster-replica-validity-factor", "0") != "0"
-    synced = primary.version.major >= 7 or number(primary.info.get("second_repl_offset", "")) > 1
+    synced = primary.version.major >= 7 or to_int(primary.info.get("second_repl_offset", "")) > 1
     return voted and automatic and checked and synced
 
 
@@ -74,6 +79,7 @@ def _has_empty_slots(primary: View, views: Views) -> bool:
         (len(view.me.slots), view.keys) for view in views.primaries if view.me.slots and view is not primary
     ]
     return bool(others) and all(
-        slots > _CLEARLY * their_slots and _CLEARLY * primary.keys * their_slots < keys * slots
+        slots > _IMBALANCE_FACTOR * their_slots
+        and _IMBALANCE_FACTOR * primary.keys * their_slots < keys * slots
         for their_slots, keys in others
     )

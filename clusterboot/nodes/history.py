@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from math import inf
 
-from clusterboot.nodes.views import View, number
+from clusterboot.nodes.views import View, to_int
 
-PREAMBLE = "aof-use-rdb-preamble"
+AOF_PREAMBLE = "aof-use-rdb-preamble"
 
 
 def has_replicated(view: View) -> bool:
@@ -19,7 +19,7 @@ def was_promoted(view: View) -> bool:
 
     A server that starts from an RDB file also has a second replication ID, but has received nothing.
     """
-    second_id = number(view.info.get("second_repl_offset", "")) > 0
+    second_id = to_int(view.info.get("second_repl_offset", "")) > 0
     return view.info.get("role") == "master" and second_id and has_replicated(view)
 
 
@@ -32,12 +32,12 @@ def took_over(view: View) -> bool:
     return was_promoted(view) and "given_slots" not in view.info
 
 
-def has_met(view: View) -> bool:
+def has_exchanged_meet(view: View) -> bool:
     """Whether a node has sent or received a MEET since it started."""
     return any(f"cluster_stats_messages_meet_{way}" in view.cluster for way in ("sent", "received"))
 
 
-def created_aof(view: View) -> bool:
+def started_without_aof(view: View) -> bool:
     """Whether a member restarted with `appendonly yes` and found no AOF to load.
 
     Since Redis 7.0, aof_base_size is 0 only for an AOF created at startup. A member that has neither sent nor
@@ -49,11 +49,11 @@ def created_aof(view: View) -> bool:
     """
     if view.info.get("aof_base_size") != "0" or view.version.major < 7 or "stats_reset" in view.info:
         return False
-    if view.config.get(PREAMBLE) == "no":
+    if view.config.get(AOF_PREAMBLE) == "no":
         written = view.info.get("aof_current_size") != "0" or has_replicated(view)
         if written or not view.config.get("save"):
             return False
-    return len(view.peers) > 1 and not has_met(view)
+    return len(view.peers) > 1 and not has_exchanged_meet(view)
 
 
 def shares_history(replica: View, primary: View) -> bool:
@@ -69,13 +69,13 @@ def bytes_ahead(replica: View, primary: View) -> float:
     """
     info = primary.info
     ends = {
-        info.get("master_replid2"): number(info.get("second_repl_offset", "")) - 1,
-        info.get("master_replid"): number(info.get("master_repl_offset", "")),
+        info.get("master_replid2"): to_int(info.get("second_repl_offset", "")) - 1,
+        info.get("master_replid"): to_int(info.get("master_repl_offset", "")),
     }
-    return replica.received - ends.get(replica.info.get("master_replid", ""), -inf) if replica.keys else 0
+    return replica.repl_offset - ends.get(replica.info.get("master_replid", ""), -inf) if replica.keys else 0
 
 
 def bytes_ahead_of_replica(replica: View, other: View) -> float:
     """Return how many replicated bytes `replica` has that the replica `other` lacks; inf if unknown."""
     common = replica.info.get("master_replid") == other.info.get("master_replid")
-    return replica.received - other.received if common else inf
+    return replica.repl_offset - other.repl_offset if common else inf

@@ -5,72 +5,72 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from clusterboot.base.command_lines import UP
-from clusterboot.base.wording import agree, clause, count, join_words, shortened
+from clusterboot.base.wording import count_of, inflect, join_some, join_words, with_verb
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.nodes.borrowed import (
     BARRIER,
     DEFAULTS,
     NO_FAILOVER,
-    TIMEOUT,
+    NODE_TIMEOUT,
     decode_mark,
+    describe_borrowed,
+    is_lowered_without_mark,
     is_mark,
     lowered_nodes,
-    lowered_without_mark,
-    what_is_borrowed,
 )
-from clusterboot.nodes.views import Views, grouped
+from clusterboot.nodes.views import Views, group_pairs
 
 
-def lowered_by_other_runs(views: Views) -> Iterator[Problem]:
+def borrowed_setting_warnings(views: Views) -> Iterator[Problem]:
     """Yield a warning if nodes have settings that another run lowered."""
-    owns = ((name, decode_mark(views[name].config) or {}) for name in lowered_nodes(views))
-    for what, names in grouped((what_is_borrowed(own), name) for name, own in owns).items():
+    marks = ((name, decode_mark(views[name].config) or {}) for name in lowered_nodes(views))
+    for change, names in group_pairs((describe_borrowed(mark), name) for name, mark in marks).items():
         yield warning(
             "lowered-timers-found",
-            f"{count(len(names), 'node has', 'nodes have')} {what}, set by a run that is still active or "
-            f"was interrupted: {shortened(names)}.",
+            f"{count_of(len(names), 'node has', 'nodes have')} {change}, set by a run that is still active or "
+            f"was interrupted: {join_some(names)}.",
             names[0],
             hint=f"if no other run is active, '{UP}' restores the original values",
             kind=Kind.SETTINGS_LOWERED,
         )
 
 
-def changed_by_users(views: Views) -> Iterator[Problem]:
+def unmarked_setting_warnings(views: Views) -> Iterator[Problem]:
     """Yield warnings about nodes without a valid mark that have elections off, or a mark-like barrier."""
-    others = {name: view for name, view in views.items() if decode_mark(view.config) is None}
-    if names := [name for name, view in others.items() if lowered_without_mark(view.config)]:
+    unmarked = {name: view for name, view in views.items() if decode_mark(view.config) is None}
+    if names := [name for name, view in unmarked.items() if is_lowered_without_mark(view.config)]:
         config = views[names[0]].config
         defaults = (f"CONFIG SET {key} {value}" for key, value in DEFAULTS.items() if key in config)
         yield warning(
             "lowered-timers-found",
-            f"{clause(names, 'has')} {TIMEOUT} {config[TIMEOUT]} and elections off, left by an interrupted "
+            f"{with_verb(names, 'has')} {NODE_TIMEOUT} {config[NODE_TIMEOUT]} and elections off, left by an interrupted "
             "run of an earlier version. This machine has no record of the original values.",
             names[0],
             hint=f"if no run is active, set your own values on {join_words(names)}. For the defaults, use: "
             f"{', '.join(defaults)}",
             kind=Kind.SETTINGS_LOWERED,
         )
-        others = {name: view for name, view in others.items() if name not in names}
+        unmarked = {name: view for name, view in unmarked.items() if name not in names}
     # The flag in the node's own line (since Redis 5.0) covers users who are not allowed to run CONFIG.
     if names := [
         name
-        for name, view in others.items()
+        for name, view in unmarked.items()
         if view.config.get(NO_FAILOVER) == "yes" or "nofailover" in view.me.flags
     ]:
         failure = "primary fails" if len(names) == 1 else "primaries fail"
         yield warning(
             "elections-off",
-            f"{clause(names, 'has')} {NO_FAILOVER} yes, so "
-            f"{agree('it does not take over when its', names)} {failure}.",
+            f"{with_verb(names, 'has')} {NO_FAILOVER} yes, so "
+            f"{inflect('it does not take over when its', names)} {failure}.",
             names[0],
             hint=f"if this is unintended, run CONFIG SET {NO_FAILOVER} no on {join_words(names)}, and make "
             "the same change in the config file",
         )
     # Either a user restored the other settings after an interrupted run, or this is the user's own value.
-    if names := [name for name, view in others.items() if is_mark(view.config.get(BARRIER, ""))]:
+    if names := [name for name, view in unmarked.items() if is_mark(view.config.get(BARRIER, ""))]:
         yield warning(
             "migration-off",
-            f"{clause(names, 'has')} {BARRIER} {views[names[0]].config[BARRIER]}, which prevents replica "
+            f"{with_verb(names, 'has')} {BARRIER} {views[names[0]].config[BARRIER]}, which prevents replica "
             "migration. An interrupted run may have left this value.",
             names[0],
             hint=f"if this is unintended, run CONFIG SET {BARRIER} 1 (the server default) on "

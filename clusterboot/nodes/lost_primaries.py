@@ -12,31 +12,31 @@ from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from clusterboot.base.slots import Slots, union
-from clusterboot.nodes.views import Peer, View, Views, number
+from clusterboot.nodes.views import Peer, View, Views, to_int
 
 # The default of repl-ping-replica-period. Servers add it to the maximum data age that still lets a replica be
 # elected.
 _PING_SECONDS = 10
 # The flags for a node that others have lost contact with. Without a majority, 'fail?' never becomes
 # 'fail'.
-LOST = frozenset({"fail", "fail?", "noaddr"})
+LOST_FLAGS = frozenset({"fail", "fail?", "noaddr"})
 
 
-def all_lost(lines: Collection[Peer]) -> bool:
+def is_lost_to_all(lines: Collection[Peer]) -> bool:
     """Whether all of the `lines` about a node flag it as lost; False if there are no lines."""
-    return bool(lines) and all(line.flags & LOST for line in lines)
+    return bool(lines) and all(line.flags & LOST_FLAGS for line in lines)
 
 
 class LostPrimary(NamedTuple):
     """A primary that neither clusterboot nor any node can reach.
 
     `line` is the most informative CLUSTER NODES line about it, and `slots` are its slots that no node serves.
-    `heir` is the view of the replica that should take over, or None if no surviving node has its keys.
+    `successor` is the view of the replica that should take over, or None if no surviving node has its keys.
     """
 
     line: Peer
     slots: Slots
-    heir: View | None
+    successor: View | None
 
     @property
     def id(self) -> str:
@@ -46,14 +46,14 @@ class LostPrimary(NamedTuple):
 
 def find_lost_primaries(views: Views) -> Iterator[LostPrimary]:
     """Yield every primary that is gone but that other nodes still list as owning slots."""
-    for node_id, lines in views.outside.items():
-        slots = union(line.slots for line in lines.values()) - views.served
-        if slots and not any(line.seen for line in lines.values()):
+    for node_id, lines in views.outside_lines.items():
+        slots = union(line.slots for line in lines.values()) - views.served_slots
+        if slots and not any(line.healthy for line in lines.values()):
             best = max(lines.values(), key=lambda line: (bool(line.ip), line.epoch))
-            yield LostPrimary(best, slots, heir_of(node_id, views))
+            yield LostPrimary(best, slots, successor_of(node_id, views))
 
 
-def heir_of(node_id: str, views: Views) -> View | None:
+def successor_of(node_id: str, views: Views) -> View | None:
     """Return the replica that has received the most data from a lost primary, or None.
 
     Only replicas with keys in the primary's slots count. A replica that came back empty, or from another
@@ -66,51 +66,55 @@ def heir_of(node_id: str, views: Views) -> View | None:
     the same replication ID as the replica that heard from the primary last.
     """
     replicas = [view for view in views.values() if view.me.primary == node_id]
-    heirs = [view for view in replicas if view.shard_keys]
-    heirs = heirs or [view for view in replicas if not (view.keys or view.in_sync) and view.received]
-    if not heirs:
+    candidates = [view for view in replicas if view.shard_keys]
+    candidates = candidates or [
+        view for view in replicas if not (view.keys or view.in_sync) and view.repl_offset
+    ]
+    if not candidates:
         return None
-    last = min(heirs, key=lambda view: (silent_seconds(view) is None, silent_seconds(view) or 0))
-    comparable = (view for view in heirs if view.info.get("master_replid") == last.info.get("master_replid"))
-    return max(comparable, key=lambda view: (view.received, view.shard_keys))
+    last = min(candidates, key=lambda view: (link_down_seconds(view) is None, link_down_seconds(view) or 0))
+    comparable = (
+        view for view in candidates if view.info.get("master_replid") == last.info.get("master_replid")
+    )
+    return max(comparable, key=lambda view: (view.repl_offset, view.shard_keys))
 
 
-def silent_seconds(view: View) -> int | None:
+def link_down_seconds(view: View) -> int | None:
     """Return the seconds since a replica last heard from its primary; None if it has not since it started."""
     seconds = view.info.get("master_link_down_since_seconds", "0")
-    return None if seconds == "-1" else number(seconds)
+    return None if seconds == "-1" else to_int(seconds)
 
 
-def forgotten_by(replica: View, views: Views) -> list[View]:
+def members_unaware_of(replica: View, views: Views) -> list[View]:
     """Return the members that know a replica's primary but not the replica, and so ignore it."""
-    members = (view for view in views.values() if view.knows(replica.me.primary or ""))
-    return [view for view in members if replica.knows(view.id) and not view.knows(replica.id)]
+    members = (view for view in views.values() if view.line_for(replica.me.primary or ""))
+    return [view for view in members if replica.line_for(view.id) and not view.line_for(replica.id)]
 
 
-def electable(view: View, views: Views) -> bool:
+def is_electable(view: View, views: Views) -> bool:
     """Return whether a replica can be elected once most primaries report its primary as failing."""
-    if view.config.get("cluster-replica-no-failover") == "yes" or forgotten_by(view, views):
+    if view.config.get("cluster-replica-no-failover") == "yes" or members_unaware_of(view, views):
         return False
-    factor = number(view.config.get("cluster-replica-validity-factor", "10"))
-    seconds = silent_seconds(view)
+    factor = to_int(view.config.get("cluster-replica-validity-factor", "10"))
+    seconds = link_down_seconds(view)
     # Servers subtract one timeout from the replica's data age, since detecting the failure takes that long.
-    oldest = (factor + 1) * view.node_timeout + _PING_SECONDS
-    return not factor or (seconds is not None and seconds <= oldest)
+    max_data_age = (factor + 1) * view.node_timeout + _PING_SECONDS
+    return not factor or (seconds is not None and seconds <= max_data_age)
 
 
-def majority(views: Views, gone: int) -> bool:
+def has_majority(views: Views, gone: int) -> bool:
     """Return whether the primaries that serve slots are a majority; `gone` is the number of lost ones."""
-    return len(_serving(views)) > gone
+    return len(_voter_ids(views)) > gone
 
 
-def _serving(views: Views) -> set[str]:
+def _voter_ids(views: Views) -> set[str]:
     """Return the IDs of the primaries with slots that either answer or are seen by a member."""
-    lines = {peer.id for peer in views.lines if peer.slots and peer.seen and not peer.replica}
+    lines = {peer.id for peer in views.lines if peer.slots and peer.healthy and not peer.is_replica}
     return (lines - views.names.keys()) | {view.id for view in views.primaries if view.me.slots}
 
 
-def takeovers(views: Views, dead: Collection[str]) -> Iterator[tuple[LostPrimary, bool]]:
-    """Yield the lost primaries in takeover order, each with whether its replica (`heir`) can be elected.
+def takeover_order(views: Views, dead: Collection[str]) -> Iterator[tuple[LostPrimary, bool]]:
+    """Yield the lost primaries in takeover order, each with whether its replica (`successor`) can be elected.
 
     Only primaries that have an heir and whose ID is in `dead` are included. An election needs a majority of
     the primaries, so heirs take over without a vote until there is one. A primary comes first if another
@@ -119,8 +123,8 @@ def takeovers(views: Views, dead: Collection[str]) -> Iterator[tuple[LostPrimary
     lost = sorted(
         find_lost_primaries(views), key=lambda gone: ("noaddr" not in gone.line.flags, gone.slots.ranges)
     )
-    voters, missing = len(_serving(views)), len(lost)
+    voters, missing = len(_voter_ids(views)), len(lost)
     for primary in lost:
-        if primary.id in dead and primary.heir is not None:
+        if primary.id in dead and primary.successor is not None:
             yield primary, voters > missing
             voters, missing = voters + 1, missing - 1

@@ -13,14 +13,14 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from clusterboot.base.slots import Slots, union
-from clusterboot.nodes.views import Peer, View, number
+from clusterboot.nodes.views import Peer, View, to_int
 
 _ID = re.compile(r"[0-9a-f]{40}", re.ASCII)
-_TIMES = re.compile(r"^(\w+) \S+ \S+ \S+ (\d{1,15}) (\d{1,15}) ", re.ASCII | re.MULTILINE)
+_PING_PONG = re.compile(r"^(\w+) \S+ \S+ \S+ (\d{1,15}) (\d{1,15}) ", re.ASCII | re.MULTILINE)
 _MAX_LINES = 20_000
 # Milliseconds allowed for a pong: a node that is busy with a slow command answers late.
-_MAX_WAIT = 2000
-_MAX_LINES_KEPT = 100_000
+_MAX_PONG_MS = 2000
+_MAX_CACHED_LINES = 100_000
 # The fields of INFO that clusterboot uses.
 _INFO_FIELDS = {
     *("redis_version", "valkey_version", "run_id", "uptime_in_seconds", "tcp_port", "loading", "module"),
@@ -39,29 +39,29 @@ _INFO_FIELDS = {
 }
 
 # A cache of lines, keyed by all fields except the ping and pong times, which differ in every reply.
-KnownLines = dict[tuple[str, ...], Peer]
+LineCache = dict[tuple[str, ...], Peer]
 
 
-def parse_nodes(text: str, known: KnownLines | None = None) -> tuple[Peer, ...]:
+def parse_nodes(text: str, cache: LineCache | None = None) -> tuple[Peer, ...]:
     """Return the lines of a CLUSTER NODES reply in the order given.
 
-    Every line is added to `known`, so that equal lines share one `Peer`: the N² lines of an N-node mesh cost
+    Every line is added to `cache`, so that equal lines share one `Peer`: the N² lines of an N-node mesh cost
     about N objects. Raises ValueError with a readable message if a line cannot be parsed, if two lines have
     the same ID, or if there is not exactly one line for the node itself.
     """
-    known = {} if known is None else known
-    if len(known) > _MAX_LINES_KEPT:
+    cache = {} if cache is None else cache
+    if len(cache) > _MAX_CACHED_LINES:
         # Limits memory use when lines change in every reply.
-        known.clear()
+        cache.clear()
     peers: list[Peer] = []
     for line in text.split("\n"):
         fields = line.split(" ", 6)
         key = (*fields[:4], *fields[6:])
-        peer = known.get(key)
+        peer = cache.get(key)
         if peer is None:
             if not line.strip():
                 continue
-            peer = known[key] = _peer(line.rstrip("\r").split(" "))
+            peer = cache[key] = _parse_peer(line.rstrip("\r").split(" "))
         peers.append(peer)
         if len(peers) > _MAX_LINES:
             raise ValueError(f"CLUSTER NODES has more than {_MAX_LINES} lines")
@@ -72,20 +72,20 @@ def parse_nodes(text: str, known: KnownLines | None = None) -> tuple[Peer, ...]:
     return tuple(peers)
 
 
-def mark_unlinked(peers: tuple[Peer, ...], links: Iterable[object]) -> tuple[Peer, ...]:
+def flag_unlinked(peers: tuple[Peer, ...], links: Iterable[object]) -> tuple[Peer, ...]:
     """Return `peers`, marked as disconnected if the CLUSTER LINKS reply has no established link to them."""
     linked = {id_ for id_, established in link_states(links) if established}
-    return mark_disconnected(peers, {peer.id for peer in peers} - linked)
+    return flag_disconnected(peers, {peer.id for peer in peers} - linked)
 
 
 def link_states(links: Iterable[object]) -> Iterator[tuple[str, bool]]:
     """Yield the peer ID of each of a node's links, and whether the link is established."""
-    for link in own_links(links):
+    for link in outbound_links(links):
         # A link that is still connecting is not waiting for any event.
         yield link.get("node", ""), "r" in link.get("events", "")
 
 
-def own_links(links: Iterable[object]) -> Iterator[dict[str, str]]:
+def outbound_links(links: Iterable[object]) -> Iterator[dict[str, str]]:
     """Yield the fields of each outbound link in a node's CLUSTER LINKS reply."""
     for link in links:
         words = [str(word) for word in link] if isinstance(link, list) else []
@@ -94,41 +94,41 @@ def own_links(links: Iterable[object]) -> Iterator[dict[str, str]]:
             yield fields
 
 
-def mark_silent(peers: tuple[Peer, ...], nodes: str, cluster: Mapping[str, str]) -> tuple[Peer, ...]:
+def flag_silent(peers: tuple[Peer, ...], reply: str, cluster: Mapping[str, str]) -> tuple[Peer, ...]:
     """Return `peers`, marked as disconnected if they do not answer. This is a guess, without CLUSTER LINKS.
 
-    `nodes` is the CLUSTER NODES reply that `peers` came from, and `cluster` has the CLUSTER INFO fields. It
+    `reply` is the CLUSTER NODES reply that `peers` came from, and `cluster` has the CLUSTER INFO fields. It
     takes a few seconds to detect a node that was dialed but never answered.
     """
     isolated = cluster.get("cluster_stats_messages_received") == "0"
-    return mark_disconnected(peers, {peer.id for peer in peers} if isolated else silent_ids(nodes))
+    return flag_disconnected(peers, {peer.id for peer in peers} if isolated else silent_ids(reply))
 
 
-def silent_ids(nodes: str) -> set[str]:
+def silent_ids(reply: str) -> set[str]:
     """Return the IDs of the nodes whose pong is overdue by more than a slow command would explain.
 
-    `nodes` is a reply to CLUSTER NODES.
+    `reply` is a reply to CLUSTER NODES.
     """
     # This approximates the server's clock, because the server pings some node every second.
-    latest = max((int(time) for times in _TIMES.findall(nodes) for time in times[1:]), default=0)
-    return {id_ for id_, sent, _ in _TIMES.findall(nodes) if 0 < int(sent) < latest - _MAX_WAIT}
+    latest = max((int(time) for times in _PING_PONG.findall(reply) for time in times[1:]), default=0)
+    return {id_ for id_, sent, _ in _PING_PONG.findall(reply) if 0 < int(sent) < latest - _MAX_PONG_MS}
 
 
-def last_heard(nodes: str, view: View) -> dict[str, float]:
+def last_pong_times(reply: str, view: View) -> dict[str, float]:
     """Return when a node last heard from each peer that it has lost, in seconds after the node started.
 
-    `nodes` is the node's CLUSTER NODES reply. A server initializes every last-pong time to its start time.
+    `reply` is the node's CLUSTER NODES reply. A server initializes every last-pong time to its start time.
     The result is up to a second too high, because the uptime is the difference of two whole seconds.
     """
-    lost = {peer.id for peer in view.peers if not peer.seen}
-    clock = number(view.info.get("server_time_usec", "")) / 10**6
+    lost = {peer.id for peer in view.peers if not peer.healthy}
+    clock = to_int(view.info.get("server_time_usec", "")) / 10**6
     if not (lost and clock):
         return {}
-    answers = ((id_, int(pong) / 1000) for id_, _, pong in _TIMES.findall(nodes) if id_ in lost)
+    answers = ((id_, int(pong) / 1000) for id_, _, pong in _PING_PONG.findall(reply) if id_ in lost)
     return {id_: time - (int(clock) - view.uptime) for id_, time in answers}
 
 
-def mark_disconnected(peers: tuple[Peer, ...], lost: Collection[str]) -> tuple[Peer, ...]:
+def flag_disconnected(peers: tuple[Peer, ...], lost: Collection[str]) -> tuple[Peer, ...]:
     """Return `peers`, marked as disconnected if their ID is in `lost`."""
     return tuple(
         peer._replace(connected=False) if peer.connected and peer.id in lost and not peer.myself else peer
@@ -136,7 +136,7 @@ def mark_disconnected(peers: tuple[Peer, ...], lost: Collection[str]) -> tuple[P
     )
 
 
-def _peer(fields: list[str]) -> Peer:
+def _parse_peer(fields: list[str]) -> Peer:
     if len(fields) < 8:
         raise ValueError(f"a line of CLUSTER NODES has {len(fields)} fields instead of 8")
     node_id, addresses, flag_text, primary, _, _, epoch, link, *slot_fields = fields
@@ -149,11 +149,11 @@ def _peer(fields: list[str]) -> Peer:
     return Peer(
         id=node_id,
         ip=ip.strip("[]"),
-        port=number(port),
-        bus_port=number(bus),
+        port=to_int(port),
+        bus_port=to_int(bus),
         flags=flags,
         primary=primary if _ID.fullmatch(primary) else None,
-        epoch=number(epoch),
+        epoch=to_int(epoch),
         connected=link == "connected" or "myself" in flags,
         slots=union(Slots.parse(field) for field in slot_fields if not field.startswith("[")),
         migrating=_open_slots(slot_fields, "->-"),
@@ -164,8 +164,8 @@ def _peer(fields: list[str]) -> Peer:
 
 def _open_slots(fields: list[str], arrow: str) -> tuple[tuple[int, str], ...]:
     """Return the slot and the other node's ID for every open slot, such as `[93->-ID]`."""
-    marks = (field.strip("[]").partition(arrow) for field in fields if field.startswith("["))
-    return tuple((number(slot), other) for slot, sign, other in marks if sign)
+    entries = (field.strip("[]").partition(arrow) for field in fields if field.startswith("["))
+    return tuple((to_int(slot), other) for slot, sign, other in entries if sign)
 
 
 def _lines(replies: Iterable[object]) -> list[str]:
@@ -193,5 +193,5 @@ def parse_info(*replies: object) -> tuple[dict[str, str], dict[int, int]]:
         for name, value in fields.items()
         if name.startswith("db") and name[2:].isdigit() and value.startswith("keys=")
     }
-    keys = {number(name[2:]): number(value[5:].partition(",")[0]) for name, value in databases.items()}
+    keys = {to_int(name[2:]): to_int(value[5:].partition(",")[0]) for name, value in databases.items()}
     return {name: value for name, value in fields.items() if name in _INFO_FIELDS} | databases, keys

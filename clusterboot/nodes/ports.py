@@ -10,33 +10,33 @@ from shlex import quote
 from typing import Literal
 
 from clusterboot.base.addresses import BUS_OFFSET
-from clusterboot.nodes.views import Peer, View, number
+from clusterboot.nodes.views import Peer, View, to_int
 from clusterboot.topology import Auth
 
 
-def port(node: View, *, tls: bool) -> int:
+def peer_port(node: View, *, tls: bool) -> int:
     """Return the port at which other nodes reach `node` with or without TLS.
 
     If CONFIG is refused, the fallback is `me.port` from CLUSTER NODES. That is the port for clients such as
     clusterboot: the TLS port if they use TLS, and cluster-announce-client-port on Valkey 9.1.
     """
     announced = node.config.get("cluster-announce-tls-port" if tls else "cluster-announce-port", "")
-    own = node.config.get("tls-port", "") if tls else node.info.get("tcp_port", "")
-    return number(announced) or number(own) or node.me.port
+    listening = node.config.get("tls-port", "") if tls else node.info.get("tcp_port", "")
+    return to_int(announced) or to_int(listening) or node.me.port
 
 
-def port_for(caller: View, node: View, link: Literal["cluster", "replication"]) -> int:
+def dialed_port(caller: View, node: View, link: Literal["cluster", "replication"]) -> int:
     """Return the port at which `caller` reaches `node`, either for replication or for everything else.
 
     The caller's tls-replication and tls-cluster decide this (getNodeDefaultReplicationPort and
     getNodeDefaultClientPort in cluster_legacy.c). Before Redis 7.2, tls-cluster decides both.
     """
-    if replicates_by_bus_setting(caller):
+    if syncs_by_tls_cluster(caller):
         link = "cluster"
-    return port(node, tls=caller.config.get(f"tls-{link}") == "yes")
+    return peer_port(node, tls=caller.config.get(f"tls-{link}") == "yes")
 
 
-def replicates_by_bus_setting(node: View) -> bool:
+def syncs_by_tls_cluster(node: View) -> bool:
     """Whether tls-cluster, rather than tls-replication, decides which of its primary's ports a node dials."""
     return node.kind == "redis" and node.version[:2] < (7, 2)
 
@@ -48,11 +48,11 @@ def bus_has_tls(node: View) -> bool:
 
 def default_bus_port(node: View, *, tls: bool) -> int:
     """Return the bus port that a node opens if it starts with or without tls-cluster; 0 if unknown."""
-    own = number(node.config.get("tls-port", "") if tls else node.info.get("tcp_port", ""))
-    return own and own + BUS_OFFSET
+    listening = to_int(node.config.get("tls-port", "") if tls else node.info.get("tcp_port", ""))
+    return listening and listening + BUS_OFFSET
 
 
-def redis_cli(host: str, port: int, auth: Auth | None) -> str:
+def redis_cli_line(host: str, port: int, auth: Auth | None) -> str:
     """Return the start of a redis-cli command line for a node outside the topology."""
     client = f"redis-cli -h {host} -p {port}"
     if auth is None:
@@ -68,12 +68,12 @@ def password_in_shell(auth: Auth) -> str | None:
     return f'"${{{auth.password_env}:?}}"' if auth.password_env else None
 
 
-def dials(replica: View, node: View) -> bool:
+def is_dialing(replica: View, node: View) -> bool:
     """Whether a replica looks for its primary at the address of `node`, regardless of that node's ID."""
-    host, dialled = replica.source
+    host, port = replica.sync_source
     # The last two are fallbacks for when CONFIG is refused.
-    ports = port_for(replica, node, "replication"), node.me.port, number(node.info.get("tcp_port", ""))
-    return replica.me.replica and host in (node.ip, node.me.ip) and dialled in (0, *ports)
+    ports = dialed_port(replica, node, "replication"), node.me.port, to_int(node.info.get("tcp_port", ""))
+    return replica.me.is_replica and host in (node.ip, node.me.ip) and port in (0, *ports)
 
 
 def may_dial(replica: View, line: Peer) -> bool:
@@ -81,9 +81,9 @@ def may_dial(replica: View, line: Peer) -> bool:
 
     If clients use a different port than replicas, `line` shows the clients' port, so only hosts are compared.
     """
-    host, dialled = replica.source
-    listed = replica.me.port == port_for(replica, replica, "replication")
-    return host == line.ip and (dialled == line.port or not listed)
+    host, port = replica.sync_source
+    listed = replica.me.port == dialed_port(replica, replica, "replication")
+    return host == line.ip and (port == line.port or not listed)
 
 
 def dials_old_address(replica: View, primary: View) -> bool:
@@ -93,14 +93,14 @@ def dials_old_address(replica: View, primary: View) -> bool:
     next CLUSTER REPLICATE. Valkey 8 has fixed this (valkey-io/valkey#965) and is skipped, because it may
     list a client address, which would look like a mismatch.
     """
-    host, dialled = replica.source
+    host, port = replica.sync_source
     if replica.kind == "valkey" and replica.version.major >= 8:
         return False
     if not host or replica.in_sync or replica.info.get("master_sync_in_progress") == "1":
         return False
-    line = replica.knows(primary.id)
-    if line is None or not line.seen or replica.me.primary != primary.id:
+    line = replica.line_for(primary.id)
+    if line is None or not line.healthy or replica.me.primary != primary.id:
         return False
     # A replica that uses TLS dials port 0 if it started before its primary had a tls-port.
-    portless = replica.info.get("master_port") == "0" and number(primary.config.get("tls-port", "")) > 0
-    return portless or line.ip != host or dialled not in (0, port_for(replica, primary, "replication"))
+    portless = replica.info.get("master_port") == "0" and to_int(primary.config.get("tls-port", "")) > 0
+    return portless or line.ip != host or port not in (0, dialed_port(replica, primary, "replication"))

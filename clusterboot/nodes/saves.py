@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from clusterboot.nodes.memory import memory
-from clusterboot.nodes.views import View, number
+from clusterboot.nodes.memory import memory_and_limit
+from clusterboot.nodes.views import View, to_int
 
 # For each kind of child process, the field that shows whether it is running, and its age in seconds.
-_CHILDREN = {
+_CHILD_PROCESS_FIELDS = {
     "rdb_bgsave_in_progress": "rdb_current_bgsave_time_sec",
     "aof_rewrite_in_progress": "aof_current_rewrite_time_sec",
 }
 # Even a slow disk saves this many bytes of a node's memory per second.
-_SLOWEST = 10_000_000
+_MIN_BYTES_PER_SECOND = 10_000_000
 
 
 def is_saving(persistence: Mapping[str, str]) -> bool:
     """Return whether a node is saving or rewriting its AOF. A full sync has to wait for either."""
-    return any(persistence.get(running) == "1" for running in _CHILDREN)
+    return any(persistence.get(running) == "1" for running in _CHILD_PROCESS_FIELDS)
 
 
 def save_progress(node: View, persistence: Mapping[str, str]) -> list[int]:
@@ -28,10 +28,10 @@ def save_progress(node: View, persistence: Mapping[str, str]) -> list[int]:
     therefore counts too, but only for as long as a slow disk would need. Both limits come from the earlier
     view `node`, because otherwise the periodic saves of a growing node would keep setting new records.
     """
-    keys = min(number(persistence.get("current_save_keys_processed", "")), node.keys)
-    longest = (memory(node)[0] or 0) // _SLOWEST
-    numbers: list[int] = []
-    for running, age in _CHILDREN.items():
-        seconds = min(number(persistence.get(age, "")), longest)
-        numbers += (keys, seconds) if persistence.get(running) == "1" else (0, 0)
-    return numbers
+    keys = min(to_int(persistence.get("current_save_keys_processed", "")), node.keys)
+    max_seconds = (memory_and_limit(node)[0] or 0) // _MIN_BYTES_PER_SECOND
+    counters: list[int] = []
+    for running, age in _CHILD_PROCESS_FIELDS.items():
+        seconds = min(to_int(persistence.get(age, "")), max_seconds)
+        counters += (keys, seconds) if persistence.get(running) == "1" else (0, 0)
+    return counters

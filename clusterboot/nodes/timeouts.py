@@ -10,37 +10,37 @@ from __future__ import annotations
 
 # Every timeout that a run sets ends in these digits, to distinguish it from one that a user has set since.
 # The digits alone prove nothing, because a user's timeout may end in them too.
-ENDING = 37
+TIMEOUT_SUFFIX = 37
 # Setting the timeout to NUDGE for NUDGE_SECONDS makes a node ping all other nodes. A node decides every
 # 100 ms which nodes to ping (clusterCron).
-NUDGE, NUDGE_SECONDS = 1000 + ENDING, 0.15
+NUDGE_TIMEOUT_MS, NUDGE_SECONDS = 1000 + TIMEOUT_SUFFIX, 0.15
 
 # Up to this many nodes open their links fast enough for a low timeout, unless they are busy.
 _FEW_NODES = 80
-_LEAST, _MOST = 14_000, 60_000
+_MIN_TIMEOUT_MS, _MAX_TIMEOUT_MS = 14_000, 60_000
 # The shortest lifetime of a handshake, in seconds.
-_HANDSHAKE = 1.0
+_MIN_HANDSHAKE_SECONDS = 1.0
 # Lowering a node's timers takes this many times as long as opening a link (measured).
 _LINKS_PER_LOWERING = 8
 
 
-def high_timeout(count: int) -> int:
-    """Return the initial timeout for `count` nodes; 0 if there are few enough for a low timeout."""
-    return _bounded(count**2 // 3) if count > _FEW_NODES else 0
+def high_timeout(node_count: int) -> int:
+    """Return the initial timeout for `node_count` nodes; 0 if there are few enough for a low timeout."""
+    return _clamp(node_count**2 // 3) if node_count > _FEW_NODES else 0
 
 
-def raised(timeout: int, answer_seconds: float) -> int | None:
+def raised_timeout(timeout: int, answer_seconds: float) -> int | None:
     """Return a higher timeout if the nodes' replies are too slow for `timeout`, otherwise None."""
-    return _bounded(4 * timeout) if answer_seconds > max(timeout / 2000, _HANDSHAKE) else None
+    return _clamp(4 * timeout) if answer_seconds > max(timeout / 2000, _MIN_HANDSHAKE_SECONDS) else None
 
 
-def expected_answer_seconds(count: int, lowering_seconds: float) -> float:
-    """Return how long `count` nodes will take to reply while they open their links.
+def expected_answer_seconds(node_count: int, lowering_seconds: float) -> float:
+    """Return how long `node_count` nodes will take to reply while they open their links.
 
     The estimate is based on how long it took to lower their timers, and is valid if they share one host.
     """
-    return count * lowering_seconds / _LINKS_PER_LOWERING
+    return node_count * lowering_seconds / _LINKS_PER_LOWERING
 
 
-def _bounded(timeout: int) -> int:
-    return min(max(timeout, _LEAST), _MOST) // 1000 * 1000 + ENDING
+def _clamp(timeout: int) -> int:
+    return min(max(timeout, _MIN_TIMEOUT_MS), _MAX_TIMEOUT_MS) // 1000 * 1000 + TIMEOUT_SUFFIX

@@ -15,34 +15,34 @@ from itertools import permutations
 from typing import Literal
 
 from clusterboot.base.command_lines import DOWN
-from clusterboot.base.wording import clause, it_or_them, join_words, shortened
+from clusterboot.base.wording import it_or_them, join_some, join_words, with_verb
 from clusterboot.errors import Kind, Lasting, Problem, not_ready, refusal, warning
-from clusterboot.nodes.views import View, Views, grouped
+from clusterboot.nodes.views import View, Views, group_pairs
 
 # The number of the format that a server writes; None if its version is unknown.
-Format = int | None
+RdbFormat = int | None
 # Each node's format, by name. Empty if all nodes have the same format.
-Formats = Mapping[str, Format]
-Method = Literal["atomic", "copy"]
+RdbFormats = Mapping[str, RdbFormat]
+MoveMethod = Literal["atomic", "copy"]
 
 # The first version that writes each format, newest first. Preview releases count as the next version: they
 # have an odd minor version, or 9 (7.0-rc1 calls itself 6.9.240).
-_REDIS = {(8, 11): 16, (8, 9): 15, (8, 7): 14, (8, 5): 13, (7, 3): 12, (7, 1): 11}
-_REDIS |= {(6, 9): 10, (4, 9): 9, (3, 9): 8, (3, 1): 7, (3, 0): 6}
-_VALKEY = {(10, 0): 82, (9, 2): 81, (9, 0): 80, (7, 2): 11}
+_REDIS_FORMATS = {(8, 11): 16, (8, 9): 15, (8, 7): 14, (8, 5): 13, (7, 3): 12, (7, 1): 11}
+_REDIS_FORMATS |= {(6, 9): 10, (4, 9): 9, (3, 9): 8, (3, 1): 7, (3, 0): 6}
+_VALKEY_FORMATS = {(10, 0): 82, (9, 2): 81, (9, 0): 80, (7, 2): 11}
 # Redis changes its format in nearly every version, so each later version counts as a newer format.
-_LAST_REDIS = (8, 12)
+_LAST_KNOWN_REDIS = (8, 12)
 # The last format that Redis and Valkey share, and the formats that only Valkey uses.
-_COMMON, _VALKEY_ONLY = 11, range(80, 100)
+_COMMON_FORMAT, _VALKEY_ONLY = 11, range(80, 100)
 # From this version on, Valkey sends the common format to replicas that cannot read its own, as long as no
 # hash field has a TTL (replicaRdbVersion in replication.c).
 _FALLS_BACK_SINCE = (9, 1)
 # The first versions with atomic slot migration. Valkey refuses it if a module does not declare support.
 _ATOMIC_SINCE = {"valkey": (9, 0), "redis": (8, 4)}
-_HANDLES_JOBS = "handle-atomic-slot-migration"
+_ATOMIC_MOVE_FLAG = "handle-atomic-slot-migration"
 # The ranges of Redis versions that add extensions to every bus message, which servers before 7.0 then drop
 # (redis/redis#13465).
-_EXTENDS = (((7, 2, 0), (7, 2, 6)), ((7, 4, 0), (7, 4, 1)))
+_SENDS_EXTENSIONS = (((7, 2, 0), (7, 2, 6)), ((7, 4, 0), (7, 4, 1)))
 _READS_EXTENSIONS_SINCE = (7, 0)
 # Redis puts a cluster secret into its bus messages where Valkey expects the client address:
 # CLUSTERMSG_EXT_TYPE_INTERNALSECRET and CLUSTERMSG_EXT_TYPE_CLIENT_IPV4 are both 4.
@@ -54,7 +54,7 @@ _HINT_PLANNED = (
     "make the older node the primary (role and replica_of in the topology), upgrade it, or put it in a "
     "separate cluster"
 )
-_HINT_STRANGERS = "upgrade one of them, or put them in separate clusters"
+_HINT_NOT_MET = "upgrade one of them, or put them in separate clusters"
 _HINT_MEMBERS = "remove the nodes of one version soon: list them under 'retire' and run 'up --rebalance'"
 _HINT_RUNNING = (
     "upgrade {}, or add newer nodes and list the old ones under 'retire' ('up --rebalance'). If the "
@@ -63,67 +63,67 @@ _HINT_RUNNING = (
 )
 
 
-def format_of(view: View) -> Format:
+def rdb_format_of(view: View) -> RdbFormat:
     """Return the number of the RDB format that a server writes; None if its version is unknown."""
     version = view.version[:2]
-    if view.kind == "redis" and version > _LAST_REDIS:
+    if view.kind == "redis" and version > _LAST_KNOWN_REDIS:
         major, minor = version
         return 100 * major + minor + minor % 2  # higher than any real Redis or Valkey format
-    first = _VALKEY if view.kind == "valkey" else _REDIS
-    return next((number for since, number in first.items() if version >= since), None)
+    formats = _VALKEY_FORMATS if view.kind == "valkey" else _REDIS_FORMATS
+    return next((number for since, number in formats.items() if version >= since), None)
 
 
-def reads(sent: Format, reader: Format) -> bool:
+def is_readable(sent: RdbFormat, reader: RdbFormat) -> bool:
     """Return whether a server whose own format is `reader` can read the format `sent`; True if unknown."""
     if sent is None or reader is None:
         return True
-    foreign = sent > _COMMON and (sent in _VALKEY_ONLY) != (reader in _VALKEY_ONLY)
+    foreign = sent > _COMMON_FORMAT and (sent in _VALKEY_ONLY) != (reader in _VALKEY_ONLY)
     return sent <= reader and not foreign
 
 
 def server_title(view: View) -> str:
     """Return a node's server name and version in the official spelling: "Valkey 9.1.2"."""
-    return _version(view).capitalize()
+    return _release(view).capitalize()
 
 
 def can_replicate(primary: View, replica: View) -> bool:
     """Return whether the version of `replica` can replicate that of `primary`, whatever data it has."""
-    return reads(format_of(primary), format_of(replica))
+    return is_readable(rdb_format_of(primary), rdb_format_of(replica))
 
 
 def can_replicate_for_now(primary: View, replica: View) -> bool:
     """Return whether an incompatible replica can still replicate as long as no hash field has a TTL."""
     falls_back = primary.kind == "valkey" and primary.version[:2] >= _FALLS_BACK_SINCE
-    return falls_back and (format_of(replica) or 0) >= _COMMON
+    return falls_back and (rdb_format_of(replica) or 0) >= _COMMON_FORMAT
 
 
-def formats(views: Views) -> dict[str, Format]:
+def mixed_formats(views: Views) -> dict[str, RdbFormat]:
     """Return each node's format, by name; empty if all are the same."""
-    numbers = {name: format_of(view) for name, view in views.items()}
-    return numbers if len(set(numbers.values()) - {None}) > 1 else {}
+    formats = {name: rdb_format_of(view) for name, view in views.items()}
+    return formats if len(set(formats.values()) - {None}) > 1 else {}
 
 
-def misreads(reader: View, sender: View) -> str:
+def bus_incompatibility(reader: View, sender: View) -> str:
     """Return a verb phrase for how `reader` mishandles bus messages from `sender`, or "" if it does not."""
     if sender.kind != "redis" or not reader.version.major:
         return ""
     if reader.kind == "redis":
-        extended = any(first <= sender.version <= last for first, last in _EXTENDS)
+        extended = any(first <= sender.version <= last for first, last in _SENDS_EXTENSIONS)
         return "drops" if extended and reader.version[:2] < _READS_EXTENSIONS_SINCE else ""
     misled = sender.version[:2] >= _SENDS_SECRET_SINCE and reader.version[:2] >= _READS_CLIENT_ADDRESS_SINCE
     return "redirects clients to wrong addresses because it misreads" if misled else ""
 
 
-def cannot_meet(views: Views, *, members: bool = False) -> Iterator[Problem]:
+def bus_version_problems(views: Views, *, members: bool = False) -> Iterator[Problem]:
     """Yield a problem if two of the versions cannot share a cluster, whatever their roles.
 
     Yields a refusal if two such nodes are about to meet. With `members`, yields a warning if they have met.
     """
     servers = {view.id: view for view in views.values()}  # a server may be listed twice
-    by_version = grouped((_version(view), view) for view in servers.values())
+    by_version = group_pairs((_release(view), view) for view in servers.values())
     for (version, readers), (other, senders) in permutations(by_version.items(), 2):
-        how = misreads(readers[0], senders[0])
-        if not how:
+        fault = bus_incompatibility(readers[0], senders[0])
+        if not fault:
             continue
         for reader in readers:
             known = {peer.id for peer in reader.peers}
@@ -132,16 +132,16 @@ def cannot_meet(views: Views, *, members: bool = False) -> Iterator[Problem]:
                 problem = warning if members else refusal
                 yield problem(
                     "versions-cannot-meet",
-                    f"{reader.name} and {sender} cannot be in the same cluster: {version} {how} bus messages "
+                    f"{reader.name} and {sender} cannot be in the same cluster: {version} {fault} bus messages "
                     f"from {other}.",
                     reader.name,
                     sender,
-                    _HINT_MEMBERS if members else _HINT_STRANGERS,
+                    _HINT_MEMBERS if members else _HINT_NOT_MET,
                 )
                 return
 
 
-def cannot_follow(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
+def replica_version_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
     """Yield the problems of replicas whose versions cannot read what their primaries will send.
 
     A replica whose link to its primary is or was up keeps working; only a new full sync would fail.
@@ -157,16 +157,16 @@ def cannot_follow(primary_of: Mapping[str, str], views: Views) -> Iterator[Probl
         elif not replica.in_sync and replica.info.get("master_link_down_since_seconds") == "-1":
             running.append((name, primary))
     for pairs, advice in ((planned, _HINT_PLANNED), (running, _HINT_RUNNING)):
-        for group in _by_versions(pairs, views):
+        for group in _group_by_versions(pairs, views):
             name, primary = group[0]
             what, details = f"{name} cannot replicate {primary}", ""
             if len(group) > 1:
                 what = f"{len(group)} nodes cannot replicate their primaries"
                 pairings = [f"{replica} with primary {source}" for replica, source in group]
-                details = f" ({shortened(pairings)})"
+                details = f" ({join_some(pairings)})"
             message = f"{what}: {_incompatibility(views[primary], views[name])}{details}."
             hint = advice.format(join_words([replica for replica, _ in group]))
-            yield refusal("versions-cannot-replicate", message, name, primary, hint, kind=Kind.CANNOT_ATTACH)
+            yield refusal("versions-cannot-replicate", message, name, primary, hint, kind=Kind.CANNOT_SYNC)
 
 
 def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
@@ -176,29 +176,29 @@ def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[P
     """
     newer: list[_Pair] = []
     older: list[_Pair] = []
-    for name, head in primary_of.items():
-        replica, primary = views[name], views[head]
+    for name, source in primary_of.items():
+        replica, primary = views[name], views[source]
         same_shard = (replica.me.primary or replica.id) == (primary.me.primary or primary.id)
         if not can_replicate(primary, replica):
-            older += [(name, head)] if same_shard and replica.in_sync else []
+            older += [(name, source)] if same_shard and replica.in_sync else []
         elif not can_replicate(replica, primary):
-            newer.append((name, head))
-    for group in _by_versions(newer, views):
-        name, head = group[0]
-        heads = list(dict.fromkeys(head for _, head in group))
-        what = f"{shortened(heads)} cannot replicate {name if len(group) == 1 else 'the newer replicas'}"
-        message = f"after a failover {what}: {_incompatibility(views[name], views[head])}."
+            newer.append((name, source))
+    for group in _group_by_versions(newer, views):
+        name, source = group[0]
+        sources = list(dict.fromkeys(source for _, source in group))
+        what = f"{join_some(sources)} cannot replicate {name if len(group) == 1 else 'the newer replicas'}"
+        message = f"after a failover {what}: {_incompatibility(views[name], views[source])}."
         hint = "finish the upgrade soon: run CLUSTER FAILOVER on the newer node, then upgrade the older one"
-        yield warning("failover-not-followed", message, head, name, hint)
-    for group in _by_versions(older, views):
-        name, head = group[0]
+        yield warning("failover-not-followed", message, source, name, hint)
+    for group in _group_by_versions(older, views):
+        name, source = group[0]
         names = [replica for replica, _ in group]
         yield warning(
             "failover-not-followed",
-            f"{clause(names, 'replicates')} {head if len(group) == 1 else 'their newer primaries'} only "
-            f"until the next full sync: {_incompatibility(views[head], views[name])}.",
+            f"{with_verb(names, 'replicates')} {source if len(group) == 1 else 'their newer primaries'} only "
+            f"until the next full sync: {_incompatibility(views[source], views[name])}.",
             name,
-            head,
+            source,
             f"upgrade {join_words(names)} soon, or replace {it_or_them(names)} with newer nodes",
         )
 
@@ -211,7 +211,9 @@ def version_problem(replica: View, primary: View | None) -> Problem | None:
         return None
     name, hint = replica.name, _HINT_RUNNING.format(replica.name)
     message = f"{name} is not in sync with {primary.name}: {_incompatibility(primary, replica)}."
-    return not_ready("versions-cannot-replicate", message, name, primary.name, hint, lasting=Lasting.SETTING)
+    return not_ready(
+        "versions-cannot-replicate", message, name, primary.name, hint, lasting=Lasting.UNTIL_FIXED
+    )
 
 
 def missing_modules(view: View | None, others: Iterable[View]) -> str:
@@ -231,7 +233,7 @@ def missing_modules(view: View | None, others: Iterable[View]) -> str:
     return f"module{'s' if len(lacks) > 1 else ''} {join_words(sorted(lacks))}" if lacks else ""
 
 
-def why_copied(source: View, target: View, members: Iterable[View] = ()) -> str:
+def non_atomic_reason(source: View, target: View, members: Iterable[View] = ()) -> str:
     """Return why slots must be copied from `source` to `target`, or "" if they can move atomically.
 
     Redis replicas must also understand atomic moves, so all `members` need to support them.
@@ -241,39 +243,39 @@ def why_copied(source: View, target: View, members: Iterable[View] = ()) -> str:
     for view in (source, target, *(members if source.kind == "redis" else ())):
         if view.version[:2] < _ATOMIC_SINCE[view.kind]:
             if view not in (source, target):
-                return f"{view.name} runs {_version(view)}, and atomic moves need Redis 8.4 on all members"
-            return f"{_version(view) if view.version.major else view.name} cannot move slots atomically"
+                return f"{view.name} runs {_release(view)}, and atomic moves need Redis 8.4 on all members"
+            return f"{_release(view) if view.version.major else view.name} cannot move slots atomically"
         modules = view.info.get("module", "").splitlines()
-        if view.kind == "valkey" and not all(_HANDLES_JOBS in module for module in modules):
+        if view.kind == "valkey" and not all(_ATOMIC_MOVE_FLAG in module for module in modules):
             return f"a module on {view.name} does not support atomic moves"
     return ""
 
 
-def cannot_move(source: View, target: View, how: Method) -> Problem | None:
+def move_version_refusal(source: View, target: View, method: MoveMethod) -> Problem | None:
     """Return why slots cannot move from `source` to `target`; None if they can or a version is unknown."""
-    by_commands = how == "atomic" and source.kind == "valkey"
-    if by_commands or reads(format_of(source), format_of(target)):
+    by_commands = method == "atomic" and source.kind == "valkey"
+    if by_commands or is_readable(rdb_format_of(source), rdb_format_of(target)):
         return None
-    message = f"slots cannot move from {source.name} to {target.name}: {_unreadable(source, target)}."
+    message = f"slots cannot move from {source.name} to {target.name}: {_format_mismatch(source, target)}."
     hint = f"upgrade {target.name} first, or leave the slots on {source.name}"
     return refusal("versions-cannot-move", message, source.name, target.name, hint)
 
 
-def _by_versions(pairs: Sequence[_Pair], views: Views) -> Iterable[list[_Pair]]:
+def _group_by_versions(pairs: Sequence[_Pair], views: Views) -> Iterable[list[_Pair]]:
     """Return the `pairs` of nodes, grouped by their two versions."""
-    return grouped(((_version(views[a]), _version(views[b])), (a, b)) for a, b in pairs).values()
+    return group_pairs(((_release(views[a]), _release(views[b])), (a, b)) for a, b in pairs).values()
 
 
 def _incompatibility(sender: View, reader: View) -> str:
     if can_replicate_for_now(sender, reader):
         until = "as long as no hash field has a TTL"
-        return f"{_version(reader)} can read data from {_version(sender)} only {until}"
-    return _unreadable(sender, reader)
+        return f"{_release(reader)} can read data from {_release(sender)} only {until}"
+    return _format_mismatch(sender, reader)
 
 
-def _unreadable(sender: View, reader: View) -> str:
-    return f"{_version(reader)} cannot read the data format of {_version(sender)}"
+def _format_mismatch(sender: View, reader: View) -> str:
+    return f"{_release(reader)} cannot read the data format of {_release(sender)}"
 
 
-def _version(view: View) -> str:
+def _release(view: View) -> str:
     return f"{view.kind} {view.version}"

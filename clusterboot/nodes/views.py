@@ -13,12 +13,12 @@ from clusterboot.base.addresses import Endpoint
 from clusterboot.base.slots import Slots, union
 
 # Flags that keep a peer from counting as seen.
-TROUBLE = frozenset({"handshake", "noaddr", "fail", "fail?"})
+UNHEALTHY_FLAGS = frozenset({"handshake", "noaddr", "fail", "fail?"})
 
 _HIDES_KEYS_SINCE = (8, 4)
 _DELETES_KEYS_SINCE = {"redis": (8, 4), "valkey": (8, 0)}
 _MODULE = re.compile(r"name=([^,]+),ver=(\d+)")
-_BUILT_IN = frozenset({"lua", "vectorset"})
+_BUILT_IN_MODULES = frozenset({"lua", "vectorset"})
 
 Key = TypeVar("Key")
 Item = TypeVar("Item")
@@ -49,17 +49,17 @@ class Peer(NamedTuple):
     hostname: str = ""
 
     @property
-    def moving(self) -> bool:
+    def has_open_slots(self) -> bool:
         """Whether a slot is being migrated or imported."""
         return bool(self.migrating or self.importing)
 
     @property
-    def place(self) -> tuple[bool, str | None, Slots]:
+    def assignment(self) -> tuple[bool, str | None, Slots]:
         """Its role, its primary and its slots."""
-        return self.replica, self.primary, self.slots
+        return self.is_replica, self.primary, self.slots
 
     @property
-    def marked(self) -> Slots:
+    def open_slots(self) -> Slots:
         """The slots that are being migrated or imported."""
         return Slots.from_numbers(slot for slot, _ in (*self.migrating, *self.importing))
 
@@ -69,7 +69,7 @@ class Peer(NamedTuple):
         return "myself" in self.flags
 
     @property
-    def replica(self) -> bool:
+    def is_replica(self) -> bool:
         """Whether it is listed as a replica (the flag is still called slave)."""
         return "slave" in self.flags
 
@@ -79,9 +79,9 @@ class Peer(NamedTuple):
         return "handshake" in self.flags
 
     @property
-    def seen(self) -> bool:
+    def healthy(self) -> bool:
         """Whether the lister is connected to it and has set none of the TROUBLE flags."""
-        return self.connected and not (self.flags & TROUBLE)
+        return self.connected and not (self.flags & UNHEALTHY_FLAGS)
 
     @property
     def address(self) -> str:
@@ -100,17 +100,19 @@ class Version(NamedTuple):
         return f"{self.major}.{self.minor}.{self.patch}"
 
 
-class Difference(NamedTuple):
+class KeyDifference(NamedTuple):
     """How an out-of-sync replica's keys differ from those of its source, the server it will sync from."""
 
     compared: int = 0  # the number of the replica's keys that have been compared
     missing: int = 0  # how many of those the source lacks
     changed: int = 0  # how many of those have a different value on the source
-    others: int = 0  # how many keys only the source has; known once the comparison is complete
+    source_only: int = 0  # how many keys only the source has; known once the comparison is complete
     complete: bool = False
-    refused: str = ""  # the error with which a node cut the comparison short
-    down: bool = False  # whether that error was only that the cluster is down
-    in_newest: bool = True  # whether the shard's newest out-of-sync replica has everything that this one has
+    error: str = ""  # the error with which a node cut the comparison short
+    cluster_down: bool = False  # whether that error was only that the cluster is down
+    covered_by_newest: bool = (
+        True  # whether the shard's newest out-of-sync replica has everything that this one has
+    )
 
     @property
     def harmless(self) -> bool:
@@ -125,7 +127,7 @@ class View:
     `info`, `cluster` and `config` have the fields of INFO, CLUSTER INFO and CONFIG GET as text.
 
     `shard_keys` is set for a replica whose primary is gone or came back without some keys. It counts the
-    replica's keys in the shard's slots that the primary lacks. `given_away` has that count instead if the
+    replica's keys in the shard's slots that the primary lacks. `reassigned_keys` has that count instead if the
     primary has other keys, which means that it was given these slots without their keys.
 
     `misconf` is the error that a node returns for every client write and for PING if it cannot save. If PING
@@ -140,12 +142,12 @@ class View:
     config: Mapping[str, str] = field(default_factory=dict)  # empty if the node rejects CONFIG
     databases: Mapping[int, int] = field(default_factory=dict)  # the number of keys per database
     shard_keys: int = 0
-    given_away: int = 0
-    unchecked: str = ""  # why a replica's keys could not be compared with its primary's
+    reassigned_keys: int = 0
+    compare_error: str = ""  # why a replica's keys could not be compared with its primary's
     copy_of: str = ""  # for a lone node that has all or most of another node's keys, that node's name
     misconf: str = ""
-    difference: Difference | None = None  # a key-by-key comparison, made only on a command's first look
-    last_heard: Mapping[str, float] = field(default_factory=dict)  # see `parsing.last_heard`
+    difference: KeyDifference | None = None  # a key-by-key comparison, made only on a command's first look
+    last_heard: Mapping[str, float] = field(default_factory=dict)  # see `parsing.last_pong_times`
 
     @property
     def keys(self) -> int:
@@ -168,9 +170,9 @@ class View:
         return self.me.id
 
     @property
-    def known(self) -> int:
+    def known_nodes(self) -> int:
         """How many nodes it knows, including itself and handshakes (CLUSTER INFO)."""
-        return number(self.cluster.get("cluster_known_nodes", "")) or len(self.peers)
+        return to_int(self.cluster.get("cluster_known_nodes", "")) or len(self.peers)
 
     @property
     def state_ok(self) -> bool:
@@ -189,7 +191,9 @@ class View:
         Such a slot owner rejects writes. Such a replica exits on the next write since Redis 7.0
         (processCommand). Older replicas still answer PING, so they count as writable.
         """
-        return not (self.misconf.startswith("MISCONF") if self.me.replica else self.misconf and self.me.slots)
+        return not (
+            self.misconf.startswith("MISCONF") if self.me.is_replica else self.misconf and self.me.slots
+        )
 
     @property
     def good_replicas(self) -> tuple[int, int]:
@@ -200,7 +204,7 @@ class View:
         good = self.info.get("min_slaves_good_slaves")
         if good is None or not self.me.slots:
             return 0, 0
-        return number(good), number(self.config.get("min-replicas-to-write", "1"))
+        return to_int(good), to_int(self.config.get("min-replicas-to-write", "1"))
 
     @property
     def lacks_replicas(self) -> bool:
@@ -209,9 +213,9 @@ class View:
         return good < wanted
 
     @property
-    def received(self) -> int:
+    def repl_offset(self) -> int:
         """A replica's replication offset; 0 after a restart."""
-        return number(self.info.get("slave_repl_offset", ""))
+        return to_int(self.info.get("slave_repl_offset", ""))
 
     @property
     def in_sync(self) -> bool:
@@ -219,9 +223,9 @@ class View:
         return self.info.get("role") == "master" or self.info.get("master_link_status") == "up"
 
     @property
-    def source(self) -> Endpoint:
+    def sync_source(self) -> Endpoint:
         """The address at which it looks for its primary."""
-        return Endpoint(self.info.get("master_host", ""), number(self.info.get("master_port", "")))
+        return Endpoint(self.info.get("master_host", ""), to_int(self.info.get("master_port", "")))
 
     @property
     def run_id(self) -> str:
@@ -242,32 +246,32 @@ class View:
     def version(self) -> Version:
         """Its version; zeros if unknown."""
         text = self.info.get(f"{self.kind}_version", "")
-        major, minor, patch, *_ = *map(number, text.split(".")), 0, 0, 0
+        major, minor, patch, *_ = *map(to_int, text.split(".")), 0, 0, 0
         return Version(major, minor, patch)
 
     @property
     def modules(self) -> Mapping[str, int]:
         """The versions of its modules by name, excluding built-in modules."""
         modules = _MODULE.findall(self.info.get("module", ""))
-        return {name: int(version) for name, version in modules if name not in _BUILT_IN}
+        return {name: int(version) for name, version in modules if name not in _BUILT_IN_MODULES}
 
     @property
     def node_timeout(self) -> float:
         """Its cluster-node-timeout in seconds; the default of 15 if CONFIG is refused."""
-        return (number(self.config.get("cluster-node-timeout", "")) or 15_000) / 1000
+        return (to_int(self.config.get("cluster-node-timeout", "")) or 15_000) / 1000
 
     @property
-    def accessible(self) -> Slots:
+    def accessible_slots(self) -> Slots:
         """The slots that it owns or is importing. Every server version counts and lists the keys in these."""
         return self.me.slots | Slots.from_numbers(slot for slot, _ in self.me.importing)
 
     @property
-    def hides_keys(self) -> bool:
-        """Whether it may hide keys outside `accessible` (clusterCanAccessKeysInSlot, since Redis 8.4)."""
+    def hides_unowned_keys(self) -> bool:
+        """Whether it may hide keys outside `accessible_slots` (clusterCanAccessKeysInSlot, since Redis 8.4)."""
         return self.hides_info or (self.kind == "redis" and self.version[:2] >= _HIDES_KEYS_SINCE)
 
     @property
-    def deletes_keys(self) -> bool:
+    def deletes_unowned_keys(self) -> bool:
         """Whether it may delete keys in slots that it does not own.
 
         It does so at its next start (verifyClusterConfigWithData). Valkey 9.1 also does so when promoted.
@@ -275,7 +279,7 @@ class View:
         return self.hides_info or self.version[:2] >= _DELETES_KEYS_SINCE[self.kind]
 
     @property
-    def moves(self) -> bool | None:
+    def in_atomic_move(self) -> bool | None:
         """Whether an atomic move is under way; None for servers without atomic moves.
 
         On Valkey, only the source shows a move, by the memory that the move uses from its snapshot onward. On
@@ -283,10 +287,10 @@ class View:
         """
         exported = self.info.get("mem_cluster_slot_export")
         tasks = self.cluster.get("cluster_slot_migration_active_tasks", exported)
-        return None if tasks is None else number(tasks) > 0
+        return None if tasks is None else to_int(tasks) > 0
 
     @property
-    def restarted(self) -> bool:
+    def just_restarted(self) -> bool:
         """Whether it has just restarted, and remembers other nodes from before.
 
         It reports a link as connected as soon as it dials (cluster_legacy.c, clusterNodeCron), and takes 1.5
@@ -298,7 +302,7 @@ class View:
     def uptime(self) -> int:
         """The seconds since it started; -1 if unknown."""
         uptime = self.info.get("uptime_in_seconds")
-        return -1 if uptime is None else number(uptime)
+        return -1 if uptime is None else to_int(uptime)
 
     def shows_client_address(self, ip: str) -> bool:
         """Whether its own CLUSTER NODES line shows its address for clients when it is queried at `ip`.
@@ -307,7 +311,7 @@ class View:
         """
         return bool(self.config.get(f"cluster-announce-client-{'ipv6' if ':' in ip else 'ipv4'}"))
 
-    def knows(self, node_id: str) -> Peer | None:
+    def line_for(self, node_id: str) -> Peer | None:
         """Return its line for `node_id`, or None."""
         return next((peer for peer in self.peers if peer.id == node_id), None)
 
@@ -334,7 +338,7 @@ class Views(dict[str, View]):
         return all(len(view.peers) == 1 and not (view.me.slots or view.keys) for view in self.values())
 
     @cached_property
-    def mixed(self) -> bool:
+    def mixed_versions(self) -> bool:
         """Whether the nodes have different versions."""
         return len({(view.kind, view.version) for view in self.values()}) > 1
 
@@ -344,7 +348,7 @@ class Views(dict[str, View]):
         return {id(peer): peer for view in self.values() for peer in view.peers}.values()
 
     @cached_property
-    def outside(self) -> Mapping[str, Mapping[str, Peer]]:
+    def outside_lines(self) -> Mapping[str, Mapping[str, Peer]]:
         """The lines about nodes without a view, except handshakes, by node ID and then by lister name."""
         lines: defaultdict[str, dict[str, Peer]] = defaultdict(dict)
         for name, view in self.items():
@@ -354,20 +358,20 @@ class Views(dict[str, View]):
         return dict(lines)
 
     @cached_property
-    def served(self) -> Slots:
+    def served_slots(self) -> Slots:
         """The slots that any of the nodes serves."""
         return union(view.me.slots for view in self.values())
 
     @cached_property
     def primaries(self) -> Sequence[View]:
         """The views of the nodes that report themselves as primaries."""
-        return [view for view in self.values() if not view.me.replica]
+        return [view for view in self.values() if not view.me.is_replica]
 
     def lines_about(self, node_id: str) -> dict[str, Peer]:
         """Return the lines about a node, by the name of the lister."""
-        return {name: line for name, view in self.items() if (line := view.knows(node_id)) is not None}
+        return {name: line for name, view in self.items() if (line := view.line_for(node_id)) is not None}
 
-    def updated(self, newer: Mapping[str, View]) -> Views:
+    def with_views(self, newer: Mapping[str, View]) -> Views:
         """Return these views, with the `newer` ones replacing them or added."""
         return Views({**self, **newer})
 
@@ -381,7 +385,7 @@ def handshake_addresses(peers: Iterable[Peer]) -> set[Endpoint]:
     return {Endpoint(peer.ip, peer.port) for peer in peers if peer.handshake}
 
 
-def grouped(pairs: Iterable[tuple[Key, Item]]) -> dict[Key, list[Item]]:
+def group_pairs(pairs: Iterable[tuple[Key, Item]]) -> dict[Key, list[Item]]:
     """Return the items grouped by key, preserving the order of both keys and items."""
     groups: dict[Key, list[Item]] = {}
     for key, item in pairs:
@@ -389,6 +393,6 @@ def grouped(pairs: Iterable[tuple[Key, Item]]) -> dict[Key, list[Item]]:
     return groups
 
 
-def number(text: str) -> int:
+def to_int(text: str) -> int:
     """Return `text` as a number, or 0 if it is not a non-negative integer."""
     return int(text) if text.isascii() and text.isdigit() and len(text) < 20 else 0

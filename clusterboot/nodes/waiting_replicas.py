@@ -5,27 +5,27 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from math import inf
 
-from clusterboot.nodes.borrowed import DELAY
+from clusterboot.nodes.borrowed import SYNC_DELAY
 from clusterboot.nodes.history import bytes_ahead, has_replicated, shares_history, took_over, was_promoted
-from clusterboot.nodes.lost_primaries import silent_seconds
-from clusterboot.nodes.ports import dials
-from clusterboot.nodes.views import View, Views, grouped, number
+from clusterboot.nodes.lost_primaries import link_down_seconds
+from clusterboot.nodes.ports import is_dialing
+from clusterboot.nodes.views import View, Views, group_pairs, to_int
 
-SYNC = "repl-diskless-sync"
-MAX_REPLICAS = f"{SYNC}-max-replicas"
+DISKLESS_SYNC = "repl-diskless-sync"
+SYNC_MAX_REPLICAS = f"{DISKLESS_SYNC}-max-replicas"
 # A sync delay longer than this many seconds counts as a deliberate hold.
-LONG_DELAY = 600
+HOLD_MIN_SECONDS = 600
 
 
-def delays_copies(view: View) -> bool:
+def has_hold_delay(view: View) -> bool:
     """Whether a node has the long sync delay of a hold, even if another setting makes it ineffective."""
-    return number(view.config.get(DELAY, "")) > LONG_DELAY
+    return to_int(view.config.get(SYNC_DELAY, "")) > HOLD_MIN_SECONDS
 
 
-def is_held(view: View) -> bool:
+def has_syncs_on_hold(view: View) -> bool:
     """Whether a node's full syncs are effectively on hold."""
-    unlimited = view.config.get(MAX_REPLICAS, "0") == "0"
-    return delays_copies(view) and view.config.get(SYNC) == "yes" and unlimited
+    unlimited = view.config.get(SYNC_MAX_REPLICAS, "0") == "0"
+    return has_hold_delay(view) and view.config.get(DISKLESS_SYNC) == "yes" and unlimited
 
 
 def waiting_replicas(views: Views) -> Mapping[str, list[View]]:
@@ -36,23 +36,23 @@ def waiting_replicas(views: Views) -> Mapping[str, list[View]]:
 
     def pairs() -> Iterator[tuple[str, View]]:
         for view in views.values():
-            if view.me.replica and not view.in_sync:
-                dialled = (name for name, other in views.items() if dials(view, other))
-                if source := views.names.get(view.me.primary or "") or next(dialled, None):
+            if view.me.is_replica and not view.in_sync:
+                dialed = (name for name, other in views.items() if is_dialing(view, other))
+                if source := views.names.get(view.me.primary or "") or next(dialed, None):
                     yield source, view
 
-    return grouped(pairs())
+    return group_pairs(pairs())
 
 
-def ran_on(primary: View, replica: View) -> bool:
+def kept_running(primary: View, replica: View) -> bool:
     """Return whether a primary has kept its data since its replica lost contact with it."""
-    away = silent_seconds(replica)
-    if away is None:  # the replica has restarted, so its replication ID may be new
+    link_down = link_down_seconds(replica)
+    if link_down is None:  # the replica has restarted, so its replication ID may be new
         return primary.uptime > replica.uptime + 1
-    return shares_history(replica, primary) and primary.uptime > away + 1
+    return shares_history(replica, primary) and primary.uptime > link_down + 1
 
 
-def superseded(replica: View, primary: View) -> bool:
+def is_superseded(replica: View, primary: View) -> bool:
     """Whether a node has restarted as the replica of a primary that took over while it was running.
 
     Keys that only the replica has were deleted since, or were never replicated. Dropping them is part of
@@ -60,32 +60,34 @@ def superseded(replica: View, primary: View) -> bool:
     on hold and promoted its replica: the hold protects the writes that it took.
     """
     # The uptimes are whole seconds, and a rolling restart can do both nodes within one.
-    restarted_later = silent_seconds(replica) is None and primary.uptime >= replica.uptime - 1
-    follows = replica.me.primary == primary.id and not (replica.shard_keys or replica.given_away)
+    restarted_later = link_down_seconds(replica) is None and primary.uptime >= replica.uptime - 1
+    follows = replica.me.primary == primary.id and not (replica.shard_keys or replica.reassigned_keys)
     elected = "cluster_stats_messages_auth-ack_received" in primary.cluster
     by_operator = "told_to_fail_over" in primary.info or not elected
-    protected = delays_copies(primary) and by_operator and replica.info.get("sync_full") != "0"
+    protected = has_hold_delay(primary) and by_operator and replica.info.get("sync_full") != "0"
     return follows and restarted_later and took_over(primary) and not protected
 
 
-def unwritten(view: View) -> bool:
+def is_unchanged_since_load(view: View) -> bool:
     """Whether a server has had no writes since it loaded its RDB file.
 
     A save resets the server's count of writes, so this is False once it has saved.
     """
-    started = number(view.info.get("server_time_usec", "")) // 10**6 - view.uptime
-    unsaved = number(view.info.get("rdb_last_save_time", "")) <= started + 2
+    started = to_int(view.info.get("server_time_usec", "")) // 10**6 - view.uptime
+    unsaved = to_int(view.info.get("rdb_last_save_time", "")) <= started + 2
     return unsaved and view.info.get("rdb_changes_since_last_save") == "0" and not was_promoted(view)
 
 
-def contained(replica: View, source: View) -> bool:
+def is_contained_in(replica: View, source: View) -> bool:
     """Whether the replication IDs and offsets prove that `source` has all of a replica's writes.
 
     A primary that restarted from an RDB file keeps that file's replication ID as its second ID.
     """
-    own, other = (number(view.info.get("second_repl_offset", "")) for view in (replica, source))
+    own, other = (to_int(view.info.get("second_repl_offset", "")) for view in (replica, source))
     same_origin = replica.info.get("master_replid2") == source.info.get("master_replid2")
-    older_file = same_origin and 0 < own <= other and not has_replicated(replica) and unwritten(replica)
+    older_file = (
+        same_origin and 0 < own <= other and not has_replicated(replica) and is_unchanged_since_load(replica)
+    )
     return bytes_ahead(replica, source) <= 0 or older_file
 
 
@@ -95,20 +97,22 @@ def may_be_newer(replica: View, source: View) -> bool:
     Unless full syncs are on hold, two cases are routine: the source restarted from an AOF, or only the
     replica restarted. In those cases, the key count in `shard_keys` is enough to detect a loss.
     """
-    if contained(replica, source) or superseded(replica, source):
+    if is_contained_in(replica, source) or is_superseded(replica, source):
         return False
-    if delays_copies(source) or replica.shard_keys or replica.given_away:
+    if has_hold_delay(source) or replica.shard_keys or replica.reassigned_keys:
         return True
-    restarted = source.info.get("aof_enabled") == "0" and not ran_on(source, replica)
+    restarted = source.info.get("aof_enabled") == "0" and not kept_running(source, replica)
     return restarted or (bytes_ahead(replica, source) < inf and replica.uptime < 2 * replica.node_timeout)
 
 
-def outlived(replica: View, primary: View) -> bool:
+def has_outlived(replica: View, primary: View) -> bool:
     """Whether a replica is newer than its primary, which has had no writes since it loaded its RDB file."""
-    ahead, away = bytes_ahead(replica, primary), silent_seconds(replica)
+    ahead, link_down = bytes_ahead(replica, primary), link_down_seconds(replica)
     # Without a common history, the replica is newer if it stayed connected until the primary stopped.
-    connected = ahead == inf and away is not None and away >= primary.uptime - 1
-    return unwritten(primary) and (0 < ahead < inf or (connected and primary.info.get("aof_enabled") == "0"))
+    connected = ahead == inf and link_down is not None and link_down >= primary.uptime - 1
+    return is_unchanged_since_load(primary) and (
+        0 < ahead < inf or (connected and primary.info.get("aof_enabled") == "0")
+    )
 
 
 def loses_nothing(replica: View, source: View) -> bool:
@@ -119,10 +123,10 @@ def loses_nothing(replica: View, source: View) -> bool:
     difference = replica.difference
     if difference is None or not difference.harmless:
         return False
-    return not (difference.others and outlived(replica, source))
+    return not (difference.source_only and has_outlived(replica, source))
 
 
-def newest(replicas: list[View]) -> View:
+def newest_replica(replicas: list[View]) -> View:
     """Return the replica that most likely has every other replica's writes; only a comparison proves it."""
     common_history = len({replica.info.get("master_replid") for replica in replicas}) == 1
-    return max(replicas, key=lambda replica: (replica.received if common_history else 0, replica.keys))
+    return max(replicas, key=lambda replica: (replica.repl_offset if common_history else 0, replica.keys))

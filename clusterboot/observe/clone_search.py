@@ -14,28 +14,28 @@ from contextlib import suppress
 
 from clusterboot.base.addresses import Endpoint
 from clusterboot.errors import Cause, NodeFailed, Problem
-from clusterboot.nodes.clones import lasting_links, listed_addresses, same_id
+from clusterboot.nodes.clones import listed_addresses, same_id_refusal, stable_link_ids
 from clusterboot.nodes.parsing import parse_fields, parse_nodes
 from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.observe.look import look_at
 from clusterboot.topology import Node, Topology
-from clusterboot.wire.ask import CLUSTER_LINKS, CLUSTER_NODES, Asker, now, poll_while, text
+from clusterboot.wire.ask import CLUSTER_LINKS, CLUSTER_NODES, Asker, as_text, now, poll_while
 from clusterboot.wire.replies import Command
 
 # How many observers to query. _MORE_OBSERVERS applies if any node lists a peer at an unexpected address.
 # Two are not enough: if both have clones, each observer may stay connected to just one of the two servers
 # that have the other's ID. Only a third observer then reveals the clones.
 _OBSERVERS, _MORE_OBSERVERS = 3, 8
-_LINKS: tuple[Command, ...] = (CLUSTER_LINKS, ("INFO", "server"))
-_SECONDS = 1.0
+_LINK_QUERIES: tuple[Command, ...] = (CLUSTER_LINKS, ("INFO", "server"))
+_SEARCH_SECONDS = 1.0
 # Seconds between looks. A node and its clone each connect to their peers every 100 ms. If one always connects
 # right after the other, one address is listed for only a few ms. Polling more slowly, or in step with those
 # connections, might never show that address.
-_PAUSE = 0.007
+_POLL_SECONDS = 0.007
 # Max addresses to query. After a restart of the whole cluster, every node may have an old address.
-_MAX_ASKED = 32
+_MAX_ADDRESSES = 32
 # Causes that prove that no cluster node answers at an address.
-_NOBODY = Cause.NOT_LISTENING | Cause.NO_CLUSTER_NODE | Cause.NO_SERVER
+_NO_NODE_CAUSES = Cause.NOT_LISTENING | Cause.CLUSTER_DISABLED | Cause.NOT_REDIS
 
 
 async def find_clones(fleet: Asker, topology: Topology, views: Views) -> tuple[Problem, ...]:
@@ -51,7 +51,7 @@ async def find_clones(fleet: Asker, topology: Topology, views: Views) -> tuple[P
         return ()
     search = _Search(fleet, topology, members)
     try:
-        await poll_while(search.doubts, _SECONDS, _PAUSE)
+        await poll_while(search.suspects_clones, _SEARCH_SECONDS, _POLL_SECONDS)
         return await search.problems()
     finally:
         search.stop()
@@ -66,113 +66,138 @@ class _Search:
         self._by_id = {view.id: view for view in views.values()}
         nodes = {node.name: node for node in topology.nodes}
         self._logins = {name: node.auth for name, node in nodes.items()}
-        self._own = {view.id: {*listed_addresses(nodes[name], view)} for name, view in views.items()}
+        self._own_addresses = {
+            view.id: {*listed_addresses(nodes[name], view)} for name, view in views.items()
+        }
         # The cluster node at each queried address, or None if there is none.
-        self._answers: dict[Endpoint, View | None] = {
+        self._view_at: dict[Endpoint, View | None] = {
             Endpoint(view.ip, nodes[name].port): view for name, view in views.items()
         }
-        self._asked: dict[Endpoint, asyncio.Task[None]] = {}
+        self._queries: dict[Endpoint, asyncio.Task[None]] = {}
         # The sequence of addresses that each observer has listed for each ID.
-        self._listed: defaultdict[tuple[str, str], list[Endpoint]] = defaultdict(list)
-        strange = {id(peer) for peer in views.lines if self._elsewhere(peer)}
-        witnesses = [name for name, view in views.items() if strange and strange & {*map(id, view.peers)}]
+        self._history: defaultdict[tuple[str, str], list[Endpoint]] = defaultdict(list)
+        unexpected = {id(peer) for peer in views.lines if self._has_other_address(peer)}
+        witnesses = [
+            name for name, view in views.items() if unexpected and unexpected & {*map(id, view.peers)}
+        ]
         observers = [*dict.fromkeys((*witnesses, *views))]
-        self._observers = observers[: _MORE_OBSERVERS if strange else _OBSERVERS]
-        self._read = {name: views[name].peers for name in self._observers}  # recent enough for the first look
+        self._observers = observers[: _MORE_OBSERVERS if unexpected else _OBSERVERS]
+        self._first_lines = {
+            name: views[name].peers for name in self._observers
+        }  # recent enough for the first look
 
-    def _elsewhere(self, line: Peer) -> bool:
+    def _has_other_address(self, line: Peer) -> bool:
         """Whether a CLUSTER NODES line lists a node at an address that is not known to be the node's own."""
-        return line.id in self._own and bool(line.ip) and _address(line) not in self._own[line.id]
+        return (
+            line.id in self._own_addresses
+            and bool(line.ip)
+            and _address(line) not in self._own_addresses[line.id]
+        )
 
-    def _note(self, observer: str, lines: Iterable[Peer]) -> None:
+    def _record_addresses(self, observer: str, lines: Iterable[Peer]) -> None:
         for line in lines:
-            listed = self._listed[observer, line.id]
-            if line.id in self._own and line.ip and not line.myself and listed[-1:] != [_address(line)]:
+            listed = self._history[observer, line.id]
+            if (
+                line.id in self._own_addresses
+                and line.ip
+                and not line.myself
+                and listed[-1:] != [_address(line)]
+            ):
                 listed.append(_address(line))
 
-    async def doubts(self) -> bool:
+    async def suspects_clones(self) -> bool:
         """Look once more; return whether any node may still have a clone."""
-        return any(await asyncio.gather(*map(self._doubts_of, self._observers)))
+        return any(await asyncio.gather(*map(self._poll_observer, self._observers)))
 
-    async def _doubts_of(self, observer: str) -> bool:
-        lines = self._read.pop(observer, ())
+    async def _poll_observer(self, observer: str) -> bool:
+        lines = self._first_lines.pop(observer, ())
         listing = () if lines else (CLUSTER_NODES,)
         try:
-            links, info, *nodes = await self._fleet.ask(observer, *_LINKS, *listing)
-            lines = lines or parse_nodes(text(*nodes))
+            links, info, *nodes = await self._fleet.ask(observer, *_LINK_QUERIES, *listing)
+            lines = lines or parse_nodes(as_text(*nodes))
         except (NodeFailed, ValueError):
             return False
-        self._note(observer, lines)
-        linked = lasting_links(links, parse_fields(info)) if isinstance(links, list) else None
-        doubtful = [line.id for line in lines if self._doubtful(observer, line, linked)]
-        for id_ in doubtful:
-            for at in self._listed[observer, id_]:
-                self._ask(at)
-        return bool(doubtful)
+        self._record_addresses(observer, lines)
+        linked = stable_link_ids(links, parse_fields(info)) if isinstance(links, list) else None
+        suspects = [line.id for line in lines if self._suggests_clone(observer, line, linked)]
+        for id_ in suspects:
+            for at in self._history[observer, id_]:
+                self._start_query(at)
+        return bool(suspects)
 
-    def _doubtful(self, observer: str, line: Peer, linked: frozenset[str] | None) -> bool:
+    def _suggests_clone(self, observer: str, line: Peer, linked: frozenset[str] | None) -> bool:
         """Whether a CLUSTER NODES line suggests that a node has a clone.
 
         `linked` has the IDs of the nodes to which the observer has a stable link, or is None if unknown.
         """
-        listed = self._listed.get((observer, line.id))
+        listed = self._history.get((observer, line.id))
         if not listed:
             return False
-        strange = [at for at in listed if at not in self._own[line.id] and not self._is_other(at, line.id)]
+        unexpected = [
+            at
+            for at in listed
+            if at not in self._own_addresses[line.id] and not self._is_ruled_out(at, line.id)
+        ]
         if linked is None:
-            return bool(strange)
+            return bool(unexpected)
         if line.id not in linked:
-            return not self._is_other(listed[-1], line.id)
+            return not self._is_ruled_out(listed[-1], line.id)
         # If the node has no link back to the observer, the observer may be linked to its clone.
-        link_back = self._by_id[line.id].knows(self._views[observer].id)
-        return bool(strange) and (link_back is None or not link_back.seen or self._elsewhere(link_back))
+        link_back = self._by_id[line.id].line_for(self._views[observer].id)
+        return bool(unexpected) and (
+            link_back is None or not link_back.healthy or self._has_other_address(link_back)
+        )
 
-    def _is_other(self, at: Endpoint, id_: str) -> bool:
+    def _is_ruled_out(self, at: Endpoint, id_: str) -> bool:
         """Whether the address is known to have no cluster node, or a node with a different ID."""
-        view = self._answers.get(at)
-        return at in self._answers and (view is None or view.id != id_)
+        view = self._view_at.get(at)
+        return at in self._view_at and (view is None or view.id != id_)
 
-    def _ask(self, at: Endpoint) -> None:
-        if at not in self._answers and at not in self._asked and len(self._asked) < _MAX_ASKED:
-            self._asked[at] = asyncio.ensure_future(self._look(at))
+    def _start_query(self, at: Endpoint) -> None:
+        if at not in self._view_at and at not in self._queries and len(self._queries) < _MAX_ADDRESSES:
+            self._queries[at] = asyncio.ensure_future(self._query(at))
 
-    async def _look(self, at: Endpoint) -> None:
+    async def _query(self, at: Endpoint) -> None:
         node = Node(str(at), *at)
         with suppress(NodeFailed):  # too few open files
             self._fleet.add(node)
             look = await look_at(self._fleet, [node.name])
             view = look.views.get(node.name)
-            if view is not None or look.away[node.name].cause in _NOBODY:
-                self._answers[at] = view
+            if view is not None or look.away[node.name].cause in _NO_NODE_CAUSES:
+                self._view_at[at] = view
             if view and view.run_id and view.run_id in {member.run_id for member in self._views.values()}:
-                self._own.setdefault(view.id, set()).add(at)
+                self._own_addresses.setdefault(view.id, set()).add(at)
 
     async def problems(self) -> tuple[Problem, ...]:
         """Return a problem for each node with a clone."""
         clones: defaultdict[str, dict[Endpoint, View]] = defaultdict(dict)
-        processes = {view.run_id for view in self._views.values()} | {""}
-        for at, view in self._answers.items():
-            if view is not None and view.id in self._by_id and view.run_id not in processes:
-                processes.add(view.run_id)
+        run_ids = {view.run_id for view in self._views.values()} | {""}
+        for at, view in self._view_at.items():
+            if view is not None and view.id in self._by_id and view.run_id not in run_ids:
+                run_ids.add(view.run_id)
                 clones[view.id][at] = view
-        hidden: defaultdict[str, set[Endpoint]] = defaultdict(set)
-        for (_, id_), listed in self._listed.items():
+        unreachable: defaultdict[str, set[Endpoint]] = defaultdict(set)
+        for (_, id_), listed in self._history.items():
             # A node that has merely moved is never listed at its former address again.
             if len(listed) > 2:
-                hidden[id_] |= {at for at in listed if at not in self._own[id_] and not self._answers.get(at)}
-        names = [self._by_id[id_].name for id_ in self._by_id if clones[id_] or hidden[id_]]
+                unreachable[id_] |= {
+                    at for at in listed if at not in self._own_addresses[id_] and not self._view_at.get(at)
+                }
+        names = [self._by_id[id_].name for id_ in self._by_id if clones[id_] or unreachable[id_]]
         # A node may have restarted in the meantime, and answer at both addresses.
-        current = (await look_at(self._fleet, names, until=now() + _SECONDS)).views
+        current = (await look_at(self._fleet, names, until=now() + _SEARCH_SECONDS)).views
         problems = []
         for view in current.values():
-            copies = {at: clone for at, clone in clones[view.id].items() if clone.run_id != view.run_id}
-            if copies or hidden[view.id]:
-                problems.append(same_id(view, copies, hidden[view.id], self._logins[view.name]))
+            confirmed = {at: clone for at, clone in clones[view.id].items() if clone.run_id != view.run_id}
+            if confirmed or unreachable[view.id]:
+                problems.append(
+                    same_id_refusal(view, confirmed, unreachable[view.id], self._logins[view.name])
+                )
         return tuple(problems)
 
     def stop(self) -> None:
         """Cancel the queries that are still pending."""
-        for task in self._asked.values():
+        for task in self._queries.values():
             task.cancel()
 
 

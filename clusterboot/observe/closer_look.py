@@ -7,14 +7,14 @@ from collections.abc import Callable, Mapping
 
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.goal.examine import Goal
-from clusterboot.keys.key_copies import home_shards, losing
+from clusterboot.keys.key_copies import home_shards, nodes_losing_keys
 from clusterboot.nodes.borrowed import Settings, with_marks
 from clusterboot.nodes.views import Peer, Views
 from clusterboot.observe.clone_search import find_clones
 from clusterboot.observe.look import look_at
-from clusterboot.observe.survey import SMALL
+from clusterboot.observe.survey import SMALL_CLUSTER
 from clusterboot.safety import rescue
-from clusterboot.safety.held_copies import not_held
+from clusterboot.safety.held_copies import unheld_nodes
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import Asker
 
@@ -22,7 +22,7 @@ from clusterboot.wire.ask import Asker
 RECHECK_SECONDS = 0.5
 
 
-async def find_urgent(
+async def find_urgent_problems(
     fleet: Asker,
     topology: Topology,
     views: Views,
@@ -35,65 +35,74 @@ async def find_urgent(
 
     `ids` maps the names of the nodes that are `away` to their IDs.
     """
-    return await _merged(fleet, topology, views, ids, until=until) or rescue.urgent_problems(views, ids, away)
+    return await _merge_problems(fleet, topology, views, ids, until=until) or rescue.urgent_problems(
+        views, ids, away
+    )
 
 
 async def examine_closely(
     fleet: Asker,
     topology: Topology,
     views: Views,
-    find: Callable[..., Goal],
+    find_goal: Callable[..., Goal],
     recorded: Mapping[str, Settings],
     *,
     until: float,
 ) -> Goal:
     """Return the goal from a first look, including any `clones`. Looks again if a refusal is in doubt.
 
-    `find` is `examine` with the arguments for this cluster already filled in. `recorded` has the original
+    `find_goal` is `examine` with the arguments for this cluster already filled in. `recorded` has the original
     settings of the nodes that an earlier version of clusterboot left lowered.
     """
-    goal = find(views)
+    goal = find_goal(views)
     if clones := await find_clones(fleet, topology, views):
         return goal._replace(clones=clones)
-    if goal.doubtful:
+    if goal.unconfirmed:
         await asyncio.sleep(RECHECK_SECONDS)
         again = await look_at(fleet, views, until=until)
         # A refusal stands unless the second look disproves it.
-        return find(views if again.away else with_marks(again.views, recorded), before=goal.doubtful)
+        return find_goal(
+            views if again.away else with_marks(again.views, recorded), seen_before=goal.unconfirmed
+        )
     return goal
 
 
-async def _merged(
+async def _merge_problems(
     fleet: Asker, topology: Topology, views: Views, away: Mapping[str, str], *, until: float
 ) -> tuple[Problem, ...]:
     """Return a problem if members that are not in the topology belong, or may belong, to another cluster."""
-    auth, strangers, silent, asked = topology.nodes[0].auth, Views(), dict[str, Problem](), set[str]()
-    copied = {view.me.primary for view in views.values() if view.keys and not view.in_sync}
+    auth, unlisted, silent, asked = topology.nodes[0].auth, Views(), dict[str, Problem](), set[str]()
+    sync_sources = {view.me.primary for view in views.values() if view.keys and not view.in_sync}
 
-    def apart(line: Peer) -> bool:
+    def is_unrelated(line: Peer) -> bool:
         """Whether an unlisted node neither replicates one of our nodes nor is about to sync to one."""
-        return line.id not in copied and line.primary not in views.names
+        return line.id not in sync_sources and line.primary not in views.names
 
-    while len(asked) < SMALL:  # unlisted nodes may know more unlisted nodes
-        lines = [line for about in views.updated(strangers).outside.values() for line in about.values()]
-        others = {line.address: line for line in lines if line.seen and line.address not in asked}
+    while len(asked) < SMALL_CLUSTER:  # unlisted nodes may know more unlisted nodes
+        lines = [
+            line for about in views.with_views(unlisted).outside_lines.values() for line in about.values()
+        ]
+        others = {line.address: line for line in lines if line.healthy and line.address not in asked}
         if not others:
             break
-        others = {line.address: line for line in sorted(others.values(), key=apart)[: SMALL - len(asked)]}
+        others = {
+            line.address: line
+            for line in sorted(others.values(), key=is_unrelated)[: SMALL_CLUSTER - len(asked)]
+        }
         asked |= others.keys()
         for name, peer in others.items():
             fleet.add(Node(name, peer.ip, peer.port, auth=auth))
         look = await look_at(fleet, others, until=until)
-        strangers = strangers.updated(look.views)
+        unlisted = unlisted.with_views(look.views)
         silent |= {others[name].id: problem for name, problem in look.away.items()}
     try:
-        lost = await losing(fleet, views, strangers)
-        homes = await home_shards(fleet, strangers) if lost and not not_held(strangers.values()) else {}
+        lost = await nodes_losing_keys(fleet, views, unlisted)
+        homes = await home_shards(fleet, unlisted) if lost and not unheld_nodes(unlisted.values()) else {}
         if problems := tuple(
-            rescue.merged_clusters(views, strangers, lost, away=away, auth=auth, homes=homes)
+            rescue.merged_cluster_problems(views, unlisted, lost, away=away, auth=auth, old_primaries=homes)
         ):
             return problems
-        hidden = [problem for id_, problem in silent.items() if id_ in copied]
-    except NodeFailed as failed:
-        hidden = [*failed.problems]
-    return tuple(map(rescue.merge_unchecked, hidden[:1]))
+        unchecked = [problem for id_, problem in silent.items() if id_ in sync_sources]
+    except NodeFailed as error:
+        unchecked = [*error.problems]
+    return tuple(map(rescue.merge_unchecked_problem, unchecked[:1]))

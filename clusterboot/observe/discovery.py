@@ -14,14 +14,14 @@ from clusterboot.topology import Node
 from clusterboot.wire.ask import Asker, now
 
 
-async def discover(seed: Node, fleet: Asker, within: float, *, wait: float = 0.0) -> Answers:
-    """Return the members of `seed`'s cluster that answer in time. `within` is the time limit in seconds.
+async def discover(seed: Node, fleet: Asker, seconds: float, *, wait: float = 0.0) -> Answers:
+    """Return the members of `seed`'s cluster that answer in time. `seconds` is the time limit in seconds.
 
     Waits up to `wait` seconds for `seed` to become usable, and raises NodeFailed if it does not. `fleet` must
     already contain `seed`.
     """
-    until = now() + within
-    first = (await look_at(fleet, [seed.name], until=until, wait=wait)).all[seed.name]
+    until = now() + seconds
+    first = (await look_at(fleet, [seed.name], until=until, wait=wait)).all_views[seed.name]
     if len(first.peers) == 1 and not first.me.slots:
         message = f"{seed.name} is not part of a cluster: it knows no other nodes and has no slots."
         hint = f"to form one, write a topology file with 'clusterboot init {seed.address}', then run '{UP}'"
@@ -54,26 +54,28 @@ async def reach_members(
     behind_nat = first.me.ip not in ("", first.ip)
     while True:
         members = _known_members([*views, *(view for _, view in answers.values())])
-        places: dict[str, Endpoint] = {}
+        addresses: dict[str, Endpoint] = {}
         for id_, peer in members.items():
-            shared = host if behind_nat or peer.ip == first.ip else ""
+            shared_host = host if behind_nat or peer.ip == first.ip else ""
             if (
                 id_ not in answers
                 and id_ not in skipped
-                and (place := next(_places(peer, shared, asked), None))
+                and (address := next(_untried_addresses(peer, shared_host, asked), None))
             ):
-                places[id_] = place
-        if not places:
+                addresses[id_] = address
+        if not addresses:
             return answers, {id_: problem for id_, problem in problems.items() if id_ not in answers}
-        asked.update(places.values())
-        named = {str(place): place for place in places.values()}
-        for name, place in named.items():
-            fleet.add(Node(name, *place))
+        asked.update(addresses.values())
+        named = {str(address): address for address in addresses.values()}
+        for name, address in named.items():
+            fleet.add(Node(name, *address))
         look = await look_at(fleet, named, until=until)
         for name, view in look.views.items():
             if view.id in members and view.id not in skipped:
                 answers.setdefault(view.id, (named[name], view))
-        problems = {id_: look.away[str(at)] for id_, at in places.items() if str(at) in look.away} | problems
+        problems = {
+            id_: look.away[str(at)] for id_, at in addresses.items() if str(at) in look.away
+        } | problems
 
 
 def _known_members(views: Iterable[View]) -> dict[str, Peer]:
@@ -82,9 +84,9 @@ def _known_members(views: Iterable[View]) -> dict[str, Peer]:
     return {peer.id: peer for peer in sorted(lines, key=lambda peer: bool(peer.ip))}
 
 
-def _places(peer: Peer, shared: str, asked: set[Endpoint]) -> Iterator[Endpoint]:
+def _untried_addresses(peer: Peer, shared_host: str, asked: set[Endpoint]) -> Iterator[Endpoint]:
     """Yield the addresses not yet tried at which a member may answer, best first."""
-    for host in (peer.ip, peer.hostname, shared):
-        place = Endpoint(host, peer.port)
-        if host and peer.port and place not in asked:
-            yield place
+    for host in (peer.ip, peer.hostname, shared_host):
+        address = Endpoint(host, peer.port)
+        if host and peer.port and address not in asked:
+            yield address

@@ -17,18 +17,18 @@ from contextlib import suppress
 from types import MappingProxyType
 from typing import TypeVar
 
-from clusterboot.base.addresses import Endpoint, is_numeric
+from clusterboot.base.addresses import Endpoint, is_ip_address
 from clusterboot.base.command_lines import UP
 from clusterboot.diagnosis.bus import BusView, Evidence, Handshakes
-from clusterboot.diagnosis.bus_tls import possible_bus_ends
+from clusterboot.diagnosis.bus_tls import possible_bus_addresses
 from clusterboot.diagnosis.diagnose import diagnose
 from clusterboot.diagnosis.reasons import Findings
-from clusterboot.diagnosis.replica_buffer import LIMIT, Buffer, overflowed
-from clusterboot.diagnosis.replicas import ended, sync_state
-from clusterboot.diagnosis.wrong_address import bus_ends
+from clusterboot.diagnosis.replica_buffer import LIMIT_SETTING, BufferStats, has_overflowed
+from clusterboot.diagnosis.replicas import sync_state, with_sync_crash_advice
+from clusterboot.diagnosis.wrong_address import real_bus_addresses
 from clusterboot.errors import NodeFailed, Problem
-from clusterboot.nodes.parsing import link_states, mark_silent, mark_unlinked, parse_fields, parse_nodes
-from clusterboot.nodes.views import handshake_addresses, number
+from clusterboot.nodes.parsing import flag_silent, flag_unlinked, link_states, parse_fields, parse_nodes
+from clusterboot.nodes.views import handshake_addresses, to_int
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import (
     CLUSTER_INFO,
@@ -38,43 +38,49 @@ from clusterboot.wire.ask import (
     PERSISTENCE,
     REPLICATION,
     Asker,
+    as_text,
     now,
     poll_while,
-    text,
 )
-from clusterboot.wire.replies import Rejected, explain, loading, settings, stopped
-from clusterboot.wire.resolve import probe
+from clusterboot.wire.replies import (
+    Rejected,
+    explain_reply,
+    loading_problem,
+    parse_config,
+    went_silent_problem,
+)
+from clusterboot.wire.resolve import probe_port
 
 T = TypeVar("T")
 
-SECONDS = 1.0
+INVESTIGATION_SECONDS = 1.0
 # Max ports to probe and nodes to query. A sample is enough, because a network outage has a single cause.
-MAX_ASKED = 32
+MAX_SAMPLE = 32
 # Max nodes to check for whether they still answer.
-_MAX_SILENT = 500
+_MAX_AWAY_CHECKS = 500
 # A link is established within two ticks of the server's 100 ms cron, and a handshake within three.
 _LINK_SECONDS = 0.15
 # The INFO sections that count full syncs, rejected commands and errors since the server started.
-_COUNTERS = (("INFO", "stats"), COMMAND_STATS, ("INFO", "errorstats"))
+_COUNTER_QUERIES = (("INFO", "stats"), COMMAND_STATS, ("INFO", "errorstats"))
 # Extra seconds after a run's deadline to find out which nodes do not answer.
-LATE_SECONDS = 0.5
+AWAY_CHECK_SECONDS = 0.5
 # A replica tries to reach its primary once a second (replicationCron), or less often on a busy host.
 _RETRY_SECONDS = 1.3
 # Extra seconds allowed for checking a primary that rejects replicas.
 _REPLICA_SECONDS = 0.5
 # To catch a peer being dropped, read each node's peer list _LOOKS times. _PAUSE is the time between reads, as
 # a fraction of the time limit. A forgotten node appears and disappears about once a second.
-_LOOKS, _PAUSE = 4, 0.29
+_PEER_LIST_READS, _PAUSE_FRACTION = 4, 0.29
 
 
-async def why(
+async def find_reasons(
     fleet: Asker,
     topology: Topology,
     findings: Findings,
     met: Iterable[tuple[str, str]] = (),
     handshakes: Handshakes = MappingProxyType({}),
     *,
-    seconds: float = SECONDS,
+    seconds: float = INVESTIGATION_SECONDS,
     in_run: bool = False,
 ) -> tuple[Problem, ...]:
     """Return every reason why the cluster is not Ready, causes first.
@@ -86,54 +92,54 @@ async def why(
     end = now() + seconds
     if in_run:
         views = findings.views
-        silent = await find_away(fleet, findings.there, seconds / 2)
-        causes = (*(ended(problem, views) for problem in silent), *findings.causes)
+        silent = await find_away(fleet, findings.usable_views, seconds / 2)
+        causes = (*(with_sync_crash_advice(problem, views) for problem in silent), *findings.causes)
         findings = findings._replace(causes=causes)
-    here = findings.there
-    bus = BusView(topology, here, met)
-    unsynced = [name for name, _ in findings.out_of_sync()]
+    answering = findings.usable_views
+    bus = BusView(topology, answering, met)
+    unsynced = [name for name, _ in findings.unsynced_replicas()]
     nodes = findings.verdict.nodes.items()
     lacking = {name for name, health in nodes if health.unseen or health.stale or health.handshakes}
     # Check the healthy nodes too, but last, because servers tell each other which nodes were forgotten.
-    doubtful = sorted(here, key=lambda name: name not in lacking) if lacking & here.keys() else []
+    suspects = sorted(answering, key=lambda name: name not in lacking) if lacking & answering.keys() else []
     # `status` advises running `up` next, because nodes that have lost each other need a MEET to reconnect.
     evidence = Evidence() if in_run else Evidence(rerun=f"then run '{UP}'")
-    inquiry = _Inquiry(fleet, bus, evidence, max(0.1, end - now()))
-    for name, view in here.items():
+    investigation = _Investigation(fleet, bus, evidence, max(0.1, end - now()))
+    for name, view in answering.items():
         evidence.handshakes[name] = {*handshakes.get(name, ()), *handshake_addresses(view.peers)}
-    limit = inquiry.seconds + (_REPLICA_SECONDS if unsynced else 0.0)
+    limit = investigation.seconds + (_REPLICA_SECONDS if unsynced else 0.0)
     with suppress(TimeoutError):
         async with asyncio.timeout(limit):
-            await asyncio.gather(*inquiry.questions(unsynced, doubtful))
+            await asyncio.gather(*investigation.queries(unsynced, suspects))
     return diagnose(bus, findings, evidence)
 
 
-async def find_away(fleet: Asker, names: Iterable[str], seconds: float = LATE_SECONDS) -> list[Problem]:
+async def find_away(fleet: Asker, names: Iterable[str], seconds: float = AWAY_CHECK_SECONDS) -> list[Problem]:
     """Check the first 500 nodes; return a problem for each that no longer answers or is loading data."""
 
     async def ask(name: str) -> Problem | None:
         try:
             async with asyncio.timeout(seconds):
                 info, state = await fleet.ask(name, PERSISTENCE, CLUSTER_INFO)
-        except NodeFailed as failed:
-            return failed.problems[0]
+        except NodeFailed as error:
+            return error.problems[0]
         except TimeoutError:
-            return stopped(name)
+            return went_silent_problem(name)
         if parse_fields(info).get("loading") == "1":
-            return loading(name)
-        return explain(state, name) if isinstance(state, Rejected) else None
+            return loading_problem(name)
+        return explain_reply(state, name) if isinstance(state, Rejected) else None
 
-    answers = await asyncio.gather(*map(ask, [*names][:_MAX_SILENT]))
+    answers = await asyncio.gather(*map(ask, [*names][:_MAX_AWAY_CHECKS]))
     return [problem for problem in answers if problem is not None]
 
 
-async def replica_buffer(fleet: Asker, primary: str) -> Buffer:
+async def replica_buffer(fleet: Asker, primary: str) -> BufferStats:
     """Return the current state of a primary's output buffers for replicas. Raises NodeFailed."""
-    limit, stats = await fleet.ask(primary, ("CONFIG", "GET", LIMIT), ("INFO", "stats"))
-    return Buffer.of(primary, parse_fields(stats), settings(limit).get(LIMIT, ""))
+    limit, stats = await fleet.ask(primary, ("CONFIG", "GET", LIMIT_SETTING), ("INFO", "stats"))
+    return BufferStats.parse(primary, parse_fields(stats), parse_config(limit).get(LIMIT_SETTING, ""))
 
 
-class _Inquiry:
+class _Investigation:
     """Collects `evidence` about the missing links (gaps) in `bus`, replicas, and forgotten nodes."""
 
     def __init__(self, fleet: Asker, bus: BusView, evidence: Evidence, seconds: float) -> None:
@@ -144,35 +150,37 @@ class _Inquiry:
         self.seconds = seconds
         self.evidence = evidence
 
-    def questions(self, unsynced: Iterable[str], doubtful: Sequence[str]) -> Iterator[Awaitable[None]]:
+    def queries(self, unsynced: Iterable[str], suspects: Sequence[str]) -> Iterator[Awaitable[None]]:
         """Yield the queries, to be run concurrently. None of them raises NodeFailed."""
         gaps = tuple(self._bus.gaps.values())
-        ends = [gap.at for gap in gaps] + [self._bus.endpoint(peer) for _, peer in self._bus.unlisted()]
-        ends += [*bus_ends(self._bus), *possible_bus_ends(self._bus)]
-        yield from map(self._probe, _first(end for end in ends if is_numeric(end.host)))
-        yield from map(self._wait_for_links, _first(name for gap in gaps for name in (gap.node, gap.peer)))
-        replicas = _first(name for name in unsynced if name in self._views)
+        endpoints = [gap.address for gap in gaps] + [
+            self._bus.endpoint(peer) for _, peer in self._bus.one_sided_pairs()
+        ]
+        endpoints += [*real_bus_addresses(self._bus), *possible_bus_addresses(self._bus)]
+        yield from map(self._probe, _sample(end for end in endpoints if is_ip_address(end.host)))
+        yield from map(self._wait_for_links, _sample(name for gap in gaps for name in (gap.node, gap.peer)))
+        replicas = _sample(name for name in unsynced if name in self._views)
         primaries = [self._names.get(self._views[name].me.primary or "") for name in replicas]
-        yield from map(self._replica, replicas, primaries)
-        yield from map(self._primary, filter(None, _first(primaries)))
-        yield self._find_forgotten(doubtful[:MAX_ASKED])
+        yield from map(self._watch_replica, replicas, primaries)
+        yield from map(self._watch_primary, filter(None, _sample(primaries)))
+        yield self._find_forgotten(suspects[:MAX_SAMPLE])
 
-    async def _probe(self, end: Endpoint) -> None:
-        self.evidence.ports[end] = await probe(*end, self.seconds * 0.8)
+    async def _probe(self, endpoint: Endpoint) -> None:
+        self.evidence.ports[endpoint] = await probe_port(*endpoint, self.seconds * 0.8)
 
     async def _wait_for_links(self, name: str) -> None:
         """Poll a node until its missing links are up or clearly stay down; they may still be connecting."""
         gaps = [gap for gap in self._bus.gaps.values() if gap.node == name]
 
-        async def missing() -> bool:
-            await self._links(name)
+        async def lacks_links() -> bool:
+            await self._read_links(name)
             # A port that refuses or ignores our connection is not about to answer other nodes either.
-            left = [gap for gap in gaps if self.evidence.ports.get(gap.at, "open") == "open"]
-            return any((gap.node, gap.peer) not in self.evidence.closed for gap in left)
+            left = [gap for gap in gaps if self.evidence.ports.get(gap.address, "open") == "open"]
+            return any((gap.node, gap.peer) not in self.evidence.healed for gap in left)
 
-        await poll_while(missing, self.seconds * 0.8, _LINK_SECONDS)
+        await poll_while(lacks_links, self.seconds * 0.8, _LINK_SECONDS)
 
-    async def _links(self, name: str) -> None:
+    async def _read_links(self, name: str) -> None:
         with suppress(NodeFailed, ValueError):
             info, nodes, links, tls = await self._fleet.ask(
                 name, CLUSTER_INFO, CLUSTER_NODES, CLUSTER_LINKS, ("CONFIG", "GET", "tls-cluster")
@@ -180,63 +188,65 @@ class _Inquiry:
             # A server built without TLS has no such setting and replies with an empty list.
             if isinstance(tls, list):
                 self.evidence.tls[name] = len(tls) == 2 and tls[1] == "yes"
-            lines = parse_nodes(text(nodes))
+            lines = parse_nodes(as_text(nodes))
             self.evidence.handshakes[name] |= handshake_addresses(lines)
             if isinstance(links, list):
-                lines = mark_unlinked(lines, links)
-            elif self._views[name].restarted:
-                lines = mark_silent(lines, text(nodes), parse_fields(info))
-            self.evidence.closed.update(
-                (name, self._names[line.id]) for line in lines if line.seen and line.id in self._names
+                lines = flag_unlinked(lines, links)
+            elif self._views[name].just_restarted:
+                lines = flag_silent(lines, as_text(nodes), parse_fields(info))
+            self.evidence.healed.update(
+                (name, self._names[line.id]) for line in lines if line.healthy and line.id in self._names
             )
             if not isinstance(links, list):
                 return
             others = [line for line in lines if not line.myself]
-            where = {line.id: self._bus.dialled(name, line) for line in others}
-            made = dict.fromkeys(where.values(), False)
-            made |= {where[id_]: stands for id_, stands in link_states(links) if id_ in where}
-            self.evidence.links[name] = made
+            endpoints = {line.id: self._bus.dialed_address(name, line) for line in others}
+            established = dict.fromkeys(endpoints.values(), False)
+            established |= {endpoints[id_]: is_up for id_, is_up in link_states(links) if id_ in endpoints}
+            self.evidence.links[name] = established
 
-    async def _replica(self, name: str, primary: str | None) -> None:
+    async def _watch_replica(self, name: str, primary: str | None) -> None:
         """Poll a replica and its primary until a sync is running or queued, in case one is imminent."""
         replication = self.evidence.replication
 
-        async def idle() -> bool:
+        async def is_idle() -> bool:
             info, user = await self._fleet.ask(name, REPLICATION, ("CONFIG", "GET", "masteruser"))
             replication[name] = parse_fields(info)
             if isinstance(user, list) and len(user) == 2:
                 self.evidence.masteruser[name] = str(user[1])
             if primary is not None:
                 replication[primary] = parse_fields(*await self._fleet.ask(primary, REPLICATION))
-            syncs = replication[name].get("master_sync_in_progress") == "1"
-            waits = sync_state(self._views[name], replication.get(primary or "", {}), self._views)
-            return not (syncs or waits or replication[name].get("master_link_status") == "up")
+            syncing = replication[name].get("master_sync_in_progress") == "1"
+            queued = sync_state(self._views[name], replication.get(primary or "", {}), self._views)
+            return not (syncing or queued or replication[name].get("master_link_status") == "up")
 
         with suppress(NodeFailed):
-            await poll_while(idle, _RETRY_SECONDS, _LINK_SECONDS)
+            await poll_while(is_idle, _RETRY_SECONDS, _LINK_SECONDS)
 
-    async def _primary(self, name: str) -> None:
+    async def _watch_primary(self, name: str) -> None:
         """Watch a primary to see which requests from replicas it rejects and how many syncs start."""
         with suppress(NodeFailed):
             until = now() + _RETRY_SECONDS
             delay, saves, *counters = await self._fleet.ask(
-                name, ("CONFIG", "GET", "repl-diskless-sync-delay"), PERSISTENCE, *_COUNTERS
+                name, ("CONFIG", "GET", "repl-diskless-sync-delay"), PERSISTENCE, *_COUNTER_QUERIES
             )
             persistence = parse_fields(saves)
             if persistence.get("rdb_last_bgsave_status") == "err":
-                self.evidence.unsaved[name] = persistence.get("rdb_bgsave_in_progress") == "1"
+                self.evidence.failed_saves[name] = persistence.get("rdb_bgsave_in_progress") == "1"
             if isinstance(delay, list) and len(delay) == 2:
-                self.evidence.sync_delay[name] = number(str(delay[1]))
+                self.evidence.sync_delay[name] = to_int(str(delay[1]))
             before = parse_fields(*counters)
             await self._watch_syncs(name, until)
-            later = parse_fields(*await self._fleet.ask(name, *_COUNTERS))
+            later = parse_fields(*await self._fleet.ask(name, *_COUNTER_QUERIES))
             # The cause of earlier rejections may have been fixed, so wait for a new one.
-            while now() < until and any(0 != of(before) == of(later) for of in (_refused, _rejected)):
+            while now() < until and any(
+                0 != of(before) == of(later) for of in (_rejected_commands, _rejected_connections)
+            ):
                 await asyncio.sleep(0.1)
-                later = parse_fields(*await self._fleet.ask(name, *_COUNTERS))
-            if _rejected(later) > _rejected(before):
+                later = parse_fields(*await self._fleet.ask(name, *_COUNTER_QUERIES))
+            if _rejected_connections(later) > _rejected_connections(before):
                 self.evidence.rejecting.add(name)
-            if _refused(later) > _refused(before):
+            if _rejected_commands(later) > _rejected_commands(before):
                 # If clusterboot may not run CONFIG, ignore NOPERM, because our own attempts raise that count.
                 kinds = ("WRONGPASS", *(["NOPERM"] if isinstance(delay, list) else []), "NOAUTH")
                 errors = {kind: f"errorstat_{kind}" for kind in kinds}
@@ -254,57 +264,57 @@ class _Inquiry:
             last, pause = await replica_buffer(self._fleet, name), 0.1
             self.evidence.buffers[name] = first, last
             self.evidence.syncs[name] = last.syncs - first.syncs
-            if not last.disconnections or overflowed(first, last) or now() >= end:
+            if not last.disconnections or has_overflowed(first, last) or now() >= end:
                 return
 
     async def _find_forgotten(self, names: Sequence[str]) -> None:
         """Find the nodes that have run CLUSTER FORGET and, if there are any, the peers being dropped."""
-        await asyncio.gather(*map(self._forgot, names))
-        if not self.evidence.forgot:
+        await asyncio.gather(*map(self._read_command_stats, names))
+        if not self.evidence.ran_forget:
             return
         listed = {name: {peer.id for peer in self._views[name].peers} for name in names}
-        for _ in range(_LOOKS):
-            await asyncio.gather(*(self._dropped(name, listed[name]) for name in names))
-            await asyncio.sleep(self.seconds * _PAUSE)
+        for _ in range(_PEER_LIST_READS):
+            await asyncio.gather(*(self._record_dropped(name, listed[name]) for name in names))
+            await asyncio.sleep(self.seconds * _PAUSE_FRACTION)
 
-    async def _forgot(self, name: str) -> None:
+    async def _read_command_stats(self, name: str) -> None:
         view = self._views[name]
         # Redis 6.2 has no statistics for subcommands. But it sends a MEET message only after CLUSTER MEET, so
         # that message's counter shows whether the command was run.
         if view.version.major == 6 and "cluster_stats_messages_meet_sent" in view.cluster:
-            self.evidence.met.add(name)
+            self.evidence.ran_meet.add(name)
         with suppress(NodeFailed):
             (stats,) = await self._fleet.ask(name, COMMAND_STATS)
-            for command, nodes in (("forget", self.evidence.forgot), ("meet", self.evidence.met)):
+            for command, nodes in (("forget", self.evidence.ran_forget), ("meet", self.evidence.ran_meet)):
                 fields = parse_fields(stats).get(f"cmdstat_cluster|{command}", "")
                 counts = dict(field.split("=", 1) for field in fields.split(",") if "=" in field)
-                if number(counts.get("calls", "")) > number(counts.get("failed_calls", "")):
+                if to_int(counts.get("calls", "")) > to_int(counts.get("failed_calls", "")):
                     nodes.add(name)
 
-    async def _dropped(self, name: str, listed: set[str]) -> None:
+    async def _record_dropped(self, name: str, listed: set[str]) -> None:
         """Record the peers that a node has dropped since the last look, and update `listed`."""
         with suppress(NodeFailed, ValueError):
             (nodes,) = await self._fleet.ask(name, CLUSTER_NODES)
-            current = {line.id for line in parse_nodes(text(nodes))}
+            current = {line.id for line in parse_nodes(as_text(nodes))}
             dropped = (listed - current) & self._names.keys()
             self.evidence.dropped.update((name, self._names[gone]) for gone in dropped)
             listed.clear()
             listed.update(current)
 
 
-def _first(values: Iterable[T]) -> list[T]:
-    return list(dict.fromkeys(values))[:MAX_ASKED]
+def _sample(values: Iterable[T]) -> list[T]:
+    return list(dict.fromkeys(values))[:MAX_SAMPLE]
 
 
-def _rejected(counters: Mapping[str, str]) -> int:
+def _rejected_connections(counters: Mapping[str, str]) -> int:
     """Return how many connections a primary has rejected because of maxclients or protected-mode."""
-    return number(counters.get("rejected_connections", ""))
+    return to_int(counters.get("rejected_connections", ""))
 
 
-def _refused(counters: Mapping[str, str]) -> int:
+def _rejected_commands(counters: Mapping[str, str]) -> int:
     """Return how many commands from replicas a primary has rejected.
 
     Error counts alone are misleading: every replica sends PING before it logs in, which counts as NOAUTH.
     """
     calls = (counters.get(f"cmdstat_{command}", "") for command in ("replconf", "psync"))
-    return sum(number(line.partition("rejected_calls=")[2].partition(",")[0]) for line in calls)
+    return sum(to_int(line.partition("rejected_calls=")[2].partition(",")[0]) for line in calls)

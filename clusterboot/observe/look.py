@@ -12,16 +12,16 @@ from dataclasses import replace
 from math import inf
 from typing import NamedTuple
 
-from clusterboot.base.wording import duration, shortened
+from clusterboot.base.wording import duration, join_some
 from clusterboot.errors import Cause, Lasting, NodeFailed, Problem
 from clusterboot.events import Note, Reporter
 from clusterboot.keys.key_copies import with_copies, with_shard_keys
 from clusterboot.nodes import parsing
-from clusterboot.nodes.views import View, Views, grouped
-from clusterboot.observe.survey import SMALL, survey
+from clusterboot.nodes.views import View, Views, group_pairs
+from clusterboot.observe.survey import SMALL_CLUSTER, survey
 from clusterboot.safety import rescue
-from clusterboot.wire.ask import CLUSTER_NODES, GREETING, Asker, ask_all, now, text
-from clusterboot.wire.replies import Rejected, no_permission, slow
+from clusterboot.wire.ask import CLUSTER_NODES, FIRST_QUERIES, Asker, as_text, ask_all, now
+from clusterboot.wire.replies import Rejected, permission_problem, slow_reply_problem
 
 # Max CLUSTER NODES replies in flight. This limits memory use: a reply of 1,000 lines is 110 kB.
 MAX_FULL_REPLIES = 32
@@ -30,7 +30,7 @@ _MAX_FIRST_REPLIES = 512
 _PINGS_SECONDS = 0.3
 
 # The progress text for each cause in Cause.MAY_PASS.
-_WAITING_BECAUSE = {
+_WAIT_REASONS = {
     Cause.UNRESOLVED: "hostname does not resolve",
     Cause.NOT_LISTENING: "connection refused",
     Cause.TIMED_OUT: "no answer",
@@ -43,11 +43,11 @@ _WAITING_BECAUSE = {
     Cause.LOADING: "loading data",
 }
 # Min seconds before a node is retried, and max retries per second across all nodes.
-_MIN_PAUSE, _MAX_ASKS_PER_SECOND = 0.25, 100
+_MIN_RETRY_SECONDS, _MAX_ASKS_PER_SECOND = 0.25, 100
 # Min seconds between progress updates.
 _PROGRESS_SECONDS = 1.0
 # The fraction of the time limit that is reserved for the last look, and its maximum in seconds.
-_LOOK_SHARE, _MAX_LOOK_SECONDS = 0.2, 5.0
+_LAST_LOOK_FRACTION, _MAX_LOOK_SECONDS = 0.2, 5.0
 
 
 class Look(NamedTuple):
@@ -61,7 +61,7 @@ class Look(NamedTuple):
     seconds: Mapping[str, float] = {}
 
     @property
-    def all(self) -> Views:
+    def all_views(self) -> Views:
         """The views. Raises NodeFailed, with a problem per node, if any node is away."""
         if self.away:
             raise NodeFailed(*self.away.values())
@@ -71,7 +71,7 @@ class Look(NamedTuple):
 def end_of_waiting(wait: float, until: float) -> float:
     """Return when to stop waiting: after `wait` seconds, or sooner to fit in a look before `until`."""
     start = now()
-    return min(start + wait, until - min(_LOOK_SHARE * (until - start), _MAX_LOOK_SECONDS))
+    return min(start + wait, until - min(_LAST_LOOK_FRACTION * (until - start), _MAX_LOOK_SECONDS))
 
 
 async def look_at(
@@ -81,7 +81,7 @@ async def look_at(
     until: float | None = None,
     wait: float = 0.0,
     report: Reporter = lambda event: None,
-    meanwhile: Callable[[Views], Awaitable[None]] | None = None,
+    while_waiting: Callable[[Views], Awaitable[None]] | None = None,
 ) -> Look:
     """Poll all nodes concurrently. With `wait`, first wait up to that many seconds for all to be usable.
 
@@ -91,7 +91,7 @@ async def look_at(
     node does not delay the rest. The wait ends shortly before `until`, or immediately if a problem is not
     temporary or keys are being lost.
 
-    `meanwhile` is a callback for work to do during the wait. It receives the views of the nodes that answer,
+    `while_waiting` is a callback for work to do during the wait. It receives the views of the nodes that answer,
     and is called again whenever more nodes answer.
     """
     names, start = tuple(names), now()
@@ -101,23 +101,23 @@ async def look_at(
         # Poll the nodes that answered earlier as well, because the wait may have lasted minutes.
         look = await _look_once(fleet, [name for name in names if name not in away], until)
         away |= look.away
-        if meanwhile and away and _passing(away):
-            await meanwhile(look.views)
-        if not away or not _passing(away) or now() >= end:
+        if while_waiting and away and _all_temporary(away):
+            await while_waiting(look.views)
+        if not away or not _all_temporary(away) or now() >= end:
             break
-        if any(problem.lasting is Lasting.COSTS_KEYS for problem in rescue.urgent_problems(look.views, {})):
+        if any(problem.lasting is Lasting.RISKS_KEYS for problem in rescue.urgent_problems(look.views, {})):
             break
-        away = await _wait(fleet, away, report, end)
+        away = await _wait_for_any(fleet, away, report, end)
     if wait and now() >= end:
         waited = f"clusterboot waited {duration(now() - start)} for it"
-        away |= {name: why.with_remarks(waited) for name, why in away.items() if why.cause in Cause.MAY_PASS}
+        away |= {name: why.with_remarks(waited) for name, why in away.items() if why.cause in Cause.MAY_CLEAR}
     order = [name for name in names if name in away]
     if wait:
-        order.sort(key=lambda name: away[name].cause in Cause.MAY_PASS)  # persistent problems come first
+        order.sort(key=lambda name: away[name].cause in Cause.MAY_CLEAR)  # persistent problems come first
     return look._replace(away={name: away[name] for name in order})
 
 
-async def _wait(
+async def _wait_for_any(
     fleet: Asker, away: Mapping[str, Problem], report: Reporter, end: float
 ) -> dict[str, Problem]:
     """Wait until another node is usable, a node has a persistent problem, or `end` is reached.
@@ -125,39 +125,41 @@ async def _wait(
     Returns the problems of the nodes that are still away.
     """
     missing = dict(away)
-    pause = max(_MIN_PAUSE, len(missing) / _MAX_ASKS_PER_SECOND)
+    pause = max(_MIN_RETRY_SECONDS, len(missing) / _MAX_ASKS_PER_SECOND)
 
-    async def arrival(name: str) -> None:
+    async def retry_node(name: str) -> None:
         while name in missing:
             await asyncio.sleep(pause)
             problems = (await look_at(fleet, [name])).away
             if not problems:
                 del missing[name]
             missing.update(problems)
-            if not _passing(problems):
+            if not _all_temporary(problems):
                 raise NodeFailed(*problems.values())
 
     try:
         async with asyncio.timeout_at(end), asyncio.TaskGroup() as group:
-            arrivals = [group.create_task(arrival(name)) for name in away]
+            retries = [group.create_task(retry_node(name)) for name in away]
             while len(missing) == len(away):
-                report(waiting_for(missing))
-                await asyncio.wait(arrivals, timeout=_PROGRESS_SECONDS)
-            for task in arrivals:
+                report(waiting_note(missing))
+                await asyncio.wait(retries, timeout=_PROGRESS_SECONDS)
+            for task in retries:
                 task.cancel()
     except* (NodeFailed, TimeoutError):
         pass  # `missing` has the problem
     return missing
 
 
-def _passing(away: Mapping[str, Problem]) -> bool:
-    return all(problem.cause in Cause.MAY_PASS for problem in away.values())
+def _all_temporary(away: Mapping[str, Problem]) -> bool:
+    return all(problem.cause in Cause.MAY_CLEAR for problem in away.values())
 
 
-def waiting_for(away: Mapping[str, Problem]) -> Note:
+def waiting_note(away: Mapping[str, Problem]) -> Note:
     """Return the progress note, such as "waiting for a and b: connection refused; c: loading data"."""
-    by_reason = grouped((_WAITING_BECAUSE[problem.cause], name) for name, problem in away.items())
-    return Note("waiting for " + "; ".join(f"{shortened(names)}: {why}" for why, names in by_reason.items()))
+    by_reason = group_pairs((_WAIT_REASONS[problem.cause], name) for name, problem in away.items())
+    return Note(
+        "waiting for " + "; ".join(f"{join_some(names)}: {reason}" for reason, names in by_reason.items())
+    )
 
 
 async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) -> Look:
@@ -171,27 +173,27 @@ async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) ->
                 surveyed = await survey(fleet, name, full_gate)
             seconds[name] = now() - start
             return surveyed
-        except TimeoutError as over:
-            raise NodeFailed(slow(name)) from over
-        except NodeFailed as failed:
-            if failed.problems[0].cause is not Cause.NO_PERMISSION:
+        except TimeoutError as timed_out:
+            raise NodeFailed(slow_reply_problem(name)) from timed_out
+        except NodeFailed as error:
+            if error.problems[0].cause is not Cause.NO_PERMISSION:
                 raise
             # Report every permission that a look needs, not just the first missing one.
-            looks = await fleet.ask(name, *GREETING, CLUSTER_NODES)
-            denied = [reply for reply in looks if isinstance(reply, Rejected) and reply.denied]
-            raise NodeFailed(no_permission(name, denied) if denied else failed.problems[0]) from failed
+            replies = await fleet.ask(name, *FIRST_QUERIES, CLUSTER_NODES)
+            denied = [reply for reply in replies if isinstance(reply, Rejected) and reply.denied]
+            raise NodeFailed(permission_problem(name, denied) if denied else error.problems[0]) from error
 
     look = await look_with(names, view)
     views = await _with_default_users(fleet, look.views, until)
     silent = any(problem.cause is Cause.SILENT for problem in look.away.values())
-    if silent and len(views) <= SMALL and (until is None or now() + _PINGS_SECONDS < until):
-        views = await _without_unanswered(fleet, views)
+    if silent and len(views) <= SMALL_CLUSTER and (until is None or now() + _PINGS_SECONDS < until):
+        views = await _disconnect_silent_peers(fleet, views)
     if any(view.keys for view in views.values()):
         views = await with_copies(fleet, await with_shard_keys(fleet, views))
     return look._replace(views=views, seconds=seconds)
 
 
-async def _without_unanswered(fleet: Asker, views: Views) -> Views:
+async def _disconnect_silent_peers(fleet: Asker, views: Views) -> Views:
     """Return the views with the links to silent nodes marked as disconnected.
 
     A node is silent if it answers neither clusterboot nor its peers' pings. The peers keep listing the link
@@ -201,11 +203,11 @@ async def _without_unanswered(fleet: Asker, views: Views) -> Views:
     async def ask(name: str) -> set[str]:
         with suppress(NodeFailed, TimeoutError):
             async with asyncio.timeout(_PINGS_SECONDS):
-                return parsing.silent_ids(text((await fleet.ask(name, CLUSTER_NODES))[0]))
+                return parsing.silent_ids(as_text((await fleet.ask(name, CLUSTER_NODES))[0]))
         return set()
 
     lost = set().union(*await asyncio.gather(*map(ask, views))) - views.names.keys()
-    peers = {name: parsing.mark_disconnected(view.peers, lost) for name, view in views.items()}
+    peers = {name: parsing.flag_disconnected(view.peers, lost) for name, view in views.items()}
     return Views({name: replace(view, peers=peers[name]) for name, view in views.items()})
 
 
@@ -225,8 +227,10 @@ async def _with_default_users(fleet: Asker, views: Views, until: float | None) -
             (user,) = await fleet.ask(name, ("ACL", "GETUSER", "default"))
             flags = user[1] if isinstance(user, list) and user[:1] == ["flags"] else None
             if isinstance(flags, list):
-                free = "on" in flags and "nopass" in flags
-                corrected[name] = replace(view, config={**view.config, "requirepass": "" if free else "set"})
+                nopass = "on" in flags and "nopass" in flags
+                corrected[name] = replace(
+                    view, config={**view.config, "requirepass": "" if nopass else "set"}
+                )
 
     with suppress(TimeoutError):
         async with asyncio.timeout_at(until):

@@ -7,18 +7,18 @@ from typing import NamedTuple
 
 from clusterboot.nodes.views import Views
 from clusterboot.observe.look import look_at
-from clusterboot.safety.leaving import Leaving, find_leaving, nodes_to_ask
+from clusterboot.safety.leaving import Leaving, find_leaving, retiring_nodes
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker
 
 
 class Members(NamedTuple):
-    """A cluster's nodes. `own` has those in the topology file; `topology` adds the retiring members.
+    """A cluster's nodes. `listed` has those in the topology file; `topology` adds the retiring members.
 
     Retiring members take part until they are removed. `away` has the `retire` entries that do not answer.
     """
 
-    own: Topology
+    listed: Topology
     topology: Topology
     leaving: Leaving = Leaving()
     away: frozenset[str] = frozenset()
@@ -41,7 +41,7 @@ async def find_members(
     """
     if not topology.retire:
         return Members(topology, topology), views
-    nodes = [node for node in nodes_to_ask(topology, views) if node.name not in away]
+    nodes = [node for node in retiring_nodes(topology, views) if node.name not in away]
     for node in nodes:
         fleet.add(node)
     look = await look_at(fleet, [node.name for node in nodes], until=until)
@@ -49,4 +49,4 @@ async def find_members(
     leaving = find_leaving(topology, views, look.views, addresses, look.away, gone)
     extended = leaving.extend(topology)
     members = Members(topology, extended, leaving, frozenset((*away, *look.away)))
-    return members, views.updated(look.views.only(extended.leaving))
+    return members, views.with_views(look.views.only(extended.leaving))

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from clusterboot.base.addresses import BUS_MODE
+from clusterboot.base.addresses import BUS_PROTECTED_MODE
 from clusterboot.goal.standalone import Standalone, report, used
 from clusterboot.results import StandaloneResult
 from clusterboot.topology import Topology
-from clusterboot.wire.ask import Asker, ask_or_raise, text
-from clusterboot.wire.replies import items, settings
+from clusterboot.wire.ask import Asker, as_text, ask_or_raise
+from clusterboot.wire.replies import as_list, parse_config
 
-_HELLO = "__sentinel__:hello"  # the channel on which Sentinels announce the servers that they monitor
+_SENTINEL_CHANNEL = (
+    "__sentinel__:hello"  # the channel on which Sentinels announce the servers that they monitor
+)
 # Read one by one, because only Redis 7.0 and later accept several settings in one command.
-_SETTINGS = ("save", "appendonly", "databases", BUS_MODE, "tls-cluster")
+_SETTINGS = ("save", "appendonly", "databases", BUS_PROTECTED_MODE, "tls-cluster")
 
 
 async def examine_server(topology: Topology, fleet: Asker, *, login: str, ask_pass: bool) -> StandaloneResult:
@@ -21,22 +23,22 @@ async def examine_server(topology: Topology, fleet: Asker, *, login: str, ask_pa
     """
     name = topology.nodes[0].name
     [info] = await ask_or_raise(fleet, name, ("INFO", "everything"))
-    used_commands = used(text(info))
-    commands, functions, hello, *config = await fleet.ask(
+    used_commands = used(as_text(info))
+    commands, functions, subscribers, *config = await fleet.ask(
         name,
         ("COMMAND", "INFO", *(command for command in used_commands if "|" not in command)),
         ("FUNCTION", "LIST"),
-        ("PUBSUB", "NUMSUB", _HELLO),
+        ("PUBSUB", "NUMSUB", _SENTINEL_CHANNEL),
         *(("CONFIG", "GET", setting) for setting in _SETTINGS),
     )
     return report(
         topology,
         Standalone(
-            text(info),
-            items(commands),
-            settings(*config),
-            len(items(functions)),
-            sum(number for number in items(hello)[1:] if isinstance(number, int)),
+            as_text(info),
+            as_list(commands),
+            parse_config(*config),
+            len(as_list(functions)),
+            sum(number for number in as_list(subscribers)[1:] if isinstance(number, int)),
         ),
         login=login,
         ask_pass=ask_pass,

@@ -19,7 +19,13 @@ from clusterboot.errors import Problem
 from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.views import View, Views
 from clusterboot.observe.look import MAX_FULL_REPLIES, Look, look_with
-from clusterboot.observe.survey import SMALL, misconf, role_fields, with_links, with_peers
+from clusterboot.observe.survey import (
+    SMALL_CLUSTER,
+    misconf_reply,
+    role_fields,
+    with_peers,
+    with_verified_links,
+)
 from clusterboot.wire.ask import (
     ANSWER_SECONDS,
     CLUSTER_INFO,
@@ -36,14 +42,14 @@ from clusterboot.wire.replies import Command, Reply, raise_errors
 # least _MIN_SAMPLE nodes.
 _LINES_PER_ROUND, _MIN_SAMPLE = 2_500, 4
 # A longer gap (in seconds) between two looks means that a node has just come back or this machine was paused.
-GAP = 5.0
+MAX_GAP_SECONDS = 5.0
 
 
 class Watch:
     """Polls a cluster repeatedly while it forms.
 
     `views` has the latest view of every node, and `away` the nodes that did not answer last time. `verdict`
-    comes from the last look, and `began` is when that look started (loop time). Only CLUSTER INFO, CLUSTER
+    comes from the last look, and `started_at` is when that look started (loop time). Only CLUSTER INFO, CLUSTER
     NODES and INFO replication are reread; other fields keep their values from the first look.
     `answer_seconds` is the median response time in the last look, and `timeout` is how long a node may take.
     """
@@ -55,53 +61,57 @@ class Watch:
         self.views = views
         self.away: Mapping[str, Problem] = {}
         self.verdict = judge.verdict(views)
-        self.began = now()
+        self.started_at = now()
         self.answer_seconds = 0.0
-        self._answered: dict[str, float] = {}  # when each node first answered in the last look
+        self._answered_at: dict[str, float] = {}  # when each node first answered in the last look
         self.timeout = ANSWER_SECONDS
-        self.small = len(views) <= SMALL
-        self._restarted = {name for name, view in views.items() if view.restarted}
+        self.is_small = len(views) <= SMALL_CLUSTER
+        self._restarted = {name for name, view in views.items() if view.just_restarted}
         self._complete: set[str] = set()
         self._rounds = 0
-        self._read_in = dict.fromkeys(views, 0)
-        self._sample = self._least = max(_MIN_SAMPLE, _LINES_PER_ROUND // max(1, len(views)))
+        self._last_read_round = dict.fromkeys(views, 0)
+        self._sample_size = self._min_sample_size = max(_MIN_SAMPLE, _LINES_PER_ROUND // max(1, len(views)))
 
     @property
-    def known(self) -> int:
+    def known_total(self) -> int:
         """The number of known nodes, summed over all nodes."""
-        return sum(view.known for view in self.views.values())
+        return sum(view.known_nodes for view in self.views.values())
 
     def sample_at_least(self, count: int) -> None:
         """In a large cluster, read at least `count` nodes in full in every round."""
-        self._sample = self._least = max(count, self._least)
+        self._sample_size = self._min_sample_size = max(count, self._min_sample_size)
 
-    async def look(self, *, may_end: bool) -> None:
+    async def look(self, *, may_be_ready: bool) -> None:
         """Poll all nodes once, in no more detail than necessary.
 
-        A large cluster can be judged Ready only if `may_end` is true. In that case, all nodes are read in
+        A large cluster can be judged Ready only if `may_be_ready` is true. In that case, all nodes are read in
         full as soon as all of them may be complete.
         """
-        self.began = now()
-        self._answered.clear()
-        look = await (self._read(self.views) if self.small else self._read_some())
-        self.answer_seconds = median(self._answered.get(name, now()) for name in self.views) - self.began
-        ends = may_end and not self.small and self._promising
-        if ends:
-            look = await self._read(self.views)
+        self.started_at = now()
+        self._answered_at.clear()
+        look = await (self._read_in_full(self.views) if self.is_small else self._read_sample())
+        self.answer_seconds = (
+            median(self._answered_at.get(name, now()) for name in self.views) - self.started_at
+        )
+        reads_all = may_be_ready and not self.is_small and self._all_may_be_complete
+        if reads_all:
+            look = await self._read_in_full(self.views)
         verdict = self._judge.verdict(self.views, look.away)
         # A sampled look mixes views from different moments, so it cannot prove that the cluster is Ready.
-        self.verdict = verdict if self.small or ends else verdict._replace(ready=False)
+        self.verdict = verdict if self.is_small or reads_all else verdict._replace(ready=False)
         self.away = look.away
 
-    async def _read_some(self) -> Look:
-        look = await look_with(self.views, self._glance)
-        self.views = self.views.updated(look.views)
+    async def _read_sample(self) -> Look:
+        look = await look_with(self.views, self._read_summary)
+        self.views = self.views.with_views(look.views)
         sample = self._next_sample(look.views)
         if sample:
-            read = await self._read(sample)
+            read = await self._read_in_full(sample)
             # While any node in the sample is incomplete, there is no need to read more.
-            self._sample = self._sample * 4 if self._complete.issuperset(sample) else self._least
-            look = Look(look.views.updated(read.views), {**look.away, **read.away})
+            self._sample_size = (
+                self._sample_size * 4 if self._complete.issuperset(sample) else self._min_sample_size
+            )
+            look = Look(look.views.with_views(read.views), {**look.away, **read.away})
         return look
 
     def _next_sample(self, views: Mapping[str, View]) -> list[str]:
@@ -110,69 +120,73 @@ class Watch:
         Half are the nodes that have gone unread the longest. The other half are the most recently read nodes
         that may be complete by now.
         """
-        names = sorted((name for name in views if name not in self._complete), key=self._read_in.__getitem__)
-        if len(names) <= self._sample:
+        names = sorted(
+            (name for name in views if name not in self._complete), key=self._last_read_round.__getitem__
+        )
+        if len(names) <= self._sample_size:
             return names
-        half = self._sample // 2
-        return names[:half] + [name for name in names[half:] if self._maybe_complete(views[name])][-half:]
+        half = self._sample_size // 2
+        return names[:half] + [name for name in names[half:] if self._may_be_complete(views[name])][-half:]
 
-    def _maybe_complete(self, view: View) -> bool:
-        return view.known >= len(self._judge.ids) and (view.state_ok or self._judge.mesh_only)
+    def _may_be_complete(self, view: View) -> bool:
+        return view.known_nodes >= len(self._judge.ids) and (view.state_ok or self._judge.mesh_only)
 
-    def roles_changed(self) -> None:
+    def reset_completed(self) -> None:
         """Forget which nodes were complete, because roles have just changed."""
         self._complete.clear()
-        self._sample = self._least
+        self._sample_size = self._min_sample_size
 
     @property
-    def _promising(self) -> bool:
+    def _all_may_be_complete(self) -> bool:
         """Whether reading all nodes might show that all of them are complete.
 
         This is the case if every node was complete when it was last read. It is also the case if the last
         sample was complete and the next one covers all remaining nodes, all of which may be complete.
         """
         others = self.views.keys() - self._complete
-        if self._least < self._sample >= len(others):
-            return all(self._maybe_complete(self.views[name]) for name in others)
+        if self._min_sample_size < self._sample_size >= len(others):
+            return all(self._may_be_complete(self.views[name]) for name in others)
         return not others
 
-    async def _glance(self, name: str) -> View:
+    async def _read_summary(self, name: str) -> View:
         view = self.views[name]
-        more = () if view.in_sync and not view.me.replica else (_link_command(view),)
+        more = () if view.in_sync and not view.me.is_replica else (_replication_query(view),)
         cluster, *link = await self._fleet.ask(name, CLUSTER_INFO, *more, timeout=self.timeout)
-        self._answered[name] = now()
+        self._answered_at[name] = now()
         raise_errors(name, cluster)
         view = replace(view, cluster=parse_fields(cluster))
-        return _with_link(view, *link) if link else view
+        return _with_replication(view, *link) if link else view
 
-    async def _read(self, names: Iterable[str]) -> Look:
+    async def _read_in_full(self, names: Iterable[str]) -> Look:
         gate = asyncio.Semaphore(MAX_FULL_REPLIES)
 
         async def read(name: str) -> View:
             view = self.views[name]
             async with gate:
                 pings = (PING,) if view.misconf else ()
-                looks = CLUSTER_INFO, CLUSTER_NODES, _link_command(view), *pings
-                cluster, nodes, link, *ping = await self._fleet.ask(name, *looks, timeout=self.timeout)
-                self._answered.setdefault(name, now())
-                view = _with_link(with_peers(self._fleet, view, cluster, nodes), link)
-                view = replace(view, misconf=misconf(ping[0])) if ping else view
-                return await with_links(self._fleet, view, nodes) if name in self._restarted else view
+                queries = CLUSTER_INFO, CLUSTER_NODES, _replication_query(view), *pings
+                cluster, nodes, link, *ping = await self._fleet.ask(name, *queries, timeout=self.timeout)
+                self._answered_at.setdefault(name, now())
+                view = _with_replication(with_peers(self._fleet, view, cluster, nodes), link)
+                view = replace(view, misconf=misconf_reply(ping[0])) if ping else view
+                return (
+                    await with_verified_links(self._fleet, view, nodes) if name in self._restarted else view
+                )
 
         self._rounds += 1
         look = await look_with(names, read)
-        self.views = self.views.updated(look.views)
-        self._read_in |= dict.fromkeys(look.views, self._rounds)
+        self.views = self.views.with_views(look.views)
+        self._last_read_round |= dict.fromkeys(look.views, self._rounds)
         self._complete -= look.views.keys()
-        self._complete |= {name for name, view in look.views.items() if self._judge.node(view).ready}
+        self._complete |= {name for name, view in look.views.items() if self._judge.health(view).ready}
         return look
 
 
-def _link_command(view: View) -> Command:
+def _replication_query(view: View) -> Command:
     return ROLE if view.hides_info else REPLICATION
 
 
-def _with_link(view: View, reply: Reply) -> View:
+def _with_replication(view: View, reply: Reply) -> View:
     """Return the view updated from a reply to INFO replication or ROLE. An error reply changes nothing."""
     fields = role_fields(reply) if isinstance(reply, list) else parse_info(reply)[0]
     return replace(view, info={**view.info, **fields})

@@ -15,39 +15,41 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from clusterboot.base import manifest
-from clusterboot.base.wording import count
+from clusterboot.base.wording import count_of
 from clusterboot.errors import Refused
 from clusterboot.goal.describe import describe_with_access
 from clusterboot.nodes.views import Views
 from clusterboot.results import BackupResult
-from clusterboot.topology.writer import described
+from clusterboot.topology.writer import live_cluster_yaml
 from clusterboot.transfer.new_backup import NewBackup
 from clusterboot.transfer.session import Session, run_all
-from clusterboot.transfer.shards import look_at_shards, owners, refuse_moving_slots, replicas_of
+from clusterboot.transfer.shards import look_at_shards, refuse_moving_slots, replicas_of, slot_owners
 from clusterboot.transfer.snapshot import Snapshot, report_progress
 
 
-async def backup(session: Session, folder: NewBackup) -> BackupResult:
-    """Write a backup of the cluster into `folder`."""
+async def backup(session: Session, directory: NewBackup) -> BackupResult:
+    """Write a backup of the cluster into `directory`."""
     async with session.running():
-        session.begin("look", count(len(session.topology.nodes), "node"), "checking the nodes")
+        session.begin_phase("look", count_of(len(session.topology.nodes), "node"), "checking the nodes")
         created = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         views = await look_at_shards(session)
         await refuse_moving_slots(session.fleet, views)
         snapshots = [
-            Snapshot(session, primary, replicas_of(primary, views), folder.create(f"{number}.rdb"))
-            for number, primary in enumerate(owners(views), 1)
+            Snapshot(session, primary, replicas_of(primary, views), directory.create(f"{number}.rdb"))
+            for number, primary in enumerate(slot_owners(views), 1)
         ]
-        session.begin("backup", count(len(snapshots), "shard"), "waiting for the files")
+        session.begin_phase("backup", count_of(len(snapshots), "shard"), "waiting for the files")
         files = (snapshot.receive() for snapshot in snapshots)
         await run_all(
             [*files, _confirm_slots(session, snapshots, views), report_progress(session, snapshots)]
         )
-    shards = [snapshot.shard() for snapshot in snapshots]
+    shards = [snapshot.manifest_entry() for snapshot in snapshots]
     topology = describe_with_access(session.topology, views, Path.cwd())
-    text = described(topology, topology.nodes[0].address, tls=topology.tls)
-    folder.finish({manifest.TOPOLOGY: text, manifest.NAME: manifest.dumps(created, shards)})
-    return BackupResult(str(folder.folder), tuple(shards), session.deadline.spent, tuple(session.warnings))
+    text = live_cluster_yaml(topology, topology.nodes[0].address, tls=topology.tls)
+    directory.finish({manifest.TOPOLOGY_FILE: text, manifest.MANIFEST_FILE: manifest.dumps(created, shards)})
+    return BackupResult(
+        str(directory.directory), tuple(shards), session.deadline.elapsed, tuple(session.warnings)
+    )
 
 
 async def _confirm_slots(session: Session, snapshots: Sequence[Snapshot], before: Views) -> None:
@@ -61,7 +63,7 @@ async def _confirm_slots(session: Session, snapshots: Sequence[Snapshot], before
     await refuse_moving_slots(session.fleet, after)
     # Compare by shard: a failover moves no keys, but handing all slots to another primary does.
     shard_of = {view.id: view.me.primary or view.id for view in before.values()}
-    slots_before = {view.id: view.me.slots for view in owners(before)}
-    if slots_before != {shard_of.get(view.id): view.me.slots for view in owners(after)}:
+    slots_before = {view.id: view.me.slots for view in slot_owners(before)}
+    if slots_before != {shard_of.get(view.id): view.me.slots for view in slot_owners(after)}:
         hint = "rerun the same command once the move has finished"
         raise Refused.of("slots-open", "slots have moved since the backup began.", hint=hint)

@@ -4,62 +4,72 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from clusterboot.base.wording import agree, shortened
+from clusterboot.base.wording import inflect, join_some
 from clusterboot.errors import Cause, NodeFailed, Problem, node_problem
 from clusterboot.results import Answer, CallResult
 from clusterboot.wire.ask import ROLE, Asker, ask_all, ask_or_raise
-from clusterboot.wire.node_commands import name_of, only_reads
-from clusterboot.wire.replies import CHECK_PROCESS, Command, Rejected, Reply, explain, harmless, items
+from clusterboot.wire.node_commands import command_name, is_read_only
+from clusterboot.wire.replies import (
+    CHECK_PROCESS,
+    Command,
+    Rejected,
+    Reply,
+    as_list,
+    explain_reply,
+    sanitize_error,
+)
 
 # These commands get either no reply or more than one.
-UNANSWERED = (
+UNSUPPORTED_COMMANDS = (
     *("MONITOR", "SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE", "SYNC", "PSYNC", "HELLO", "CLUSTER SYNCSLOTS"),
     *("CLIENT REPLY OFF", "CLIENT REPLY SKIP", "REPLCONF ACK", "REPLCONF GETACK"),
 )
 # When a server carries out these commands, it closes the connection instead of replying.
-ENDING = (
+SHUTDOWN_COMMANDS = (
     "SHUTDOWN",
     *(f"DEBUG {crash}" for crash in ("SEGFAULT", "PANIC", "ASSERT", "OOM", "RESTART", "CRASH-AND-RECOVER")),
 )
 
 
-def begins(command: Sequence[str], names: Iterable[str]) -> str | None:
+def match_command(command: Sequence[str], names: Iterable[str]) -> str | None:
     """Return the entry in `names` that the command starts with, or None."""
     words = f"{' '.join(command)} ".upper()
     return next((name for name in names if words.startswith(f"{name} ")), None)
 
 
-async def with_role(fleet: Asker, names: Sequence[str], role: str) -> tuple[list[str], list[Problem]]:
+async def nodes_with_role(fleet: Asker, names: Sequence[str], role: str) -> tuple[list[str], list[Problem]]:
     """Return the nodes that report this role, and the problems of those that do not answer."""
     word = {"primary": "master", "replica": "slave"}[role]
     replies, problems = await ask_all(names, lambda name: ask_or_raise(fleet, name, ROLE))
-    nodes = [name for name, [reply] in replies.items() if items(reply)[:1] == [word]]
+    nodes = [name for name, [reply] in replies.items() if as_list(reply)[:1] == [word]]
     return nodes, [*problems.values()]
 
 
-def _refused(nodes: Sequence[str], command: Command, reply: Rejected) -> Iterable[Problem]:
-    explained = [explain(reply, node) for node in nodes]
+def _rejection_problems(nodes: Sequence[str], command: Command, reply: Rejected) -> Iterable[Problem]:
+    explained = [explain_reply(reply, node) for node in nodes]
     if reply.needs_login or reply.denied:
         return explained
-    message = f"{shortened(nodes)} {agree('rejects', nodes)} {name_of(command)}: {harmless(reply)}"
+    message = (
+        f"{join_some(nodes)} {inflect('rejects', nodes)} {command_name(command)}: {sanitize_error(reply)}"
+    )
     remedy = explained[0].remedy if explained[0].cause is Cause.BUSY else {}
     return [node_problem("call-refused", message, nodes[0], **remedy)]
 
 
 async def _ask(fleet: Asker, name: str, command: Command, seconds: float) -> Reply:
     """Return a node's reply, or None if the command stopped the node."""
-    ending = begins(command, ENDING) is not None
-    if ending:  # a closed connection will count as success, so first check that the node answers at all
+    stops_server = match_command(command, SHUTDOWN_COMMANDS) is not None
+    if stops_server:  # a closed connection will count as success, so first check that the node answers at all
         await fleet.ask(name, ("PING",), timeout=seconds)
     try:
         [reply] = await fleet.ask(name, command, timeout=seconds)
-    except NodeFailed as failed:
-        [problem] = failed.problems
-        if ending and problem.cause is Cause.HUNG_UP:
+    except NodeFailed as error:
+        [problem] = error.problems
+        if stops_server and problem.cause is Cause.HUNG_UP:
             return None
         if problem.cause is Cause.SILENT:
-            hint = f"if {name_of(command)} needs more time, raise --timeout; otherwise {CHECK_PROCESS}"
-            raise NodeFailed(problem.with_hint(hint)) from failed
+            hint = f"if {command_name(command)} needs more time, raise --timeout; otherwise {CHECK_PROCESS}"
+            raise NodeFailed(problem.with_hint(hint)) from error
         raise
     return reply
 
@@ -73,10 +83,10 @@ async def call(fleet: Asker, names: Sequence[str], command: Command, seconds: fl
         first = next(iter(replies.values()))
         nodes = [name for name, reply in replies.items() if reply == first and type(reply) is type(first)]
         if isinstance(first, Rejected):
-            problems += _refused(nodes, command, first)
+            problems += _rejection_problems(nodes, command, first)
         else:
             answers.append(Answer(tuple(nodes), first))
         replies = {name: reply for name, reply in replies.items() if name not in nodes}
     # A node that did not answer may still have run the command.
     ran = bool(answers) or any(problem.cause in Cause.SILENT | Cause.HUNG_UP for problem in silent.values())
-    return CallResult(tuple(answers), tuple(problems), changed=ran and not only_reads(command))
+    return CallResult(tuple(answers), tuple(problems), changed=ran and not is_read_only(command))

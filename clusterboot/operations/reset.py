@@ -12,29 +12,29 @@ from itertools import chain
 
 from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.deadline import Deadline
-from clusterboot.base.wording import count, duration, join_words
+from clusterboot.base.wording import count_of, duration, join_words
 from clusterboot.control.boost import Boost, Helper
-from clusterboot.control.grace import borrowing
+from clusterboot.control.grace import revert_on_failure
 from clusterboot.control.lock import find_other_run
 from clusterboot.control.write_disks import FLUSH_FUNCTIONS, read_disk, write_disk
 from clusterboot.errors import Exit, Kind, NodeFailed, OutOfTime, Problem, not_ready, raise_problems
 from clusterboot.events import Phase, Reporter, Warnings
 from clusterboot.nodes.borrowed import handshake_seconds
-from clusterboot.nodes.disks import SAVE, Disk, not_written
+from clusterboot.nodes.disks import SAVE, Disk, outdated_disk_warning
 from clusterboot.nodes.views import View, Views
 from clusterboot.observe.clone_search import find_clones
-from clusterboot.observe.investigate import LATE_SECONDS, find_away
+from clusterboot.observe.investigate import AWAY_CHECK_SECONDS, find_away
 from clusterboot.observe.look import look_at
 from clusterboot.plan.steps import connected_groups
 from clusterboot.safety import preflight
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.permissions import missing_permissions
-from clusterboot.wire.replies import Command, Rejected, explain
+from clusterboot.wire.replies import Command, Rejected, explain_reply
 
 # Max seconds per node. FLUSHALL is slow with many keys.
 _RESET_SECONDS = 30.0
-_WHOLE = (
+_UNLISTED_MEMBER_HINT = (
     "to remove some members and keep the cluster, list them under 'retire' and the rest under 'nodes', "
     f"then run '{REBALANCE}'; to reset the whole cluster, list all members under 'nodes'"
 )
@@ -48,9 +48,9 @@ async def reset(
     *,
     flush: bool,
     timeout: float,
-    sure: bool = True,
+    confirmed: bool = True,
 ) -> tuple[str, ...]:
-    """Reset every node in the topology and return their names. If `sure` is false, only run the checks.
+    """Reset every node in the topology and return their names. If `confirmed` is false, only run the checks.
 
     Raises NodeFailed if a node is away. Raises Refused if a node has a peer that is not in the topology, or
     if a node has keys and `flush` is false. In these cases nothing is changed. Raises OutOfTime after
@@ -60,43 +60,51 @@ async def reset(
     boost = Boost(fleet, names, helper)
     deadline, warnings = Deadline(timeout), Warnings(report)
 
-    async def why_ended(ended: BaseException) -> BaseException:
-        if not isinstance(ended, TimeoutError):
-            return ended
+    async def explain_error(error: BaseException) -> BaseException:
+        if not isinstance(error, TimeoutError):
+            return error
         message = f"not all nodes were reset (no peers, no slots) within {duration(timeout)}."
         timed_out = not_ready("out-of-time", message, hint="rerun the same command")
         return OutOfTime(timed_out, *await find_away(fleet, names))
 
     try:
-        async with borrowing(boost, why_ended), deadline.enforced():
-            report(Phase("look", count(len(names), "node")))
-            with deadline.extended(2 * LATE_SECONDS):  # extra time to name the nodes that did not answer
-                look = await look_at(fleet, names, until=deadline.end + LATE_SECONDS)
-                running = await find_other_run(fleet, look.views)
-            if running is None:  # if another run is active, it is still using the lowered settings
-                boost.find_lowered(look.views)
-            views = look.all
-            await _refuse(topology, fleet, views, running, flush=flush)
-            if not sure:
+        async with revert_on_failure(boost, explain_error), deadline.enforced():
+            report(Phase("look", count_of(len(names), "node")))
+            with deadline.extended(
+                2 * AWAY_CHECK_SECONDS
+            ):  # extra time to name the nodes that did not answer
+                look = await look_at(fleet, names, until=deadline.end + AWAY_CHECK_SECONDS)
+                other_run = await find_other_run(fleet, look.views)
+            if other_run is None:  # if another run is active, it is still using the lowered settings
+                boost.adopt_lowered(look.views)
+            views = look.all_views
+            await _check_reset(topology, fleet, views, other_run, flush=flush)
+            if not confirmed:
                 return ()
-            report(Phase("down", count(len(names), "node")))
+            report(Phase("down", count_of(len(names), "node")))
             disks = await asyncio.gather(*(read_disk(fleet, view) for view in views.values() if flush))
-            await _reset(fleet, views, boost, {disk.node.name: _flushes(disk) for disk in disks})
-            warnings.add(chain(*await asyncio.gather(*(_check_flushed(fleet, disk) for disk in disks))))
-            if boost.must_restore:
-                await boost.restore()
+            await _reset_until_fresh(
+                fleet, views, boost, {disk.node.name: _flush_commands(disk) for disk in disks}
+            )
+            warnings.add(chain(*await asyncio.gather(*(_ensure_flushed(fleet, disk) for disk in disks))))
+            if boost.must_revert:
+                await boost.revert()
     finally:
         warnings.add(boost.warnings)
     return names
 
 
-async def _refuse(
-    topology: Topology, fleet: Asker, views: Views, running: Problem | None, *, flush: bool
+async def _check_reset(
+    topology: Topology, fleet: Asker, views: Views, other_run: Problem | None, *, flush: bool
 ) -> None:
-    """Raise all problems that block a reset; `running` is the refusal for another active run, if any."""
+    """Raise all problems that block a reset; `other_run` is the refusal for another active run, if any."""
     refusals = preflight.node_refusals(topology, views)
-    problems = [problem.with_hint(_WHOLE) for problem in refusals if problem.kind is Kind.STRANGER]
-    problems += [running] if running else []
+    problems = [
+        problem.with_hint(_UNLISTED_MEMBER_HINT)
+        for problem in refusals
+        if problem.kind is Kind.UNLISTED_MEMBER
+    ]
+    problems += [other_run] if other_run else []
     # A clone would keep the data that clients wrote to it, and keep looking for its former peers.
     problems += await find_clones(fleet, topology, views)
     if not flush:
@@ -104,25 +112,27 @@ async def _refuse(
         # outside the topology may be part of a live cluster.
         groups = [] if problems else connected_groups(views, connected=False)
         empty = [name for names in groups if not any(views[node].keys for node in names) for name in names]
-        problems += [_has_keys(name, view.keys, empty) for name, view in views.items() if view.keys]
+        problems += [_has_keys_refusal(name, view.keys, empty) for name, view in views.items() if view.keys]
     if not problems:
-        commands = [(name, command) for name, view in views.items() for command in _commands(view)]
+        commands = [(name, command) for name, view in views.items() for command in _reset_commands(view)]
         commands += [(name, ("FLUSHALL",)) for name, view in views.items() if view.keys]
         problems = await missing_permissions(fleet, commands)
     raise_problems(problems)
 
 
-def _has_keys(node: str, keys: int, empty: Sequence[str]) -> Problem:
+def _has_keys_refusal(node: str, keys: int, empty: Sequence[str]) -> Problem:
     hint = "if you still need these keys, do not reset the nodes. A reset needs --flush, which deletes "
     hint += "the keys permanently"
     if empty:
         hint += f". To reset only the other nodes, run CLUSTER RESET HARD on {join_words(empty)}"
-    return Problem("has-keys", f"{node} holds {count(keys, 'key')}.", node, hint=hint, exit=Exit.REFUSED)
+    return Problem("has-keys", f"{node} holds {count_of(keys, 'key')}.", node, hint=hint, exit=Exit.REFUSED)
 
 
-async def _reset(fleet: Asker, views: Views, boost: Boost, flushes: Mapping[str, Sequence[Command]]) -> None:
+async def _reset_until_fresh(
+    fleet: Asker, views: Views, boost: Boost, flushes: Mapping[str, Sequence[Command]]
+) -> None:
     """Keep resetting nodes until none has peers or slots. The caller sets the time limit."""
-    await _empty(fleet, views.values(), flushes)
+    await _send_resets(fleet, views.values(), flushes)
     # The nodes no longer own slots, so short timers are safe. Handshakes then expire in one second.
     wait = handshake_seconds(await boost.lower(views, linking=False))
     while True:
@@ -131,45 +141,49 @@ async def _reset(fleet: Asker, views: Views, boost: Boost, flushes: Mapping[str,
         connected = [view for view in look.views.values() if len(view.peers) > 1 or view.me.slots]
         if not connected and not look.away:
             return
-        await _empty(fleet, connected, flushes)
+        await _send_resets(fleet, connected, flushes)
 
 
-async def _empty(fleet: Asker, views: Iterable[View], flushes: Mapping[str, Sequence[Command]]) -> None:
+async def _send_resets(fleet: Asker, views: Iterable[View], flushes: Mapping[str, Sequence[Command]]) -> None:
     """Reset the nodes concurrently. After trying all of them, raises NodeFailed with any failures.
 
     Each node's `flushes` follow its reset in the same packet. The user may not be allowed to run them.
     """
 
-    async def empty(view: View) -> list[Problem]:
-        commands = _commands(view)
+    async def reset_node(view: View) -> list[Problem]:
+        commands = _reset_commands(view)
         try:
             replies = await fleet.ask(
                 view.name, *commands, *flushes.get(view.name, ()), timeout=_RESET_SECONDS
             )
-        except NodeFailed as failed:
-            return list(failed.problems)
+        except NodeFailed as error:
+            return list(error.problems)
         refused = [reply for reply in replies[: len(commands)] if isinstance(reply, Rejected)]
-        return [explain(reply, view.name) for reply in refused]
+        return [explain_reply(reply, view.name) for reply in refused]
 
-    if problems := [*chain(*await asyncio.gather(*map(empty, views)))]:
+    if problems := [*chain(*await asyncio.gather(*map(reset_node, views)))]:
         raise NodeFailed(*problems)
 
 
-def _flushes(disk: Disk) -> list[Command]:
+def _flush_commands(disk: Disk) -> list[Command]:
     """Return the commands that delete a node's functions and empty its files, which a reset does not."""
     if disk.node.keys:
         return [FLUSH_FUNCTIONS, ("FLUSHALL",), (SAVE,)]
-    return [FLUSH_FUNCTIONS, *((command,) for command in disk.after_reset)]
+    return [FLUSH_FUNCTIONS, *((command,) for command in disk.commands_after_reset)]
 
 
-async def _check_flushed(fleet: Asker, disk: Disk) -> Iterable[Problem]:
+async def _ensure_flushed(fleet: Asker, disk: Disk) -> Iterable[Problem]:
     """Make sure that a node will start empty, or else return a warning. `disk` is from before the reset."""
-    if not disk.node.keys and disk.flushed:
-        return [not_written(disk, "it was empty already, so its dump.rdb was kept as a possible last copy")]
-    saved = disk.aof or (disk.node.keys and disk.config.get("save"))  # with save points, FLUSHALL saves
-    return await write_disk(fleet, disk, () if saved else disk.after_reset)
+    if not disk.node.keys and disk.was_flushed:
+        return [
+            outdated_disk_warning(
+                disk, "it was empty already, so its dump.rdb was kept as a possible last copy"
+            )
+        ]
+    saved = disk.has_aof or (disk.node.keys and disk.config.get("save"))  # with save points, FLUSHALL saves
+    return await write_disk(fleet, disk, () if saved else disk.commands_after_reset)
 
 
-def _commands(view: View) -> list[Command]:
+def _reset_commands(view: View) -> list[Command]:
     reset: Command = ("CLUSTER", "RESET", "HARD")
-    return [("FLUSHALL",), reset] if view.keys and not view.me.replica else [reset]
+    return [("FLUSHALL",), reset] if view.keys and not view.me.is_replica else [reset]

@@ -19,22 +19,28 @@ from contextlib import AsyncExitStack
 from typing import NamedTuple
 
 from clusterboot.base.command_lines import STATUS
-from clusterboot.base.wording import clause, count
+from clusterboot.base.wording import count_of, with_verb
 from clusterboot.control.grace import on_early_exit
 from clusterboot.errors import ClusterbootError, Refused, node_problem, raise_problems, warning
 from clusterboot.local.binary import Binary
 from clusterboot.nodes.views import Views
-from clusterboot.results import Existing, RestoreResult
+from clusterboot.results import OnExisting, RestoreResult
 from clusterboot.transfer import target_checks
 from clusterboot.transfer.inventory import Inventory
 from clusterboot.transfer.key_writer import KeyWriter
 from clusterboot.transfer.libraries import plan_libraries
 from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.live_source import live_source
-from clusterboot.transfer.rdb_files import RdbFile, verify, with_other_files
-from clusterboot.transfer.rdb_server import rdb_server, too_big_to_load
+from clusterboot.transfer.rdb_files import RdbFile, verify_checksum, with_other_files
+from clusterboot.transfer.rdb_server import local_memory_refusal, rdb_server
 from clusterboot.transfer.session import Session
-from clusterboot.transfer.shards import catches_up, look_at_shards, owners, refuse_moving_slots, replicas_of
+from clusterboot.transfer.shards import (
+    catches_up,
+    look_at_shards,
+    refuse_moving_slots,
+    replicas_of,
+    slot_owners,
+)
 from clusterboot.transfer.source import FileSource, Source
 from clusterboot.wire.ask import ask_or_raise
 from clusterboot.wire.permissions import missing_permissions
@@ -45,27 +51,27 @@ from clusterboot.wire.traffic import OnExchange
 _CATCH_UP_SECONDS = 10.0
 
 
-class Request(NamedTuple):
+class RestoreRequest(NamedTuple):
     """What to restore.
 
-    `binaries` are the server programs that may load the RDB files. `begin` is called before the first write.
+    `binaries` are the server programs that may load the RDB files. `before_write` is called before the first write.
     """
 
-    live: Sequence[LiveSession]
+    live_sources: Sequence[LiveSession]
     files: Sequence[RdbFile]
     binaries: Iterable[Binary]
-    existing: Existing | None
+    existing: OnExisting | None
     dry_run: bool
-    begin: Callable[[], None]
-    tap: OnExchange | None = None
+    before_write: Callable[[], None]
+    on_exchange: OnExchange | None = None
 
 
-async def restore(session: Session, request: Request) -> RestoreResult:
+async def restore(session: Session, request: RestoreRequest) -> RestoreResult:
     """Restore all sources, and return what was restored. An error has the partial result as its `outcome`."""
     run = _Restore(session, request)
 
     def add_outcome(error: ClusterbootError) -> None:
-        error.outcome = run.result
+        error.partial_result = run.result
 
     with on_early_exit(add_outcome):
         await run.run()
@@ -73,17 +79,17 @@ async def restore(session: Session, request: Request) -> RestoreResult:
 
 
 class _Restore:
-    def __init__(self, session: Session, request: Request) -> None:
+    def __init__(self, session: Session, request: RestoreRequest) -> None:
         self._session = session
         self._request = request
-        self._planned = RestoreResult(live=bool(request.live), dry_run=request.dry_run)
+        self._planned = RestoreResult(live=bool(request.live_sources), dry_run=request.dry_run)
         self._writer: KeyWriter | None = None
 
     @property
     def result(self) -> RestoreResult:
         """What has been restored so far, even after an error, or what a dry run would restore."""
         result = self._planned._replace(
-            seconds=self._session.deadline.spent, warnings=(*self._session.warnings,)
+            seconds=self._session.deadline.elapsed, warnings=(*self._session.warnings,)
         )
         if (done := self._writer) is None:
             return result
@@ -94,38 +100,40 @@ class _Restore:
         """Restore all sources."""
         session, request = self._session, self._request
         async with session.running():
-            session.begin("look", count(len(session.topology.nodes), "node"), "checking the nodes")
-            views = await self._look()
+            session.begin_phase("look", count_of(len(session.topology.nodes), "node"), "checking the nodes")
+            views = await self._check_target()
             async with AsyncExitStack() as stack:
                 sources = [*await self._live_sources(views), *await self._file_sources(views, stack)]
-                inventory = await self._check(sources, views)
-                views = await self._look()  # reading the sources may have taken minutes
-                raise_problems(inventory.too_little_memory(views))
+                inventory = await self._check_sources(sources, views)
+                views = await self._check_target()  # reading the sources may have taken minutes
+                raise_problems(inventory.memory_refusals(views))
                 functions = await plan_libraries(session, views, inventory.libraries, request.existing)
-                self._plan(inventory, views, functions)
+                self._record_plan(inventory, views, functions)
                 if request.dry_run:
                     return
-                request.begin()
+                request.before_write()
                 writer = self._writer = KeyWriter(session, views, request.existing, inventory)
-                session.begin("copy", f"into {count(len(owners(views)), 'shard')}", "loading the functions")
+                session.begin_phase(
+                    "copy", f"into {count_of(len(slot_owners(views)), 'shard')}", "loading the functions"
+                )
                 for name, commands in functions.items():
                     await ask_or_raise(session.fleet, name, *commands)
                 for source in reversed(sources):  # the local server still has the last file loaded
-                    session.doing = f"restoring {source.name}"
+                    session.activity = f"restoring {source.name}"
                     await writer.copy(source)
                 writer.report()
             await self._confirm(views, writer)
 
-    async def _look(self) -> Views:
+    async def _check_target(self) -> Views:
         """Look at the target, and raise any problem that forbids a restore regardless of the sources."""
         session, request = self._session, self._request
         views = await look_at_shards(session)
         await refuse_moving_slots(session.fleet, views)
-        restores = [(view.name, ("RESTORE",)) for view in owners(views)]
+        restores = [(view.name, ("RESTORE",)) for view in slot_owners(views)]
         problems = (
-            *target_checks.too_old(request.files, views),
-            *(() if request.existing else target_checks.has_keys(views)),
-            *target_checks.takes_no_writes(views),
+            *target_checks.file_format_refusals(request.files, views),
+            *(() if request.existing else target_checks.existing_keys_refusals(views)),
+            *target_checks.unwritable_problems(views),
             *await missing_permissions(session.fleet, restores),
         )
         raise_problems(problems)
@@ -134,13 +142,16 @@ class _Restore:
     async def _live_sources(self, views: Views) -> list[Source]:
         sources: list[Source] = []
         servers = {"the target": [*views.values()]}
-        for session in self._request.live:
-            self._session.begin("check", session.name, f"checking {session.name}")
+        for session in self._request.live_sources:
+            self._session.begin_phase("check", session.name, f"checking {session.name}")
             sources.append(await live_source(session))
             origins = await sources[-1].origins()
             for origin in origins:
                 raise_problems(
-                    [target_checks.named_twice(origin, servers) or target_checks.too_new(origin, views)]
+                    [
+                        target_checks.same_server_refusal(origin, servers)
+                        or target_checks.dump_format_refusal(origin, views)
+                    ]
                 )
             servers[session.name] = [origin.view for origin in origins]
         return sources
@@ -151,38 +162,40 @@ class _Restore:
         if not files:
             return []
         binary = target_checks.choose_server(self._request.binaries, files, views)
-        raise_problems(map(too_big_to_load, files))
-        server = await stack.enter_async_context(rdb_server(binary, self._request.tap))
-        session.begin("check", count(len(files), "checksum"), "reading the files")
+        raise_problems(map(local_memory_refusal, files))
+        server = await stack.enter_async_context(rdb_server(binary, self._request.on_exchange))
+        session.begin_phase("check", count_of(len(files), "checksum"), "reading the files")
         for file in files:
             try:
-                for _ in verify(file):
-                    session.deadline.progress()
+                for _ in verify_checksum(file):
+                    session.deadline.note_progress()
                     await asyncio.sleep(0)  # let signals and the deadline interrupt
             except Refused as damaged:
                 others = [other for other in files if other != file]
                 raise Refused(with_other_files(damaged.problems[0], others)) from None
         return [FileSource(session, file, server) for file in files]
 
-    async def _check(self, sources: Sequence[Source], views: Views) -> Inventory:
+    async def _check_sources(self, sources: Sequence[Source], views: Views) -> Inventory:
         session, request = self._session, self._request
         max_value = await target_checks.max_value_size(session.fleet, views)
         inventory = Inventory(session, views, request.existing, max_value, dry_run=request.dry_run)
         # The files of one backup never share slots.
         may_overlap = len(sources) > max(1, sum(file.shard is not None for file in request.files))
         for added, source in enumerate(sources, 1):
-            session.begin("check", source.name, f"reading {source.name}")
+            session.begin_phase("check", source.name, f"reading {source.name}")
             await inventory.add(source, sources[added:], may_overlap=may_overlap)
         return inventory
 
-    def _plan(self, inventory: Inventory, views: Views, functions: Mapping[str, list[Command]]) -> None:
+    def _record_plan(
+        self, inventory: Inventory, views: Views, functions: Mapping[str, list[Command]]
+    ) -> None:
         """Record what the restore is about to do."""
         request = self._request
         replaced = inventory.existing if request.existing == "replace" else 0
         kept = inventory.existing - replaced
         self._planned = self._planned._replace(
             shards=inventory.shards,
-            primaries=len(owners(views)),
+            primaries=len(slot_owners(views)),
             keys=inventory.keys - kept,
             size=sum(file.size for file in request.files),
             expired=inventory.expired,
@@ -190,27 +203,31 @@ class _Restore:
             kept=kept,
             replaced=replaced,
             libraries=len({load for loads in functions.values() for load in loads}),
-            memory=inventory.needed.total(),
-            fullest=inventory.fullest(views),
+            memory=inventory.needed_bytes.total(),
+            fullest_percent=inventory.peak_memory_percent(views),
         )
 
     async def _confirm(self, before: Views, writer: KeyWriter) -> None:
         """Raise NodeFailed if the cluster may have lost keys that it had accepted."""
         session = self._session
-        session.doing = "waiting for the replicas"
+        session.activity = "waiting for the replicas"
         after = await look_at_shards(session)
         for name in sorted(writer.receivers):
             later = after.get(name)
-            if later is None or later.me.replica or later.run_id != before[name].run_id:
+            if later is None or later.me.is_replica or later.run_id != before[name].run_id:
                 message = f"{name} failed over or restarted during the restore, so keys may be missing."
                 raise_problems([node_problem("primary-changed", message, name)])
         await writer.check_evictions()
-        pairs = [(primary, replica) for primary in owners(after) for replica in replicas_of(primary, after)]
+        pairs = [
+            (primary, replica) for primary in slot_owners(after) for replica in replicas_of(primary, after)
+        ]
         with session.deadline.extended(_CATCH_UP_SECONDS):
             done = await asyncio.gather(
                 *(catches_up(session.fleet, *pair, _CATCH_UP_SECONDS) for pair in pairs)
             )
         if behind := [replica.name for (_, replica), has_all in zip(pairs, done, strict=True) if not has_all]:
-            message = f"{clause(behind, 'has')} not caught up yet. A failover now would lose restored keys."
+            message = (
+                f"{with_verb(behind, 'has')} not caught up yet. A failover now would lose restored keys."
+            )
             hint = f"keep the source until '{STATUS}' reports Ready"
             session.warn([warning("replica-behind", message, behind[0], hint=hint)])

@@ -17,11 +17,11 @@ from dataclasses import dataclass, replace
 
 from clusterboot.base.command_lines import REBALANCE, UP
 from clusterboot.base.deadline import Deadline
-from clusterboot.base.wording import agree, count, shortened
+from clusterboot.base.wording import count_of, inflect, join_some
 from clusterboot.control.act import Actor
 from clusterboot.control.boost import Helper
 from clusterboot.control.grace import on_early_exit
-from clusterboot.control.lock import Lock, hold
+from clusterboot.control.lock import Lock, cluster_lock
 from clusterboot.diagnosis.verdict import Verdict
 from clusterboot.errors import (
     Cause,
@@ -31,38 +31,38 @@ from clusterboot.errors import (
     NodeFailed,
     Problem,
     Refused,
-    from_problems,
+    error_from,
     node_problem,
     raise_problems,
 )
-from clusterboot.events import Event, Moved, Note, Phase, Reporter, Warned, Warnings
-from clusterboot.keys.unserved_keys import unserved, unserved_warnings
+from clusterboot.events import Event, MoveProgress, Note, Phase, Reporter, Warned, Warnings
+from clusterboot.keys.unserved_keys import count_unserved_keys, unserved_warnings
 from clusterboot.nodes.parsing import parse_fields
-from clusterboot.nodes.views import View, Views, number
+from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.observe.look import look_at, restarted_since
 from clusterboot.operations import up as bootstrap
 from clusterboot.plan import restart_order
-from clusterboot.plan.restart_order import Restart, after_upgrade
+from clusterboot.plan.restart_order import Restart, upgrade_note
 from clusterboot.plan.steps import Failover
-from clusterboot.rebalance.role_changes import fail_over, until_resynced
-from clusterboot.results import Keep, ListAdded, RollResult, UpResult
-from clusterboot.safety.absent_nodes import READ_LOG
+from clusterboot.rebalance.role_changes import fail_over, wait_for_resync
+from clusterboot.results import RecordAddedKeys, RollResult, SaveValue, UpResult
+from clusterboot.safety.absent_nodes import READ_LOG_STEP
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import PERSISTENCE, Asker, now
 from clusterboot.wire.permissions import missing_permissions
-from clusterboot.wire.replies import loading
+from clusterboot.wire.replies import loading_problem
 
-_PAUSE = 0.1
+_POLL_SECONDS = 0.1
 _SERVER_STEPS = {
     # Starting the server is safe, because it owns no slots and so no replica syncs from it.
-    Cause.NOT_LISTENING: f"check its log, and start it again with its data; {READ_LOG}",
+    Cause.NOT_LISTENING: f"check its log, and start it again with its data; {READ_LOG_STEP}",
     # The other nodes still log in to this node with the old password, and `roll` needs every node to work.
     Cause.WRONG_LOGIN: "start it again with the other nodes' password, which a restart must not change",
 }
 
 
 @dataclass(frozen=True)
-class Request:
+class RollRequest:
     """The input for a run of `roll`.
 
     `restart` runs the user's command for a node and returns its exit status. The file descriptors passed to
@@ -72,7 +72,7 @@ class Request:
     `time` returns the current time. Both use Unix timestamps. If `nodes` is not empty, only those restart.
 
     `helper` is a separate process that restores settings if this process is killed while slots are moving.
-    `keep` and `list_added` are as for `up`. `lock` is set once this run holds the cluster lock.
+    `save_value` and `list_added` are as for `up`. `lock` is set once this run holds the cluster lock.
     """
 
     topology: Topology
@@ -85,12 +85,12 @@ class Request:
     nodes: tuple[str, ...] = ()
     dry_run: bool = False
     helper: Helper | None = None
-    keep: Keep | None = None
-    list_added: ListAdded | None = None
+    save_value: SaveValue | None = None
+    list_added: RecordAddedKeys | None = None
     lock: Lock | None = None
 
 
-async def roll(request: Request) -> RollResult:
+async def roll(request: RollRequest) -> RollResult:
     """Restart all nodes that are not done yet, and return what was done.
 
     Raises Refused before the first step unless the cluster is Ready and can do without each node in turn. If
@@ -101,46 +101,50 @@ async def roll(request: Request) -> RollResult:
     start = now()
 
     def add_outcome(error: ClusterbootError) -> None:
-        so_far = _after(result, error.outcome) if isinstance(error.outcome, UpResult) else result
-        error.outcome = so_far._replace(seconds=now() - start)
+        so_far = (
+            _with_up_result(result, error.partial_result)
+            if isinstance(error.partial_result, UpResult)
+            else result
+        )
+        error.partial_result = so_far._replace(seconds=now() - start)
 
     with on_early_exit(add_outcome):
-        request.report(Phase("look", count(len(request.topology.nodes), "node")))
-        result = _after(result, await _ready(request))
-        views = await _views_now(request)
+        request.report(Phase("look", count_of(len(request.topology.nodes), "node")))
+        result = _with_up_result(result, await _wait_until_ready(request))
+        views = await _current_views(request)
         finished = restart_order.restarted_nodes(views, request.since, request.time(), request.nodes)
         names = request.topology.names
         skipped = finished | {*names}.difference(request.nodes or names)
         result = result._replace(left=tuple(name for name in names if name in skipped))
-        steps = restart_order.plan(request.topology, views, skipped)
-        await _refuse(request, steps, views)
+        steps = restart_order.plan_restarts(request.topology, views, skipped)
+        await _check_steps(request, steps, views)
         result = await _save_unserved(request, result, views, dry_run=True)
         if request.dry_run:
             restarted = (views[step.node] for step in steps if isinstance(step, Restart))
-            if needed := next(filter(None, map(after_upgrade, restarted)), None):
+            if needed := next(filter(None, map(upgrade_note, restarted)), None):
                 request.report(Note(needed))
             return result._replace(steps=steps, seconds=now() - start)
-        async with hold(request.fleet, views, Warnings(request.report).add) as lock:
+        async with cluster_lock(request.fleet, views, Warnings(request.report).add) as lock:
             request = replace(request, lock=lock)
             # Another run may have made changes since the first look, and may have been killed.
-            result = _after(result, await _ready(request))
-            result = await _save_unserved(request, result, await _views_now(request))
-            views = await _views_now(request)
-            while steps := restart_order.plan(request.topology, views, skipped | finished):
+            result = _with_up_result(result, await _wait_until_ready(request))
+            result = await _save_unserved(request, result, await _current_views(request))
+            views = await _current_views(request)
+            while steps := restart_order.plan_restarts(request.topology, views, skipped | finished):
                 step = steps[0]
-                request.report(Phase("roll", restart_order.described(step)))
-                if (up := await _do(request, step, views, finished)) is not None:
-                    result, finished = _after(result, up), finished | {step.node}
+                request.report(Phase("roll", restart_order.describe_step(step)))
+                if (up := await _run_step(request, step, views, finished)) is not None:
+                    result, finished = _with_up_result(result, up), finished | {step.node}
                 result = result._replace(steps=(*result.steps, step))
-                views = await _views_now(request)
+                views = await _current_views(request)
             if any(isinstance(step, Restart) and step.emptied for step in result.steps):
                 request.report(Phase("move", "move slots back to match the topology"))
-                own = restart_order.with_emptied_primary(request.topology, views, None)
-                result = _after(result, await _up(request, own, rebalance=True))
+                topology = restart_order.with_emptied_primary(request.topology, views, None)
+                result = _with_up_result(result, await _up(request, topology, rebalance=True))
     return result._replace(seconds=now() - start)
 
 
-def _after(result: RollResult, up: UpResult) -> RollResult:
+def _with_up_result(result: RollResult, up: UpResult) -> RollResult:
     """Return the result with the nodes and warnings from `up`, keeping earlier warnings about keys."""
     lasting = [problem for problem in result.warnings if problem.kind is Kind.KEYS_AT_RISK]
     warnings = [problem for problem in up.warnings if problem.kind is not Kind.FAILOVER]  # roll caused these
@@ -149,22 +153,22 @@ def _after(result: RollResult, up: UpResult) -> RollResult:
 
 
 async def _save_unserved(
-    request: Request, result: RollResult, views: Views, *, dry_run: bool = False
+    request: RollRequest, result: RollResult, views: Views, *, dry_run: bool = False
 ) -> RollResult:
     """Save any keys that a node holds in slots it does not serve, because newer servers drop them at startup.
 
     The keys move to their slot's owner, or to a file. No served slot moves. Raises NodeFailed if a node does
     not report whether it has such keys, and Refused if some of them could not be saved.
     """
-    if not await unserved(request.fleet, views.values()):
+    if not await count_unserved_keys(request.fleet, views.values()):
         return result
-    own = restart_order.with_current_slots(request.topology, views)
-    up = await _up(request, own, rebalance=True, dry_run=dry_run)
+    topology = restart_order.with_current_slots(request.topology, views)
+    up = await _up(request, topology, rebalance=True, dry_run=dry_run)
     if not dry_run:
-        views = await _views_now(request)
-        lost = await unserved(request.fleet, views.values())
+        views = await _current_views(request)
+        lost = await count_unserved_keys(request.fleet, views.values())
         raise_problems(problem._replace(exit=Exit.REFUSED) for problem in unserved_warnings(views, lost))
-    return _after(result, up)
+    return _with_up_result(result, up)
 
 
 def _can_roll(verdict: Verdict) -> bool:
@@ -175,12 +179,12 @@ def _can_roll(verdict: Verdict) -> bool:
     return verdict.ready or {reason.kind for reason in verdict.reasons} == {Kind.MEMORY_FULL}
 
 
-async def _refuse(request: Request, steps: Sequence[Restart | Failover], views: Views) -> None:
+async def _check_steps(request: RollRequest, steps: Sequence[Restart | Failover], views: Views) -> None:
     """Raise an error if anything forbids `steps`. Changes nothing."""
     # If CONFIG is denied, min-replicas-to-write is unknown. INFO reports the number of good replicas only if
     # that setting is in use, so assume that all of those replicas are required.
     needed = {
-        name: number(view.config.get("min-replicas-to-write", view.info.get("min_slaves_good_slaves", "")))
+        name: to_int(view.config.get("min-replicas-to-write", view.info.get("min_slaves_good_slaves", "")))
         for name, view in views.items()
     }
     problems = list(restart_order.restart_refusals(steps, views, needed, request.topology.nodes))
@@ -189,12 +193,12 @@ async def _refuse(request: Request, steps: Sequence[Restart | Failover], views: 
     problems += await missing_permissions(request.fleet, failovers, ((name, ("INFO",)) for name in views))
     raise_problems(problems)
     if first := next((step for step in steps if isinstance(step, Restart) and step.emptied), None):
-        own = restart_order.with_emptied_primary(request.topology, views, first.node)
-        await _up(request, own, rebalance=True, dry_run=True)
+        topology = restart_order.with_emptied_primary(request.topology, views, first.node)
+        await _up(request, topology, rebalance=True, dry_run=True)
 
 
-async def _do(
-    request: Request, step: Restart | Failover, views: Views, finished: Collection[str]
+async def _run_step(
+    request: RollRequest, step: Restart | Failover, views: Views, finished: Collection[str]
 ) -> UpResult | None:
     """Perform one step. Returns the cluster's state after a restart, and None after a failover."""
     if isinstance(step, Failover):
@@ -208,47 +212,49 @@ async def _do(
         topology = restart_order.with_emptied_primary(topology, views, step.node)
         await _up(request, topology, rebalance=True)
     await _restart(request, step.node, views, finished)
-    await until_resynced(request.fleet, views[step.node], views)
+    await wait_for_resync(request.fleet, views[step.node], views)
     up = await _up(request, topology)
-    if others := restarted_since(views, await _views_now(request)).keys() - {step.node}:
-        message = f"{shortened(sorted(others))} {agree('was', others)} restarted along with {step.node}."
+    if others := restarted_since(views, await _current_views(request)).keys() - {step.node}:
+        message = f"{join_some(sorted(others))} {inflect('was', others)} restarted along with {step.node}."
         hint = "make the command restart only one server by including {port} in it"
         raise NodeFailed.of("restarted-too", message, node=step.node, hint=hint)
     return up
 
 
-async def _ready(request: Request) -> UpResult:
+async def _wait_until_ready(request: RollRequest) -> UpResult:
     """Wait until the cluster is Ready, which it may not be if an earlier run was killed.
 
     Raises Refused if the cluster does not match the topology, so that `up` has to run first.
     """
     preview = await _up(request, request.topology, dry_run=True)
-    moving = any(problem.kind is Kind.FOR_REBALANCE for problem in preview.warnings)
+    moving = any(problem.kind is Kind.NEEDS_REBALANCE for problem in preview.warnings)
     if preview.plan.steps or moving:
         message = "the cluster does not match the topology, so no node will be restarted until it does."
         hint = f"run '{REBALANCE if moving else UP}' first"
         raise Refused.of("not-as-written", message, hint=hint)
     if request.dry_run:
         if not _can_roll(preview.verdict):
-            raise from_problems(preview.verdict.reasons)
+            raise error_from(preview.verdict.reasons)
         return preview
     # `missing` includes settings that a killed run has left lowered.
     return (
-        await _up(request, request.topology) if preview.missing or not _can_roll(preview.verdict) else preview
+        await _up(request, request.topology)
+        if preview.had_work or not _can_roll(preview.verdict)
+        else preview
     )
 
 
 async def _up(
-    request: Request, topology: Topology, *, rebalance: bool = False, dry_run: bool = False
+    request: RollRequest, topology: Topology, *, rebalance: bool = False, dry_run: bool = False
 ) -> UpResult:
     """Run `up`, which waits for unreachable nodes until the cluster is Ready."""
 
     def report(event: Event) -> None:
         warned = isinstance(event, Warned) and event.problem.kind is Kind.KEYS_AT_RISK
-        if warned or isinstance(event, Note | Moved):
+        if warned or isinstance(event, Note | MoveProgress):
             request.report(event)
 
-    up_request = bootstrap.Request(
+    up_request = bootstrap.UpRequest(
         topology,
         request.fleet,
         report,
@@ -257,23 +263,23 @@ async def _up(
         boost=False,
         helper=request.helper,
         rebalance=rebalance,
-        keep=request.keep,
+        save_value=request.save_value,
         list_added=request.list_added,
         lock=request.lock,
     )
     return await (bootstrap.dry_run if dry_run else bootstrap.up)(up_request)
 
 
-async def _views_now(request: Request) -> Views:
-    return (await look_at(request.fleet, request.topology.names)).all
+async def _current_views(request: RollRequest) -> Views:
+    return (await look_at(request.fleet, request.topology.names)).all_views
 
 
-async def _restart(request: Request, name: str, views: Views, finished: Iterable[str]) -> None:
+async def _restart(request: RollRequest, name: str, views: Views, finished: Iterable[str]) -> None:
     """Restart a node and wait for it. It must return with its old ID, and the same version as `finished`."""
     before = views[name]
     if request.lock is not None:
-        await request.lock.keep()
-    if (await look_at(request.fleet, [name])).all[name].me.slots:
+        await request.lock.renew()
+    if (await look_at(request.fleet, [name])).all_views[name].me.slots:
         message = f"{name} was not restarted because it owns slots again after a failover."
         raise Refused.of("serves-again", message, node=name, hint="find out why its primary failed")
     [node] = (node for node in request.topology.nodes if node.name == name)
@@ -281,17 +287,17 @@ async def _restart(request: Request, name: str, views: Views, finished: Iterable
     # run can give the node slots while it restarts.
     if status := await request.restart(node, request.lock.descriptors() if request.lock is not None else ()):
         # A service manager's command also fails if the server exits at startup, so check the server too.
-        away = await _why_away(request.fleet, before)
+        away = await _restart_state(request.fleet, before)
         message = f"the command for {name} failed with exit status {status}."
         problem = node_problem("restart-failed", message, name, hint="check the command's output")
-        raise NodeFailed(problem.with_remarks(_needed_to_start(before, away[0]) if away else ""))
-    await _until_back(request, before)
-    after = (await look_at(request.fleet, [name])).all[name]
-    if doubt := next(_doubts(before, after, [views[other] for other in finished]), None):
-        raise NodeFailed(doubt)
+        raise NodeFailed(problem.with_remarks(_startup_hint(before, away[0]) if away else ""))
+    await _wait_until_back(request, before)
+    after = (await look_at(request.fleet, [name])).all_views[name]
+    if concern := next(_restart_problems(before, after, [views[other] for other in finished]), None):
+        raise NodeFailed(concern)
 
 
-def _doubts(before: View, after: View, finished: Iterable[View]) -> Iterator[Problem]:
+def _restart_problems(before: View, after: View, finished: Iterable[View]) -> Iterator[Problem]:
     """Yield the reasons not to restart any more nodes, now that this one is back."""
     name = before.name
     if after.id != before.id:
@@ -310,12 +316,12 @@ def _doubts(before: View, after: View, finished: Iterable[View]) -> Iterator[Pro
         yield node_problem("restarted-other-version", message, name, hint=hint)
 
 
-async def _until_back(request: Request, before: View) -> None:
+async def _wait_until_back(request: RollRequest, before: View) -> None:
     """Wait until a server is a new process and has loaded its data, for as long as it makes progress."""
     deadline, reported = Deadline(request.seconds, bounded=False), set()
-    while (away := await _why_away(request.fleet, before)) is not None:
+    while (away := await _restart_state(request.fleet, before)) is not None:
         problem, loaded = away
-        waits_for = "restarts" if problem.kind is Kind.SAME_PROCESS else "is back"
+        waits_for = "restarts" if problem.kind is Kind.NOT_RESTARTED else "is back"
         if problem.cause is Cause.LOADING:
             waits_for = "has loaded its data"
         if waits_for not in reported:
@@ -323,13 +329,13 @@ async def _until_back(request: Request, before: View) -> None:
             request.report(Note(f"waiting until {before.name} {waits_for}"))
         # A problem that has not been seen yet counts as progress. A server that keeps crashing only repeats
         # its earlier problems, so the wait times out.
-        deadline.progress(loaded, of=problem.code)
-        if deadline.over or not (problem.kind is Kind.SAME_PROCESS or problem.cause in Cause.MAY_PASS):
+        deadline.note_progress(loaded, key=problem.code)
+        if deadline.expired or not (problem.kind is Kind.NOT_RESTARTED or problem.cause in Cause.MAY_CLEAR):
             raise NodeFailed(problem)
-        await asyncio.sleep(_PAUSE)
+        await asyncio.sleep(_POLL_SECONDS)
 
 
-async def _why_away(fleet: Asker, before: View) -> tuple[Problem, int] | None:
+async def _restart_state(fleet: Asker, before: View) -> tuple[Problem, int] | None:
     """Return why a server is not back yet and how many bytes it has loaded, or None once it is back."""
     name = before.name
     try:
@@ -337,19 +343,19 @@ async def _why_away(fleet: Asker, before: View) -> tuple[Problem, int] | None:
     except NodeFailed as failed:
         [problem] = failed.problems
         if problem.cause in _SERVER_STEPS:
-            problem = problem.with_hint(unless=_SERVER_STEPS[problem.cause])
-        return problem.with_remarks(_needed_to_start(before, problem)), 0
+            problem = problem.with_hint(server_steps=_SERVER_STEPS[problem.cause])
+        return problem.with_remarks(_startup_hint(before, problem)), 0
     if fields.get("run_id", before.run_id) == before.run_id:
         message = f"{name} has not restarted: it is still the same process."
         hint = "check the command's output"
-        return node_problem("not-restarted", message, name, hint=hint, kind=Kind.SAME_PROCESS), 0
+        return node_problem("not-restarted", message, name, hint=hint, kind=Kind.NOT_RESTARTED), 0
     if fields.get("loading") == "1":
-        return loading(name), number(fields.get("loading_loaded_bytes", ""))
+        return loading_problem(name), to_int(fields.get("loading_loaded_bytes", ""))
     return None
 
 
-def _needed_to_start(before: View, away: Problem) -> str:
+def _startup_hint(before: View, away: Problem) -> str:
     """Return the setting that a newer version needs, if the server seems to have failed to start."""
     # A server that failed to start does not always refuse connections. Behind a proxy, or with a hostname
     # that disappears with the server, any cause in UNREACHED is possible.
-    return after_upgrade(before) if away.cause in Cause.UNREACHED else ""
+    return upgrade_note(before) if away.cause in Cause.UNREACHABLE else ""

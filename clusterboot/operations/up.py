@@ -22,41 +22,41 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 
-from clusterboot.control.grace import borrowing, on_early_exit
+from clusterboot.control.grace import on_early_exit, revert_on_failure
 from clusterboot.events import Phase
-from clusterboot.forming.final_result import add_outcome, final_result, preview, why_ended
+from clusterboot.forming.final_result import add_outcome, final_error, final_result, preview
 from clusterboot.forming.first_goal import first_goal
 from clusterboot.forming.form import form
-from clusterboot.forming.request import Request
-from clusterboot.forming.run import Run, Work, find_lowered, next_goal
+from clusterboot.forming.request import UpRequest
+from clusterboot.forming.run import Run, Work, adopt_lowered, next_goal
 from clusterboot.goal.examine import Goal
 from clusterboot.results import UpResult
 
-__all__ = ["Request", "dry_run", "up"]
+__all__ = ["UpRequest", "dry_run", "up"]
 
 
-async def up(request: Request) -> UpResult:
+async def up(request: UpRequest) -> UpResult:
     """Turn a topology's nodes into a Ready cluster, and return what was done.
 
     With --meet-only, the goal is only a full mesh, in which every node sees every other. If a node rejects
     writes because its memory is full, the result reports that.
     """
-    async with running(request) as run:
+    async with start_run(request) as run:
         goal = await first_goal(run)
         while work := next_work(run, goal):
             goal = await work(goal)
         return await final_result(run, goal)
 
 
-async def dry_run(request: Request) -> UpResult:
+async def dry_run(request: UpRequest) -> UpResult:
     """Return what `up` would do, and change nothing."""
-    async with running(request, dry_run=True) as run:
+    async with start_run(request, dry_run=True) as run:
         goal = await first_goal(run)
         return preview(run, await run.rebalance.measure(goal))
 
 
 @asynccontextmanager
-async def running(request: Request, *, dry_run: bool = False) -> AsyncIterator[Run]:
+async def start_run(request: UpRequest, *, dry_run: bool = False) -> AsyncIterator[Run]:
     """Start a run and clean up after it: restore the nodes' timers, then release the lock.
 
     If the run stops early, this raises Refused if something is unsafe, NodeFailed if a node is unreachable or
@@ -68,10 +68,10 @@ async def running(request: Request, *, dry_run: bool = False) -> AsyncIterator[R
         from clusterboot.rebalance.rebalance import Rebalance
 
         run.rebalance = Rebalance(run)
-    restoring = borrowing(run.boost, partial(why_ended, run), partial(find_lowered, run))
+    reverting = revert_on_failure(run.boost, partial(final_error, run), partial(adopt_lowered, run))
     with on_early_exit(partial(add_outcome, run)):
         try:
-            async with run.at_end, restoring, run.deadline.enforced():
+            async with run.exit_stack, reverting, run.deadline.enforced():
                 yield run
         except BaseException:
             run.warn(run.boost.warnings)
@@ -88,17 +88,17 @@ def next_work(run: Run, goal: Goal) -> Work | None:
         return work
     if goal.plan.steps or not run.verdict.ready:
         return partial(form, run)
-    if run.boost.must_restore:
-        return partial(restore, run)
+    if run.boost.must_revert:
+        return partial(revert_timers, run)
     return run.rebalance.next_stage(goal)
 
 
-async def restore(run: Run, goal: Goal) -> Goal:
+async def revert_timers(run: Run, goal: Goal) -> Goal:
     """Restore the nodes' original timers.
 
     If a node stalls or fails during this, the cluster may no longer be Ready, so the nodes are polled again.
     """
     run.report(Phase("restore"))
-    calm = await run.boost.restore()
+    stable = await run.boost.revert()
     run.warn(run.boost.warnings)
-    return goal if calm else await next_goal(run)
+    return goal if stable else await next_goal(run)

@@ -13,18 +13,18 @@ from math import inf
 from typing import ClassVar
 
 
-def first_with(slots: Sequence[int], keys: Mapping[int, int], most: float) -> Sequence[int]:
-    """Return the leading `slots` that hold at most `most` keys in total, but at least one slot."""
+def leading_slots(slots: Sequence[int], keys: Mapping[int, int], limit: float) -> Sequence[int]:
+    """Return the leading `slots` that hold at most `limit` keys in total, but at least one slot."""
     total = 0
     for index, slot in enumerate(slots):
         total += keys.get(slot, 0)
-        if index and total > most:
+        if index and total > limit:
             return slots[:index]
     return slots
 
 
 class Pace:
-    """How fast one source copies its keys. `keys` is the current maximum number of keys per MIGRATE.
+    """How fast one source copies its keys. `batch_size` is the current maximum number of keys per MIGRATE.
 
     `JobPace`, the counterpart for atomic slot migration, also has `alone` and `cut`.
     """
@@ -33,33 +33,33 @@ class Pace:
     # sources would wait for each other.
     alone: ClassVar = True
     # How many seconds the keys of one MIGRATE should block the source, unless the round trip takes longer.
-    _BLOCKED = 0.0003
-    _FIRST_KEYS, _MAX_KEYS = 4, 400
+    _BLOCK_SECONDS = 0.0003
+    _INITIAL_KEYS, _MAX_KEYS = 4, 400
     # How many seconds it may take to copy a window's keys. When replicas lag, the budget shrinks from
     # _WINDOW down to _LEAST_WINDOW.
-    _WINDOW, _LEAST_WINDOW = 0.025, 0.001
+    _MAX_SECONDS, _MIN_SECONDS = 0.025, 0.001
     # The maximum number of slots in a window. The target receives all of them together.
     _MAX_SLOTS = 64
     # How many seconds the target's replicas may take to catch up after a window.
-    _LAG = 0.25
+    _MAX_LAG_SECONDS = 0.25
     # A client may not know a node that had no slots until a MOVED reply sends it there. If an ASK reply sends
     # it there first, redis-py and valkey-py fail. To make that unlikely, the target must own this many slots
     # for each slot in a window.
     _SERVED_PER_SLOT = 20
 
     def __init__(self) -> None:
-        self.keys = self._FIRST_KEYS
-        self._window_seconds = self._WINDOW
+        self.batch_size = self._INITIAL_KEYS
+        self._window_seconds = self._MAX_SECONDS
         self._call_seconds = inf  # the fixed cost of a MIGRATE, measured on the first small calls
         self._key_seconds = 0.00002  # the additional cost of each key
 
-    def cut(self, left: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
-        """Return as many of the leading slots in `left` as fit in one window, but at least one.
+    def cut(self, remaining: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
+        """Return as many of the leading slots in `remaining` as fit in one window, but at least one.
 
         `keys` maps each nonempty slot to its key count. `served` is the number of slots that the target owns.
         """
-        most = max(1, min(self._MAX_SLOTS, served // self._SERVED_PER_SLOT))
-        return first_with(left[:most], keys, self._window_seconds / max(self._key_seconds, 1e-9))
+        limit = max(1, min(self._MAX_SLOTS, served // self._SERVED_PER_SLOT))
+        return leading_slots(remaining[:limit], keys, self._window_seconds / max(self._key_seconds, 1e-9))
 
     def learn(self, calls: int, keys: int, seconds: float) -> None:
         """Adjust the pace after `calls` MIGRATEs moved a total of `keys` keys in `seconds`."""
@@ -69,16 +69,16 @@ class Pace:
         change = (duration - self._call_seconds) / size - self._key_seconds
         self._key_seconds += change / 8 if change > 0 else change / 2
         # If the round trip takes longer than the keys do, smaller batches would only mean more calls.
-        most = int(max(self._BLOCKED, self._call_seconds) / max(self._key_seconds, 1e-6))
-        if most < self.keys:
-            self.keys = max(1, most)
-        elif size > self.keys / 2:
-            self.keys = min(self._MAX_KEYS, most, self.keys * 3 // 2 + 1)
+        limit = int(max(self._BLOCK_SECONDS, self._call_seconds) / max(self._key_seconds, 1e-6))
+        if limit < self.batch_size:
+            self.batch_size = max(1, limit)
+        elif size > self.batch_size / 2:
+            self.batch_size = min(self._MAX_KEYS, limit, self.batch_size * 3 // 2 + 1)
 
-    def lagged(self, seconds: float) -> None:
+    def record_lag(self, seconds: float) -> None:
         """Adjust the window size after the target's replicas took `seconds` to catch up with a window."""
-        factor = 0.5 if seconds > self._LAG else 1.25
-        self._window_seconds = min(self._WINDOW, max(self._LEAST_WINDOW, self._window_seconds * factor))
+        factor = 0.5 if seconds > self._MAX_LAG_SECONDS else 1.25
+        self._window_seconds = min(self._MAX_SECONDS, max(self._MIN_SECONDS, self._window_seconds * factor))
 
 
 def first_window(slots: Sequence[int], keys: Mapping[int, int]) -> Sequence[int]:

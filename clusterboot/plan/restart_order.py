@@ -13,12 +13,12 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from clusterboot.base.addresses import BUS_MODE
+from clusterboot.base.addresses import BUS_PROTECTED_MODE
 from clusterboot.base.command_lines import UP
-from clusterboot.base.slots import NONE
-from clusterboot.base.wording import join_words, shortened
+from clusterboot.base.slots import NO_SLOTS
+from clusterboot.base.wording import join_some, join_words
 from clusterboot.errors import Problem, refusal
-from clusterboot.nodes.masterauth import locked_out
+from clusterboot.nodes.masterauth import masterauth_refusals
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.steps import Failover
 from clusterboot.topology import Node, Role, Topology
@@ -62,56 +62,58 @@ def _version(view: View) -> tuple[bool, tuple[int, ...]]:
     return view.kind == "valkey", view.version
 
 
-def needs_open_bus(view: View) -> bool:
+def needs_unprotected_bus(view: View) -> bool:
     """Return whether this version requires BUS_MODE to be "no" when the bus does not use TLS."""
     return view.kind == "redis" and view.version[:2] >= (8, 12)
 
 
-def after_upgrade(view: View) -> str:
+def upgrade_note(view: View) -> str:
     """Return a note on the setting that a node needs if its restart installs a newer server, or "" for none.
 
     The node's current value of BUS_MODE is ignored, because older versions that have the setting use a
     different default.
     """
-    if view.kind == "valkey" or needs_open_bus(view) or view.config.get("tls-cluster") == "yes":
+    if view.kind == "valkey" or needs_unprotected_bus(view) or view.config.get("tls-cluster") == "yes":
         return ""
-    return f"Redis 8.12 and later start only with '{BUS_MODE} no' in the config file"
+    return f"Redis 8.12 and later start only with '{BUS_PROTECTED_MODE} no' in the config file"
 
 
-def plan(topology: Topology, views: Views, over: Collection[str]) -> tuple[Step, ...]:
-    """Return all remaining steps, in order. The nodes in `over` are already done.
+def plan_restarts(topology: Topology, views: Views, done: Collection[str]) -> tuple[Step, ...]:
+    """Return all remaining steps, in order. The nodes in `done` are already done.
 
     A partly finished shard comes first. Shards without replicas come next, because their keys have to move to
     other primaries, and those must not run an older version than the node that sends the keys.
     """
-    places = {node.name: place for place, node in enumerate(topology.nodes)}
+    positions = {node.name: index for index, node in enumerate(topology.nodes)}
     shards: dict[str, list[str]] = {view.name: [] for view in views.primaries}
     for name, view in views.items():
-        if view.me.replica:
+        if view.me.is_replica:
             shards.setdefault(views.names.get(view.me.primary or "", name), []).append(name)
 
     def order(shard: tuple[str, list[str]]) -> tuple[bool, bool, int]:
         primary, replicas = shard
-        return primary not in over, bool(replicas), min(places[name] for name in (primary, *replicas))
+        return primary not in done, bool(replicas), min(positions[name] for name in (primary, *replicas))
 
-    return tuple(step for shard in sorted(shards.items(), key=order) for step in _shard(*shard, views, over))
+    return tuple(
+        step for shard in sorted(shards.items(), key=order) for step in _shard_steps(*shard, views, done)
+    )
 
 
-def _shard(primary: str, replicas: list[str], views: Views, over: Collection[str]) -> Iterator[Step]:
-    yield from (Restart(name) for name in replicas if name not in over)
-    if primary in over or views[primary].me.replica:
+def _shard_steps(primary: str, replicas: list[str], views: Views, done: Collection[str]) -> Iterator[Step]:
+    yield from (Restart(name) for name in replicas if name not in done)
+    if primary in done or views[primary].me.is_replica:
         return
-    slots = bool(views[primary].me.slots)
-    if slots and replicas:
+    has_slots = bool(views[primary].me.slots)
+    if has_slots and replicas:
         # Promote the replica with the oldest version, because an older replica cannot sync with a newer
         # primary. A replica that has yet to restart counts as the newest, since the restart may upgrade it.
         newest = max(_version(views[name]) for name in replicas)
-        oldest = min(replicas, key=lambda name: _version(views[name]) if name in over else newest)
+        oldest = min(replicas, key=lambda name: _version(views[name]) if name in done else newest)
         yield Failover(oldest, primary)
-    yield Restart(primary, emptied=slots and not replicas)
+    yield Restart(primary, emptied=has_slots and not replicas)
 
 
-def described(step: Step) -> str:
+def describe_step(step: Step) -> str:
     """Return a description of a step."""
     if isinstance(step, Failover):
         return f"{step.node} takes over from {step.peer}"
@@ -123,14 +125,14 @@ def with_emptied_primary(topology: Topology, views: Views, name: str | None) -> 
 
     If `name` is None, all primaries get the slots from the topology file again.
     """
-    replicas = {replica for replica, view in views.items() if view.me.replica}
+    replicas = {replica for replica, view in views.items() if view.me.is_replica}
     # If the topology assigns slots to a node that is currently a replica, distribute all slots evenly.
     as_written = name is None and not any(node.slots and node.name in replicas for node in topology.nodes)
     nodes = []
     for node in topology.nodes:
         role: Role = "replica" if node.name in replicas else "primary"
         primary = views.names.get(views[node.name].me.primary or "")
-        slots = NONE if node.name == name else node.slots if as_written and role == "primary" else None
+        slots = NO_SLOTS if node.name == name else node.slots if as_written and role == "primary" else None
         nodes.append(node._replace(role=role, replica_of=primary, slots=slots))
     # Unset `primaries`, or reaching that number could change the nodes' roles.
     return topology._replace(nodes=tuple(nodes), primaries=None)
@@ -154,20 +156,20 @@ def restart_refusals(
     `nodes` are the topology's nodes, which say where each password comes from.
     """
     primary_ids = {name: view.me.primary or view.id for name, view in views.items()}
-    replicas = Counter(view.me.primary for view in views.values() if view.me.replica)
+    replicas = Counter(view.me.primary for view in views.values() if view.me.is_replica)
     shards = {primary_ids[step.node] for step in steps}
     affected = {name: least for name, least in needed.items() if primary_ids[name] in shards}
     blocked = [name for name, least in affected.items() if 0 < replicas[primary_ids[name]] <= least]
     if blocked:
         yield refusal(
             "writes-would-stop",
-            f"{shortened(blocked)} would reject writes while a replica restarts, because of "
+            f"{join_some(blocked)} would reject writes while a replica restarts, because of "
             "min-replicas-to-write.",
             blocked[0],
             hint=f"run 'CONFIG SET min-replicas-to-write 0' on {join_words(blocked)} for these restarts only",
         )
     after_failover = {step.peer: step.node for step in steps if isinstance(step, Failover)}
-    yield from locked_out(after_failover, views, nodes)
+    yield from masterauth_refusals(after_failover, views, nodes)
     for step in steps:
         if isinstance(step, Restart) and step.emptied and len(views.primaries) == 1:
             yield refusal(

@@ -12,29 +12,31 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from heapq import heapify, heappop, heappush
 from itertools import combinations
 
-from clusterboot.nodes.versions import Format, Formats, reads
-from clusterboot.nodes.views import grouped
+from clusterboot.nodes.versions import RdbFormat, RdbFormats, is_readable
+from clusterboot.nodes.views import group_pairs
 from clusterboot.topology import Node
 
 # A replica and its primary. None in place of the replica is a vacancy: the primary has room for one more.
 _Pair = tuple[Node | None, Node]
 
 
-def pick(candidates: Sequence[Node], taken: Iterable[Node], count: int) -> list[Node]:
+def pick_evenly(candidates: Sequence[Node], taken: Iterable[Node], count: int) -> list[Node]:
     """Pick `count` candidates, each from the zone, and then the host, that has the fewest picks so far."""
     taken = list(taken)
     order = {node.name: index for index, node in enumerate(candidates)}
 
-    def in_turns(nodes: Sequence[Node], place: Callable[[Node], object]) -> list[Node]:
+    def interleave(nodes: Sequence[Node], domain: Callable[[Node], object]) -> list[Node]:
         """Sort `nodes` by how many nodes from the same place precede them, then by topology order."""
-        before = Counter(place(node) for node in taken)
+        before = Counter(domain(node) for node in taken)
         rank: dict[str, tuple[int, int]] = {}
         for node in nodes:
-            rank[node.name] = before[place(node)], order[node.name]
-            before[place(node)] += 1
+            rank[node.name] = before[domain(node)], order[node.name]
+            before[domain(node)] += 1
         return sorted(nodes, key=lambda node: rank[node.name])
 
-    return in_turns(in_turns(candidates, lambda node: (node.zone, node.host)), lambda node: node.zone)[:count]
+    return interleave(interleave(candidates, lambda node: (node.zone, node.host)), lambda node: node.zone)[
+        :count
+    ]
 
 
 def closeness(primary: Node, replica: Node | None) -> int:
@@ -45,7 +47,7 @@ def closeness(primary: Node, replica: Node | None) -> int:
     return 2 * same_zone + (primary.host == replica.host)
 
 
-def level(counts: Iterable[int], more: int) -> tuple[int, int]:
+def fill_level(counts: Iterable[int], more: int) -> tuple[int, int]:
     """Distribute `more` items over `counts`, always adding to the lowest count.
 
     Returns the height that the low counts reach, and how many of them end up one higher. Counts above that
@@ -58,43 +60,46 @@ def level(counts: Iterable[int], more: int) -> tuple[int, int]:
     return divmod(total, len(heights))
 
 
-def pair(
+def pair_replicas(
     replicas: Sequence[Node],
     primaries: Sequence[Node],
-    have: Mapping[str, int],
-    wish: Mapping[str, str],
-    formats: Formats | None = None,
+    existing: Mapping[str, int],
+    preferred: Mapping[str, str],
+    formats: RdbFormats | None = None,
 ) -> dict[str, str]:
     """Assign a primary to every replica, aiming first for even counts and then for the greatest distance.
 
     The replicas are dealt out like cards, and then swapped in pairs. The result is optimal on fresh nodes,
     and nearly optimal with existing replicas (tests/plan/test_placement.py tries all combinations).
 
-    `have` counts each primary's existing replicas, which are the only thing that can make the result uneven.
-    `wish` maps replicas to the primaries that they should get if the counts stay just as even. `formats` is
+    `existing` counts each primary's existing replicas, which are the only thing that can make the result uneven.
+    `preferred` maps replicas to the primaries that they should get if the counts stay just as even. `formats` is
     given for mixed versions, and is ignored if some replica would be left without a compatible primary.
     """
     if not replicas:
         return {}
-    count = Counter({node.name: have.get(node.name, 0) for node in primaries})
-    height, extra = level(count.values(), len(replicas))
-    fit = Fit(formats or {}, count, [node.name for node in replicas], height)
+    count = Counter({node.name: existing.get(node.name, 0) for node in primaries})
+    height, extra = fill_level(count.values(), len(replicas))
+    fit = VersionFit(formats or {}, count, [node.name for node in replicas], height)
     if not fit.possible:
-        fit = Fit({}, count, [], height)
+        fit = VersionFit({}, count, [], height)
     kept: dict[str, str] = {}
     for node in replicas:
-        primary = wish.get(node.name, "")
-        has_place = primary in count and count[primary] < height + bool(extra)
-        if has_place and fit.give(primary, node.name, count[primary]):
+        primary = preferred.get(node.name, "")
+        has_room = primary in count and count[primary] < height + bool(extra)
+        if has_room and fit.try_assign(primary, node.name, count[primary]):
             extra -= count[primary] == height
             count[primary] += 1
             kept[node.name] = primary
-    pairs = _deal([node for node in replicas if node.name not in kept], primaries, count, fit)
-    return kept | _traded(pairs, primaries, count, fit)
+    pairs = _assign_round_robin([node for node in replicas if node.name not in kept], primaries, count, fit)
+    return kept | _swap_for_distance(pairs, primaries, count, fit)
 
 
 def improved_pairs(
-    pairs: Sequence[tuple[Node, Node]], primaries: Sequence[Node], fixed: Mapping[str, int], formats: Formats
+    pairs: Sequence[tuple[Node, Node]],
+    primaries: Sequence[Node],
+    fixed: Mapping[str, int],
+    formats: RdbFormats,
 ) -> dict[str, str]:
     """Return the best primary for each replica in `pairs`, balancing counts first and distance second.
 
@@ -102,30 +107,32 @@ def improved_pairs(
     """
     count = Counter({node.name: fixed.get(node.name, 0) for node in primaries})
     count.update(primary.name for _, primary in pairs)
-    fit = Fit(formats, count, [], 0)
-    improved = _leveled(pairs, primaries, count, fit)
+    fit = VersionFit(formats, count, [], 0)
+    improved = _even_out(pairs, primaries, count, fit)
     # Try swaps first among the replicas that must move anyway. Otherwise, if a run is interrupted, the next
     # plan could undo its changes.
     before = {replica.name: primary.name for replica, primary in pairs}
     improved.sort(key=lambda pair: pair[0] is not None and before[pair[0].name] == pair[1].name)
-    return _traded(improved, primaries, count, fit)
+    return _swap_for_distance(improved, primaries, count, fit)
 
 
-def _leveled(pairs: Iterable[_Pair], primaries: Sequence[Node], count: Counter[str], fit: Fit) -> list[_Pair]:
+def _even_out(
+    pairs: Iterable[_Pair], primaries: Sequence[Node], count: Counter[str], fit: VersionFit
+) -> list[_Pair]:
     """Move replicas from the fullest primaries to those with at least two replicas fewer. Updates `count`."""
     improved = [*pairs]
     while improved:
         fullest = max(count[primary.name] for _, primary in improved)
-        ways = [
+        options = [
             (count[node.name], closeness(node, replica), index, node)
             for index, (replica, primary) in enumerate(improved)
             if count[primary.name] == fullest
             for node in primaries
             if count[node.name] + 2 <= fullest and _fits(fit, node, replica)
         ]
-        if not ways:
+        if not options:
             break
-        *_, index, primary = min(ways, key=lambda way: way[:3])
+        *_, index, primary = min(options, key=lambda option: option[:3])
         replica, former = improved[index]
         count[former.name] -= 1
         count[primary.name] += 1
@@ -133,36 +140,46 @@ def _leveled(pairs: Iterable[_Pair], primaries: Sequence[Node], count: Counter[s
     return improved
 
 
-def _deal(replicas: Sequence[Node], primaries: Sequence[Node], count: Counter[str], fit: Fit) -> list[_Pair]:
+def _assign_round_robin(
+    replicas: Sequence[Node], primaries: Sequence[Node], count: Counter[str], fit: VersionFit
+) -> list[_Pair]:
     """Deal out `replicas`. In each turn, the primary with the fewest gets the replica furthest from it."""
-    places = grouped(((node.zone, node.host, fit.formats.get(node.name)), node) for node in replicas[::-1])
+    domains = group_pairs(
+        ((node.zone, node.host, fit.formats.get(node.name)), node) for node in replicas[::-1]
+    )
     order = {node.name: index for index, node in enumerate(replicas)}
-    turn = [(count[node.name], index) for index, node in enumerate(primaries)]
-    heapify(turn)
+    queue = [(count[node.name], index) for index, node in enumerate(primaries)]
+    heapify(queue)
     pairs: list[_Pair] = []
-    while places:
-        have, index = heappop(turn)
+    while domains:
+        existing, index = heappop(queue)
         primary = primaries[index]
         # A place is a zone, host and format. Among equally distant places, take from the one with the most
         # replicas left, so that the last primaries still have a choice.
         ranked = sorted(
-            places.items(),
-            key=lambda place: (closeness(primary, place[1][-1]), -len(place[1]), order[place[1][-1].name]),
+            domains.items(),
+            key=lambda domain: (
+                closeness(primary, domain[1][-1]),
+                -len(domain[1]),
+                order[domain[1][-1].name],
+            ),
         )
         for key, nodes in ranked:
-            if fit.give(primary.name, nodes[-1].name, have):
-                heappush(turn, (have + 1, index))
+            if fit.try_assign(primary.name, nodes[-1].name, existing):
+                heappush(queue, (existing + 1, index))
                 count[primary.name] += 1
                 pairs.append((nodes.pop(), primary))
                 if not nodes:
-                    del places[key]
+                    del domains[key]
                 break
         # If no replica fit, this primary gets no more turns. Giving it one would leave another replica
         # without a compatible primary.
     return pairs
 
 
-def _traded(pairs: list[_Pair], primaries: Sequence[Node], count: Counter[str], fit: Fit) -> dict[str, str]:
+def _swap_for_distance(
+    pairs: list[_Pair], primaries: Sequence[Node], count: Counter[str], fit: VersionFit
+) -> dict[str, str]:
     """Return each replica's primary, after swapping pairs of replicas wherever that increases the distance.
 
     Only a primary's extra replica can be swapped with a vacancy, so that the counts stay even.
@@ -174,12 +191,12 @@ def _traded(pairs: list[_Pair], primaries: Sequence[Node], count: Counter[str], 
     while better:
         better = False
         for left, (replica, primary) in enumerate(pairs):
-            near = closeness(primary, replica)
-            if not near:
+            current = closeness(primary, replica)
+            if not current:
                 continue
             for right, (other, its_primary) in enumerate(pairs):
                 swapped = closeness(primary, other) + closeness(its_primary, replica)
-                if near + closeness(its_primary, other) <= swapped:
+                if current + closeness(its_primary, other) <= swapped:
                     continue
                 if not (_fits(fit, primary, other) and _fits(fit, its_primary, replica)):
                     continue
@@ -194,25 +211,27 @@ def _traded(pairs: list[_Pair], primaries: Sequence[Node], count: Counter[str], 
     return {replica.name: primary.name for replica, primary in pairs if replica is not None}
 
 
-def _fits(fit: Fit, primary: Node, replica: Node | None) -> bool:
-    return replica is None or fit.follows(primary.name, replica.name)
+def _fits(fit: VersionFit, primary: Node, replica: Node | None) -> bool:
+    return replica is None or fit.can_replicate(primary.name, replica.name)
 
 
-class Fit:
+class VersionFit:
     """Tracks whether the remaining replicas can be dealt out evenly to primaries that they can replicate.
 
-    `have` counts each primary's existing replicas. Every primary gets `height` replicas, and some get one
-    extra (see `level`). A primary with more keeps them. Without `formats`, any node can replicate any other.
+    `existing` counts each primary's existing replicas. Every primary gets `height` replicas, and some get one
+    extra (see `fill_level`). A primary with more keeps them. Without `formats`, any node can replicate any other.
     """
 
-    def __init__(self, formats: Formats, have: Mapping[str, int], replicas: list[str], height: int) -> None:
+    def __init__(
+        self, formats: RdbFormats, existing: Mapping[str, int], replicas: list[str], height: int
+    ) -> None:
         self.formats = formats
         self._height = height
-        self._left = Counter(formats.get(name) for name in replicas)
+        self._unassigned = Counter(formats.get(name) for name in replicas)
         # For each primary format: how many replicas those primaries must get, and how many they can accept.
-        self._need: Counter[Format] = Counter()
-        self._room: Counter[Format] = Counter()
-        for name, count in have.items():
+        self._need: Counter[RdbFormat] = Counter()
+        self._room: Counter[RdbFormat] = Counter()
+        for name, count in existing.items():
             self._need[formats.get(name)] += max(0, height - count)
             self._room[formats.get(name)] += max(0, height + 1 - count)
 
@@ -220,51 +239,51 @@ class Fit:
     def possible(self) -> bool:
         """Whether an assignment exists (Hall's marriage theorem, checked for replicas and for primaries)."""
         return not self.formats or (
-            _covered(self._left, self._room, lambda reader, sent: reads(sent, reader))
-            and _covered(self._need, self._left, reads)
+            _has_enough_matches(self._unassigned, self._room, lambda reader, sent: is_readable(sent, reader))
+            and _has_enough_matches(self._need, self._unassigned, is_readable)
         )
 
-    def follows(self, primary: str, replica: str) -> bool:
+    def can_replicate(self, primary: str, replica: str) -> bool:
         """Return whether `replica` can replicate `primary`."""
-        return not self.formats or reads(self.formats.get(primary), self.formats.get(replica))
+        return not self.formats or is_readable(self.formats.get(primary), self.formats.get(replica))
 
-    def give(self, primary: str, replica: str, have: int) -> bool:
-        """Assign `replica` to `primary`, which has `have` replicas, if the rest can still be placed."""
+    def try_assign(self, primary: str, replica: str, existing: int) -> bool:
+        """Assign `replica` to `primary`, which has `existing` replicas, if the rest can still be placed."""
         if not self.formats:
             return True
-        if have > self._height or not self.follows(primary, replica):
+        if existing > self._height or not self.can_replicate(primary, replica):
             return False
-        self._move(primary, replica, have, -1)
+        self._adjust(primary, replica, existing, -1)
         if self.possible:
             return True
-        self._move(primary, replica, have, 1)
+        self._adjust(primary, replica, existing, 1)
         return False
 
-    def _move(self, primary: str, replica: str, have: int, by: int) -> None:
+    def _adjust(self, primary: str, replica: str, existing: int, delta: int) -> None:
         sent = self.formats.get(primary)
-        self._left[self.formats.get(replica)] += by
-        self._room[sent] += by
-        if have < self._height:
-            self._need[sent] += by
+        self._unassigned[self.formats.get(replica)] += delta
+        self._room[sent] += delta
+        if existing < self._height:
+            self._need[sent] += delta
 
 
-def _covered(
-    wanted: Counter[Format], offered: Counter[Format], fits: Callable[[Format, Format], bool]
+def _has_enough_matches(
+    wanted: Counter[RdbFormat], offered: Counter[RdbFormat], fits: Callable[[RdbFormat, RdbFormat], bool]
 ) -> bool:
     """Whether each subset of the `wanted` formats has enough compatible matches in `offered`.
 
     Checking every subset is cheap, because a cluster has only a few formats.
     """
-    used = [number for number, count in wanted.items() if count]
+    used = [version for version, count in wanted.items() if count]
     return all(
-        sum(wanted[number] for number in some)
-        <= sum(count for other, count in offered.items() if any(fits(number, other) for number in some))
+        sum(wanted[version] for version in subset)
+        <= sum(count for other, count in offered.items() if any(fits(version, other) for version in subset))
         for size in range(1, len(used) + 1)
-        for some in combinations(used, size)
+        for subset in combinations(used, size)
     )
 
 
-def format_shares(candidates: Iterable[Format], count: int) -> Iterator[dict[Format, int]]:
+def format_quotas(candidates: Iterable[RdbFormat], count: int) -> Iterator[dict[RdbFormat, int]]:
     """Yield how many primaries of each format to try when choosing `count` primaries from `candidates`.
 
     Nodes with the oldest formats become primaries first. This loses nothing, because a replica that is older
@@ -272,25 +291,25 @@ def format_shares(candidates: Iterable[Format], count: int) -> Iterator[dict[For
     read each other, and for unknown formats.
     """
     available = Counter(candidates)
-    known = sorted(number for number in available if number is not None)
-    ranked = [number for number in known if all(reads(*sorted((number, other))) for other in known)]
-    unranked = [number for number in known if number not in ranked]
+    known = sorted(version for version in available if version is not None)
+    ranked = [version for version in known if all(is_readable(*sorted((version, other))) for other in known)]
+    unranked = [version for version in known if version not in ranked]
     for unknown in range(min(available[None], count) + 1):
         left = count - unknown
-        base: dict[Format, int] = {None: unknown}
-        for number in ranked:
-            base[number] = min(available[number], left)
-            left -= base[number]
-        for split in _splits(left, [available[number] for number in unranked]):
+        base: dict[RdbFormat, int] = {None: unknown}
+        for version in ranked:
+            base[version] = min(available[version], left)
+            left -= base[version]
+        for split in _splits(left, [available[version] for version in unranked]):
             yield base | dict(zip(unranked, split, strict=True))
 
 
-def _splits(count: int, most: Sequence[int]) -> Iterator[tuple[int, ...]]:
-    """Yield every way to write `count` as a sum whose terms do not exceed the limits in `most`."""
-    if not most:
+def _splits(count: int, limits: Sequence[int]) -> Iterator[tuple[int, ...]]:
+    """Yield every way to write `count` as a sum whose terms do not exceed the limits in `limits`."""
+    if not limits:
         if not count:
             yield ()
         return
-    for first in range(max(0, count - sum(most[1:])), min(count, most[0]) + 1):
-        for rest in _splits(count - first, most[1:]):
+    for first in range(max(0, count - sum(limits[1:])), min(count, limits[0]) + 1):
+        for rest in _splits(count - first, limits[1:]):
             yield (first, *rest)

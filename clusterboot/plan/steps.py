@@ -14,8 +14,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Literal, NamedTuple
 
-from clusterboot.base.slots import NONE, Slots
-from clusterboot.nodes.addressing import meeting_point
+from clusterboot.base.slots import NO_SLOTS, Slots
+from clusterboot.nodes.addressing import meet_address
 from clusterboot.nodes.ports import dials_old_address
 from clusterboot.nodes.views import Views
 from clusterboot.plan.placement import Placement
@@ -96,7 +96,7 @@ class Detach(NamedTuple):
         return self.by == "RESET HARD"
 
 
-def detaching(replica: str, primary: str, views: Views) -> Detach:
+def detach_step(replica: str, primary: str, views: Views) -> Detach:
     """Return the step that turns a replica into an empty primary, using the least disruptive command.
 
     Since Redis 7.2, nodes have shard IDs, and RESET SOFT keeps the former primary's shard ID. CLUSTER SHARDS
@@ -159,11 +159,11 @@ class Reset(NamedTuple):
     kind: str = "reset"
 
 
-_OnSlots = SetEpoch | BumpEpoch | AddSlots | DropSlots
-OneCommand = _OnSlots | Meet | Replicate | Failover | Detach | TakeOver | Forget | Reset
+_SlotStep = SetEpoch | BumpEpoch | AddSlots | DropSlots
+CommandStep = _SlotStep | Meet | Replicate | Failover | Detach | TakeOver | Forget | Reset
 """A step that consists of a single command."""
 
-Step = OneCommand | MoveSlots
+Step = CommandStep | MoveSlots
 
 
 def connected_groups(views: Views, *, connected: bool = True) -> list[list[str]]:
@@ -175,26 +175,26 @@ def connected_groups(views: Views, *, connected: bool = True) -> list[list[str]]
     addresses need a MEET.
     """
     bit = {view.id: 1 << index for index, view in enumerate(views.values())}
-    lists, linked = [], []
+    listed, linked = [], []
     for view in views.values():
         mask = broken = 0
         for peer in view.peers:
             mask |= bit.get(peer.id, 0)
             if not peer.connected:
                 broken |= bit.get(peer.id, 0)
-        lists.append(mask)
+        listed.append(mask)
         linked.append(mask & ~broken)
     names = list(views)
-    return [list(names_in(mask, names)) for mask in mutual_groups(lists, linked if connected else lists)]
+    return [list(names_in(mask, names)) for mask in mutual_groups(listed, linked if connected else listed)]
 
 
-def mutual_groups(lists: Sequence[int], linked: Sequence[int]) -> list[int]:
+def mutual_groups(listed: Sequence[int], linked: Sequence[int]) -> list[int]:
     """Return the groups of nodes that list each other, as bit masks ordered by their lowest member.
 
     `lists[i]` is the mask of the nodes that node i lists, and `linked[i]` of those that it has a link to. Two
     nodes belong together if each lists the other and at least one of them has a link to the other.
     """
-    unseen = (1 << len(lists)) - 1
+    unseen = (1 << len(listed)) - 1
     groups: list[int] = []
     while unseen:
         members, frontier = 0, unseen & -unseen
@@ -204,20 +204,20 @@ def mutual_groups(lists: Sequence[int], linked: Sequence[int]) -> list[int]:
             members |= bit
             unseen &= ~bit
             frontier &= ~bit
-            for number in _bits(lists[index] & unseen & ~frontier):
-                other = 1 << number
-                if lists[number] & bit and (linked[index] & other or linked[number] & bit):
-                    frontier |= other
+            for peer in _bit_indexes(listed[index] & unseen & ~frontier):
+                peer_bit = 1 << peer
+                if listed[peer] & bit and (linked[index] & peer_bit or linked[peer] & bit):
+                    frontier |= peer_bit
         groups.append(members)
     return groups
 
 
 def names_in(mask: int, names: Sequence[str]) -> Iterator[str]:
     """Return the names of the nodes whose bits are in `mask`."""
-    return (names[index] for index in _bits(mask))
+    return (names[index] for index in _bit_indexes(mask))
 
 
-def _bits(mask: int) -> Iterator[int]:
+def _bit_indexes(mask: int) -> Iterator[int]:
     while mask:
         yield (mask & -mask).bit_length() - 1
         mask &= mask - 1  # clear the lowest set bit
@@ -235,22 +235,22 @@ class Plan(NamedTuple):
         return tuple(step for step in self.steps if isinstance(step, Meet))
 
 
-def plan(topology: Topology, target: Placement, views: Views | None = None) -> Plan:
+def plan_steps(topology: Topology, target: Placement, views: Views | None = None) -> Plan:
     """Return the steps that lead from `views` to `target`. Without views, return the steps for fresh nodes.
 
     `views` must include every node in the topology. The order is epochs, slots, MEET, REPLICATE. A REPLICATE
     is planned whether or not its node knows the primary yet.
     """
     groups = [[node.name] for node in topology.nodes] if views is None else connected_groups(views)
-    meets = _meets(topology, groups, views)
+    meets = _meet_steps(topology, groups, views)
     if topology.slots == "none":
         return Plan(meets, len(groups))
     slots = [
         AddSlots(name, missing)
-        for name, spot in target.spots.items()
+        for name, place in target.places.items()
         # A replica that should become a primary gets its slots through a failover.
-        if not (views and views[name].me.replica)
-        and (missing := spot.slots - (views[name].me.slots if views else NONE))
+        if not (views and views[name].me.is_replica)
+        and (missing := place.slots - (views[name].me.slots if views else NO_SLOTS))
     ]
     replicates = [
         Replicate(name, primary)
@@ -261,16 +261,16 @@ def plan(topology: Topology, target: Placement, views: Views | None = None) -> P
         or (views[name].me.primary or name) not in (views[primary].id, views[primary].me.primary)
         or dials_old_address(views[name], views[primary])
     ]
-    return Plan((*_epochs(target, views), *slots, *meets, *replicates), len(groups))
+    return Plan((*_epoch_steps(target, views), *slots, *meets, *replicates), len(groups))
 
 
-def _meets(topology: Topology, groups: Sequence[Sequence[str]], views: Views | None) -> tuple[Meet, ...]:
+def _meet_steps(topology: Topology, groups: Sequence[Sequence[str]], views: Views | None) -> tuple[Meet, ...]:
     if len(groups) < 2:
         return ()
     nodes = {node.name: node for node in topology.nodes}
 
     def meet(name: str, peer: str) -> Meet:
-        return Meet(name, peer, *meeting_point(nodes[peer], views[peer] if views else None))
+        return Meet(name, peer, *meet_address(nodes[peer], views[peer] if views else None))
 
     if topology.strategy == "chain":
         # Each group's last node meets the next group's first node, in topology order.
@@ -281,7 +281,7 @@ def _meets(topology: Topology, groups: Sequence[Sequence[str]], views: Views | N
     return tuple(meet(hub, members[0]) for members in groups if hub not in members)
 
 
-def _epochs(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
+def _epoch_steps(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
     """Return a distinct epoch for each node of a cluster with slots, with replicas below all primaries.
 
     Replicas need distinct epochs too. Every node is a primary until its REPLICATE, and when two primaries
@@ -297,8 +297,8 @@ def _epochs(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
     used = {view.me.epoch for view in views.values()}
     chosen = _outranking_epochs(views)
     epoch = 0
-    for name, spot in sorted(target.spots.items(), key=lambda item: item[1].role == "primary"):
-        if not spot.slots and (spot.role == "primary" or serving):
+    for name, place in sorted(target.places.items(), key=lambda item: item[1].role == "primary"):
+        if not place.slots and (place.role == "primary" or serving):
             continue
         epoch += 1
         view = views.get(name)
@@ -307,7 +307,7 @@ def _epochs(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
         while epoch in used:
             epoch += 1
         chosen[name] = epoch
-    return (SetEpoch(name, chosen[name]) for name in target.spots if name in chosen)
+    return (SetEpoch(name, chosen[name]) for name in target.places if name in chosen)
 
 
 def _outranking_epochs(views: Views) -> dict[str, int]:
@@ -319,4 +319,4 @@ def _outranking_epochs(views: Views) -> dict[str, int]:
     owners = [name for name, view in views.items() if view.me.slots]
     alone = [name for name in owners if len(owners) > 1 and views[name].keys and len(views[name].peers) == 1]
     highest = max(peer.epoch for peer in views.lines) if alone else 0
-    return {name: highest + number for number, name in enumerate(alone, 1) if not views[name].me.epoch}
+    return {name: highest + offset for offset, name in enumerate(alone, 1) if not views[name].me.epoch}

@@ -9,16 +9,16 @@ from clusterboot.errors import Cause, NodeFailed
 from clusterboot.events import Note
 from clusterboot.forming.run import Run, next_goal
 from clusterboot.goal.examine import Goal
-from clusterboot.moves.job import entries
-from clusterboot.moves.valkey_jobs import JOBS
-from clusterboot.nodes.disks import REWRITE, SAVE, Disk, logs_moves_wrongly
-from clusterboot.nodes.history import PREAMBLE
+from clusterboot.moves.job import job_fields
+from clusterboot.moves.valkey_jobs import LIST_JOBS
+from clusterboot.nodes.disks import REWRITE_AOF, SAVE, Disk, has_aof_move_bug
+from clusterboot.nodes.history import AOF_PREAMBLE
 from clusterboot.nodes.views import Views
 from clusterboot.wire.ask import Asker, now
 from clusterboot.wire.replies import Rejected
 
 # If the update takes longer than this many seconds, the next stage needs a new look.
-_FRESH_SECONDS = 0.5
+_MAX_LOOK_AGE_SECONDS = 0.5
 
 
 class DiskUpdate:
@@ -38,16 +38,16 @@ class DiskUpdate:
         run, start = self._run, now()
         moved = bool(run.rebalance.moved.slots) or run.rebalance.repaired
         try:
-            await _update(run, goal.views, self._had_keys, moved=moved)
+            await _update_files(run, goal.views, self._had_keys, moved=moved)
         except NodeFailed as failed:
-            if failed.problems[0].cause not in Cause.MAY_PASS:
+            if failed.problems[0].cause not in Cause.MAY_CLEAR:
                 raise
             return await next_goal(run)
         self.due = False
-        return await next_goal(run) if now() - start > _FRESH_SECONDS else goal
+        return await next_goal(run) if now() - start > _MAX_LOOK_AGE_SECONDS else goal
 
 
-async def _update(run: Run, views: Views, had_keys: Collection[str], *, moved: bool) -> None:
+async def _update_files(run: Run, views: Views, had_keys: Collection[str], *, moved: bool) -> None:
     """Save the drained nodes, and rewrite the AOFs that may have wrong copies of moved keys.
 
     `had_keys` names the nodes that had keys during the run, and `moved` means that it has moved any keys.
@@ -57,23 +57,23 @@ async def _update(run: Run, views: Views, had_keys: Collection[str], *, moved: b
     for name, view in views.items():
         primary = views.get(views.names.get(view.me.primary or "", ""), view)
         drained = not primary.me.slots
-        if not (drained or logs_moves_wrongly(view)):
+        if not (drained or has_aof_move_bug(view)):
             continue
         disk = await read_disk(run.fleet, view)
-        if drained and not (disk.node.keys or disk.aof) and (name in had_keys or disk.stale_rdb):
+        if drained and not (disk.node.keys or disk.has_aof) and (name in had_keys or disk.has_stale_rdb):
             run.warn(await write_disk(run.fleet, disk, [SAVE]))
         # Nodes do not report when they last rewrote their AOF, only whether they were ever told to.
-        due = not drained and (moved or not disk.ran("bgrewriteaof"))
-        if due and await _has_wrong_log(run.fleet, disk):
+        due = not drained and (moved or not disk.has_run("bgrewriteaof"))
+        if due and await _has_wrong_aof(run.fleet, disk):
             run.report(Note(f"rewriting the AOF of {name}"))
-            run.warn(await write_disk(run.fleet, disk, [REWRITE]))
+            run.warn(await write_disk(run.fleet, disk, [REWRITE_AOF]))
 
 
-async def _has_wrong_log(fleet: Asker, disk: Disk) -> bool:
-    """Return whether a node that `logs_moves_wrongly` has received slots in the way that it gets wrong."""
+async def _has_wrong_aof(fleet: Asker, disk: Disk) -> bool:
+    """Return whether a node that `has_aof_move_bug` has received slots in the way that it gets wrong."""
     if disk.node.kind == "redis":
-        return disk.ran("restore-asking")
-    if disk.config.get(PREAMBLE) == "yes" or not disk.ran("cluster|syncslots"):
+        return disk.has_run("restore-asking")
+    if disk.config.get(AOF_PREAMBLE) == "yes" or not disk.has_run("cluster|syncslots"):
         return False
-    [jobs] = await fleet.ask(disk.node.name, JOBS)
-    return isinstance(jobs, Rejected) or any(job["operation"] == "IMPORT" for job in entries(jobs))
+    [jobs] = await fleet.ask(disk.node.name, LIST_JOBS)
+    return isinstance(jobs, Rejected) or any(job["operation"] == "IMPORT" for job in job_fields(jobs))

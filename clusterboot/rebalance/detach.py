@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable
 
 from clusterboot.base.command_lines import STATUS
 from clusterboot.control.act import Actor
-from clusterboot.control.write_disks import read_disk, until_saved, with_reset, write_disk
+from clusterboot.control.write_disks import commands_after_reset, read_disk, wait_for_saves, write_disk
 from clusterboot.errors import NodeFailed, Problem
-from clusterboot.moves.slot_owners import replication
+from clusterboot.moves.slot_owners import read_replication
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import Detach, Forget
 from clusterboot.rebalance.role_changes import send_or_fail
@@ -33,7 +33,7 @@ async def detach(
     """Turn replicas into empty primaries. Raises NodeFailed if a replica is not spare or a node fails."""
     members = dict(views)
     for step in steps:
-        await until_saved(fleet, views[step.node])
+        await wait_for_saves(fleet, views[step.node])
         disk = await read_disk(fleet, views[step.node])
         await _check_spare(fleet, step)
         if step.changes_id:
@@ -44,8 +44,8 @@ async def detach(
             if failures := [actor.failures[name] for name in members if name in actor.failures]:
                 raise NodeFailed(*failures)
             await _check_spare(fleet, step)
-        await send_or_fail(actor, [step], views, seconds=0.0, then=with_reset(disk))
-        warn(await write_disk(fleet, disk, disk.after_reset))
+        await send_or_fail(actor, [step], views, seconds=0.0, then=commands_after_reset(disk))
+        warn(await write_disk(fleet, disk, disk.commands_after_reset))
 
 
 def was_interrupted(step: Detach, views: Views) -> bool:
@@ -55,16 +55,16 @@ def was_interrupted(step: Detach, views: Views) -> bool:
     """
     replica = views[step.node]
     members = (views[views.names[peer.id]] for peer in replica.peers if peer.id in views.names)
-    return step.changes_id and any(member.knows(replica.id) is None for member in members)
+    return step.changes_id and any(member.line_for(replica.id) is None for member in members)
 
 
 async def _check_spare(fleet: Asker, step: Detach) -> None:
     """Raise NodeFailed unless the primary answers and the replica is in sync with it."""
 
-    async def why_needed() -> str | None:
+    async def reason_to_keep() -> str | None:
         # Query the primary last, because it may fail at any moment and its reply is the one that matters.
-        replica = await replication(fleet, step.node)
-        primary = await replication(fleet, step.peer)
+        replica = await read_replication(fleet, step.node)
+        primary = await read_replication(fleet, step.peer)
         if (replica.get("role"), primary.get("role")) != ("slave", "master"):
             return f"it is no longer a replica of {step.peer}"
         # A restarted primary has a new replication ID, even before its replica notices the restart.
@@ -72,7 +72,7 @@ async def _check_spare(fleet: Asker, step: Detach) -> None:
         in_sync = same_history and replica.get("master_link_status") == "up"
         return None if in_sync else f"it is not in sync with {step.peer}"
 
-    if why := await poll_while(why_needed, _SYNC_SECONDS):
-        message = f"{step.node} was not made a primary and still has its keys, because {why}."
+    if reason := await poll_while(reason_to_keep, _SYNC_SECONDS):
+        message = f"{step.node} was not made a primary and still has its keys, because {reason}."
         hint = f"check both nodes with '{STATUS}', then rerun the same command"
         raise NodeFailed.of("replica-not-spare", message, node=step.node, hint=hint)

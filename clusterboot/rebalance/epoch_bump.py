@@ -15,28 +15,28 @@ from clusterboot.base.slots import Slots, union
 from clusterboot.control.act import Actor
 from clusterboot.errors import NodeFailed
 from clusterboot.keys.node_keys import count_keys
-from clusterboot.nodes.disputes import disputes
-from clusterboot.nodes.views import View, Views, grouped
+from clusterboot.nodes.disputes import find_disputes
+from clusterboot.nodes.views import View, Views, group_pairs
 from clusterboot.observe.look import look_at
 from clusterboot.plan.open_slots import move_state
 from clusterboot.plan.steps import BumpEpoch
 from clusterboot.rebalance.role_changes import send_or_fail
 from clusterboot.wire.ask import Asker
 
-_BETWEEN_LOOKS = 0.3
+_RECHECK_SECONDS = 0.3
 
 
-async def end_disputes(fleet: Asker, actor: Actor, names: Collection[str]) -> None:
+async def resolve_disputes(fleet: Asker, actor: Actor, names: Collection[str]) -> None:
     """Give each disputed owner the highest epoch. Raises NodeFailed if that could cost another node keys."""
-    before = (await look_at(fleet, names)).all
-    if not disputes(before):
+    before = (await look_at(fleet, names)).all_views
+    if not find_disputes(before):
         return
-    await asyncio.sleep(_BETWEEN_LOOKS)
-    views = (await look_at(fleet, names)).all
+    await asyncio.sleep(_RECHECK_SECONDS)
+    views = (await look_at(fleet, names)).all_views
     if move_state(views) != move_state(before):
         return
-    lasting = (dispute for dispute in disputes(views) if dispute in disputes(before))
-    for owner, slots in grouped((dispute.owner, dispute.slots) for dispute in lasting).items():
+    lasting = (dispute for dispute in find_disputes(views) if dispute in find_disputes(before))
+    for owner, slots in group_pairs((dispute.owner, dispute.slots) for dispute in lasting).items():
         await _check_claims(fleet, views[owner], union(slots), views)
         await send_or_fail(actor, [BumpEpoch(owner, union(slots))], views)
 
@@ -45,10 +45,10 @@ async def _check_claims(fleet: Asker, owner: View, disputed: Slots, views: Views
     """Raise NodeFailed if a node in another shard claims, or has keys in, any of `owner`'s slots."""
     for other in (view for view in views.values() if owner.id not in (view.id, view.me.primary)):
         # There is no way to count the keys that a replica hides.
-        countable = other.keys and not (other.me.replica and other.hides_keys)
+        countable = other.keys and not (other.me.is_replica and other.hides_unowned_keys)
         with_keys = await count_keys(fleet, other, owner.me.slots) if countable else {}
         if at_risk := Slots.from_numbers(with_keys) | (other.me.slots & owner.me.slots):
-            message = f"{owner.name} needs a higher config epoch for {disputed.named}, but that would also "
-            message += f"apply to {at_risk.named}, which {other.name} claims or has keys in."
+            message = f"{owner.name} needs a higher config epoch for {disputed.phrase}, but that would also "
+            message += f"apply to {at_risk.phrase}, which {other.name} claims or has keys in."
             hint = f"check {other.name} with '{STATUS}', then rerun the same command"
             raise NodeFailed.of("slots-disputed", message, node=owner.name, hint=hint)

@@ -16,11 +16,17 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
-from clusterboot.base.wording import count, duration, shortened
+from clusterboot.base.wording import count_of, duration, join_some
 from clusterboot.control.act import Actor
-from clusterboot.control.write_disks import FLUSH_FUNCTIONS, read_disk, until_saved, with_reset, write_disk
+from clusterboot.control.write_disks import (
+    FLUSH_FUNCTIONS,
+    commands_after_reset,
+    read_disk,
+    wait_for_saves,
+    write_disk,
+)
 from clusterboot.errors import NodeFailed, Problem, Refused, refusal
-from clusterboot.keys.key_copies import losing
+from clusterboot.keys.key_copies import nodes_losing_keys
 from clusterboot.nodes.disks import Disk
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.saves import is_saving
@@ -28,25 +34,25 @@ from clusterboot.nodes.views import View, Views
 from clusterboot.observe.look import Look, look_at
 from clusterboot.plan.steps import Forget, Reset
 from clusterboot.safety.leaving import Leaver
-from clusterboot.safety.rescue import merged_clusters
-from clusterboot.wire.ask import PAUSE, Asker, now, text
-from clusterboot.wire.replies import Command, Filtered, Rejected, Reply
+from clusterboot.safety.rescue import merged_cluster_problems
+from clusterboot.wire.ask import POLL_SECONDS, Asker, as_text, now
+from clusterboot.wire.replies import Command, FilteredCommand, Rejected, Reply
 
 # If the cluster has Valkey nodes, a removal is done only after no node has listed the removed nodes for this
 # many seconds, because they could rejoin (see above).
 _QUIET_SECONDS = 1.0
 # A retiring node counts as unused once it has redirected no client for _UNASKED_SECONDS. We wait at most
 # _MAX_ASKED_SECONDS for that. A redis-py client refreshes its slot map only on every fifth MOVED.
-_UNASKED_SECONDS, _MAX_ASKED_SECONDS = 1.0, 10.0
-_ERRORS: Command = ("INFO", "errorstats")  # since 6.2
+_IDLE_SECONDS, _MAX_DRAIN_SECONDS = 1.0, 10.0
+_ERRORSTATS: Command = ("INFO", "errorstats")  # since 6.2
 _ACTIVE = " idle=0 "
-_CLIENTS = Filtered(("CLIENT", "LIST", "TYPE", "normal"), _ACTIVE)
+_LIST_ACTIVE_CLIENTS = FilteredCommand(("CLIENT", "LIST", "TYPE", "normal"), _ACTIVE)
 # Max seconds for removing all retiring nodes. This fits within the 60 s ban.
-_MAX_SECONDS = 50.0
+_RETIRE_SECONDS = 50.0
 # A retiring primary's replicas are reset first. The primary's own reset waits at most this many seconds.
-_AHEAD_SECONDS = 0.5
+_REPLICA_RESET_SECONDS = 0.5
 # Makes a retiring node's remaining clients reconnect elsewhere. After the reset they would get CLUSTERDOWN.
-_SEND_AWAY: Command = ("CLIENT", "KILL", "TYPE", "normal")
+_KILL_CLIENTS: Command = ("CLIENT", "KILL", "TYPE", "normal")
 _MYID: Command = ("CLUSTER", "MYID")
 
 
@@ -67,26 +73,30 @@ async def retire(
     command, or keeps rejoining.
     """
     leavers = sorted(leavers, key=lambda leaver: leaver.node is None)
-    look = await _look_before(fleet, staying, leavers)
+    look = await _look_and_check(fleet, staying, leavers)
     names = {leaver.id: leaver.name for leaver in leavers}
-    ids = {leaver.name: leaver.id for leaver in _running(leavers) if look.views[leaver.name].id == leaver.id}
+    ids = {
+        leaver.name: leaver.id
+        for leaver in _running_leavers(leavers)
+        if look.views[leaver.name].id == leaver.id
+    }
     saving = [view for view in look.views.only(ids).values() if is_saving(view.info)]
-    await asyncio.gather(*(until_saved(fleet, view) for view in saving))
-    if await _until_unused(fleet, ids) or saving:
+    await asyncio.gather(*(wait_for_saves(fleet, view) for view in saving))
+    if await _wait_until_unused(fleet, ids) or saving:
         # A retiring replica may have been promoted during the wait, so check again.
-        look = await _look_before(fleet, staying, leavers)
+        look = await _look_and_check(fleet, staying, leavers)
     quiet_seconds = _QUIET_SECONDS if any(view.kind == "valkey" for view in look.views.values()) else 0.0
     start = quiet_since = now()
     disks: dict[str, Disk] = {}
     while True:
-        why = next((problem.message for problem in look.away.values()), None)
-        why = why or _trace(staying, ids, names, look.views)
-        if why is None and now() - quiet_since >= quiet_seconds:
+        reason = next((problem.message for problem in look.away.values()), None)
+        reason = reason or _remaining_link(staying, ids, names, look.views)
+        if reason is None and now() - quiet_since >= quiet_seconds:
             break
-        if why is not None:
-            if now() - start >= _MAX_SECONDS:
-                passed = duration(_MAX_SECONDS)
-                message = f"{why.removesuffix('.')}, {passed} after all nodes were told to forget the "
+        if reason is not None:
+            if now() - start >= _RETIRE_SECONDS:
+                elapsed = duration(_RETIRE_SECONDS)
+                message = f"{reason.removesuffix('.')}, {elapsed} after all nodes were told to forget the "
                 message += "retiring nodes."
                 hint = "stop the retiring node's server, then rerun the same command"
                 raise NodeFailed.of("not-gone", message, hint=hint)
@@ -97,30 +107,32 @@ async def retire(
             ids |= new_ids
             names |= {new_id: name for name, new_id in new_ids.items()}
             quiet_since = now()
-        await asyncio.sleep(PAUSE)
+        await asyncio.sleep(POLL_SECONDS)
         look = await look_at(fleet, (*staying, *ids))
     for warnings in await asyncio.gather(
-        *(write_disk(fleet, disk, disk.after_reset) for disk in disks.values())
+        *(write_disk(fleet, disk, disk.commands_after_reset) for disk in disks.values())
     ):
         warn(warnings)
     return tuple(leaver.name for leaver in leavers)
 
 
-async def _look_before(fleet: Asker, staying: Sequence[str], leavers: Sequence[Leaver]) -> Look:
+async def _look_and_check(fleet: Asker, staying: Sequence[str], leavers: Sequence[Leaver]) -> Look:
     """Look at all members. Raises as `retire` does if a member does not answer or must not be removed."""
-    look = await look_at(fleet, (*staying, *(leaver.name for leaver in _running(leavers))))
-    if problems := _obstacles(staying, leavers, look.all):
+    look = await look_at(fleet, (*staying, *(leaver.name for leaver in _running_leavers(leavers))))
+    if problems := _removal_refusals(staying, leavers, look.all_views):
         raise Refused(*problems)
     # A replica that has just come from another cluster may have the last copy of that cluster's keys.
     own = look.views.only(staying)
-    loaded = [view for view in look.views.values() if view.me.replica and view.keys]
+    loaded = [view for view in look.views.values() if view.me.is_replica and view.keys]
     unsynced = look.views.only({view.name for view in loaded if not view.in_sync} - own.keys())
-    if unsynced and (problems := [*merged_clusters(own, unsynced, await losing(fleet, own, unsynced))]):
+    if unsynced and (
+        problems := [*merged_cluster_problems(own, unsynced, await nodes_losing_keys(fleet, own, unsynced))]
+    ):
         raise Refused(*problems)
     return look
 
 
-async def _until_unused(fleet: Asker, names: Iterable[str]) -> bool:
+async def _wait_until_unused(fleet: Asker, names: Iterable[str]) -> bool:
     """Wait until clients stop asking these nodes for their former slots, and return whether any did ask.
 
     Before the reset, MOVED redirects clients to the right node. After it, the node replies CLUSTERDOWN, which
@@ -129,51 +141,58 @@ async def _until_unused(fleet: Asker, names: Iterable[str]) -> bool:
     names, start = tuple(names), now()
 
     async def redirections() -> list[str]:
-        replies = await asyncio.gather(*(_ask(fleet, name, _ERRORS) for name in names))
+        replies = await asyncio.gather(*(_ask_or_none(fleet, name, _ERRORSTATS) for name in names))
         return [parse_fields(reply).get("errorstat_MOVED", "") for reply in replies]
 
     counts = await redirections()
-    asked = any(map(_shows_clients, await asyncio.gather(*(_ask(fleet, name, _CLIENTS) for name in names))))
+    in_use = any(
+        map(
+            _may_have_clients,
+            await asyncio.gather(*(_ask_or_none(fleet, name, _LIST_ACTIVE_CLIENTS) for name in names)),
+        )
+    )
     since = start
     # A client that reconnects for each request shows up only in the redirect count.
-    while now() - since < (_UNASKED_SECONDS if asked else 2 * PAUSE) and now() - start < _MAX_ASKED_SECONDS:
-        await asyncio.sleep(PAUSE)
+    while (
+        now() - since < (_IDLE_SECONDS if in_use else 2 * POLL_SECONDS) and now() - start < _MAX_DRAIN_SECONDS
+    ):
+        await asyncio.sleep(POLL_SECONDS)
         if (latest := await redirections()) != counts:
-            counts, since, asked = latest, now(), True
-    return asked
+            counts, since, in_use = latest, now(), True
+    return in_use
 
 
-def _shows_clients(reply: Reply) -> bool:
+def _may_have_clients(reply: Reply) -> bool:
     """Return whether a client may have used a node within the last second.
 
     Also returns True if there is no client list, because the user may not see it or it is too long.
     """
     if reply is None or isinstance(reply, Rejected):
         return True
-    return any(_ACTIVE in client and " cmd=client" not in client for client in text(reply).splitlines())
+    return any(_ACTIVE in client and " cmd=client" not in client for client in as_text(reply).splitlines())
 
 
-def _obstacles(staying: Sequence[str], leavers: Sequence[Leaver], views: Views) -> list[Problem]:
+def _removal_refusals(staying: Sequence[str], leavers: Sequence[Leaver], views: Views) -> list[Problem]:
     """Return every reason why these nodes must not be removed."""
     problems = []
     for leaver in leavers:
         name, node_id = leaver.name, leaver.id
         lines = views.lines_about(node_id).items()
-        if owners := [teller for teller, line in lines if line.slots or line.moving]:
-            message = f"cannot remove {name}: it still has slots, according to {shortened(owners)}."
+        if owners := [member for member, line in lines if line.slots or line.has_open_slots]:
+            message = f"cannot remove {name}: it still has slots, according to {join_some(owners)}."
             hint = "rerun the same command, which moves the remaining slots first"
             problems.append(refusal("still-has-slots", message, node=name, hint=hint))
-        if followers := [other for other in staying if views[other].me.primary == node_id]:
-            message = f"cannot remove {name}: it is still the primary of {shortened(followers)}."
+        if replicas := [other for other in staying if views[other].me.primary == node_id]:
+            message = f"cannot remove {name}: it is still the primary of {join_some(replicas)}."
             hint = "rerun the same command, which moves its replicas to another primary first"
             problems.append(refusal("still-followed", message, node=name, hint=hint))
     members = {views[name].id for name in staying}
-    for leaver in _running(leavers):
+    for leaver in _running_leavers(leavers):
         name, view = leaver.name, views[leaver.name]
         if view.id != leaver.id or _is_alone(view):
             continue
-        if view.keys and not view.me.replica:
-            message = f"cannot remove {name}: it has no slots, but still has {count(view.keys, 'key')}."
+        if view.keys and not view.me.is_replica:
+            message = f"cannot remove {name}: it has no slots, but still has {count_of(view.keys, 'key')}."
             hint = "inspect these keys, which clients cannot reach; if you do not need them, run FLUSHALL on "
             hint += "that node"
             problems.append(refusal("has-keys", message, node=name, hint=hint))
@@ -183,7 +202,7 @@ def _obstacles(staying: Sequence[str], leavers: Sequence[Leaver], views: Views) 
     return problems
 
 
-def _running(leavers: Sequence[Leaver]) -> list[Leaver]:
+def _running_leavers(leavers: Sequence[Leaver]) -> list[Leaver]:
     return [leaver for leaver in leavers if leaver.node is not None]
 
 
@@ -191,16 +210,16 @@ def _is_alone(view: View) -> bool:
     return len(view.peers) == 1 and not view.me.slots
 
 
-def _trace(
+def _remaining_link(
     staying: Sequence[str], leaving: Mapping[str, str], names: Mapping[str, str], views: Views
 ) -> str | None:
     """Describe how a retiring node is still connected to the cluster, or return None if none is."""
-    for teller in staying:
-        for peer in views[teller].peers:
+    for member in staying:
+        for peer in views[member].peers:
             if peer.id in names:
-                return f"{teller} still lists {names[peer.id]}"
+                return f"{member} still lists {names[peer.id]}"
             if peer.handshake:
-                return f"{teller} still has a handshake in progress with {peer.address}"
+                return f"{member} still has a handshake in progress with {peer.address}"
     return next((f"{name} still knows other nodes" for name in leaving if not _is_alone(views[name])), None)
 
 
@@ -214,7 +233,7 @@ async def _forget(
         for node_id, peer in names.items()
         # A node cannot forget itself or its own primary. If its primary is retiring, so is the node.
         if name in views
-        and views[name].knows(node_id) is not None
+        and views[name].line_for(node_id) is not None
         and node_id not in (views[name].id, views[name].me.primary)
     ]
     await actor.send(steps, views)
@@ -237,25 +256,25 @@ async def _reset(
         with suppress(NodeFailed):
             disk = await read_disk(fleet, views[name])
         # Check the ID, because another server may have taken this address since the look.
-        if disk and await _ask(fleet, name, _MYID) == ids[name]:
+        if disk and await _ask_or_none(fleet, name, _MYID) == ids[name]:
             disks.setdefault(name, disk)
             # Disconnect the clients, and delete the functions, because clusterboot would refuse to add a node
             # with old functions to a cluster. If the user may not run these commands, the functions stay, and
             # clients have to notice the reset on their own.
-            await _ask(fleet, name, _SEND_AWAY, FLUSH_FUNCTIONS)
-            await actor.send([Reset(name, ids[name])], views, then=with_reset(disks[name]))
-            new_id = await _ask(fleet, name, _MYID)
+            await _ask_or_none(fleet, name, _KILL_CLIENTS, FLUSH_FUNCTIONS)
+            await actor.send([Reset(name, ids[name])], views, then=commands_after_reset(disks[name]))
+            new_id = await _ask_or_none(fleet, name, _MYID)
             if new_id not in (None, ids[name]):
                 new_ids[name] = str(new_id)
 
     replicas = [name for name in ids if views[name].me.primary in ids.values()]
     if resetting := [asyncio.ensure_future(reset(name)) for name in replicas]:
-        await asyncio.wait(resetting, timeout=_AHEAD_SECONDS)
+        await asyncio.wait(resetting, timeout=_REPLICA_RESET_SECONDS)
     await asyncio.gather(*resetting, *(reset(name) for name in ids if name not in replicas))
     return new_ids
 
 
-async def _ask(fleet: Asker, name: str, *commands: Command) -> Reply:
+async def _ask_or_none(fleet: Asker, name: str, *commands: Command) -> Reply:
     """Return a node's first reply, or None if it does not answer, which the next look handles."""
     try:
         return (await fleet.ask(name, *commands))[0]

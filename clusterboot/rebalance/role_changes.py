@@ -2,7 +2,7 @@
 
 Both steps wait for replication. A replica that is in sync takes over within milliseconds, without losing a
 write. A replica that has changed shards keeps the old shard's data until its sync is done, so its elections
-are turned off until then (`Boost.hold`). An OK reply does not mean that the change has happened, so a step is
+are turned off until then (`Boost.borrow`). An OK reply does not mean that the change has happened, so a step is
 done only when all nodes agree.
 """
 
@@ -19,89 +19,89 @@ from clusterboot.base.wording import duration
 from clusterboot.control.act import Actor
 from clusterboot.control.boost import Boost
 from clusterboot.errors import NodeFailed, Problem, not_ready
-from clusterboot.moves.slot_owners import replication
-from clusterboot.nodes.borrowed import DELAY
+from clusterboot.moves.slot_owners import read_replication
+from clusterboot.nodes.borrowed import SYNC_DELAY
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.saves import save_progress
-from clusterboot.nodes.views import View, Views, grouped, number
+from clusterboot.nodes.views import View, Views, group_pairs, to_int
 from clusterboot.observe.look import look_at
-from clusterboot.plan.steps import Failover, OneCommand, Replicate
+from clusterboot.plan.steps import CommandStep, Failover, Replicate
 from clusterboot.wire.ask import (
     CLUSTER_INFO,
     CLUSTER_NODES,
-    PAUSE,
     PERSISTENCE,
+    POLL_SECONDS,
     REPLICATION,
     Asker,
+    as_text,
     now,
     poll_while,
-    text,
 )
 from clusterboot.wire.replies import Command
 
 # Max seconds that a sync may go without progress. A busy primary needs a long time for its snapshot.
 _SYNC_SECONDS = 60.0
 # The INFO fields that grow on a replica during a sync.
-_GROWS = ("master_sync_read_bytes", "loading_loaded_bytes")
+_SYNC_COUNTERS = ("master_sync_read_bytes", "loading_loaded_bytes")
 # Max bytes that a replica may lag when it is asked to take over. Clients are paused until it catches up.
-_MAX_LAG = 1_000_000
+_MAX_LAG_BYTES = 1_000_000
 _LAG_SECONDS = 10.0
 # Max seconds for a node to learn of its new primary.
 _SEND_SECONDS = 10.0
 # Max seconds for a restarted replica to ask for its sync.
 _RECONNECT_SECONDS = 5.0
-_FAILOVERS = 2
+_FAILOVER_ATTEMPTS = 2
 
 
-def not_rebalanced(steps: str) -> Problem:
+def not_rebalanced_problem(steps: str) -> Problem:
     """Return the problem for a run that stopped before it completed these steps."""
     return not_ready("not-rebalanced", f"the rebalance is not finished. Still to do: {steps}.")
 
 
 async def fail_over(
-    fleet: Asker, actor: Actor, step: Failover, views: Views, waiting: Callable[[str], None]
+    fleet: Asker, actor: Actor, step: Failover, views: Views, report_waiting: Callable[[str], None]
 ) -> None:
     """Make a replica take over from its primary, and return once all nodes in `views` agree.
 
     The replica must be in sync, and FORCE and TAKEOVER are never used. While it cannot be elected yet,
-    `waiting` is called every second with the reason. Raises NodeFailed if the replica is not in sync, rejects
+    `report_waiting` is called every second with the reason. Raises NodeFailed if the replica is not in sync, rejects
     the command, or has not taken over after two attempts.
     """
-    if seconds := await _until_electable(fleet, views[step.node]):
-        why = f"waiting {duration(seconds)} until {step.node} can be elected again"
-        electable = now() + seconds
-        while now() < electable:
-            waiting(why)
+    if seconds := await _seconds_until_electable(fleet, views[step.node]):
+        reason = f"waiting {duration(seconds)} until {step.node} can be elected again"
+        electable_at = now() + seconds
+        while now() < electable_at:
+            report_waiting(reason)
             await asyncio.sleep(1.0)
-    for _ in range(_FAILOVERS):
-        await _must_end(lambda: _why_behind(fleet, step), step, _LAG_SECONDS)
+    for _ in range(_FAILOVER_ATTEMPTS):
+        await _wait_or_fail(lambda: _lag_reason(fleet, step), step, _LAG_SECONDS)
         if await actor.send([step], views):
             raise NodeFailed(actor.refusals[step])
         if step.node in actor.failures:
             raise NodeFailed(actor.failures[step.node])
-        if not await poll_while(lambda: _is_replica(fleet, step.node), _dropped_after(views[step.node])):
+        if not await poll_while(lambda: _is_replica(fleet, step.node), _failover_timeout(views[step.node])):
             timeout = max(view.node_timeout for view in views.values())
             # Roles spread through pings, and a node pings every other node within half the node timeout.
             seconds = 2 * timeout + _SYNC_SECONDS
-            return await _must_end(lambda: _why_not_agreed(fleet, views, step), step, seconds)
-    tries = f"{_FAILOVERS} attempts of {duration(_dropped_after(views[step.node]))}"
+            return await _wait_or_fail(lambda: _disagreement(fleet, views, step), step, seconds)
+    tries = f"{_FAILOVER_ATTEMPTS} attempts of {duration(_failover_timeout(views[step.node]))}"
     message = f"{step.node} did not take over from {step.peer} in {tries}: the servers aborted the failover."
-    hint = f"{_later(views[step.node], 'shard')}. If it is aborted again, check both nodes' logs: either the "
+    hint = f"{_retry_hint(views[step.node], 'shard')}. If it is aborted again, check both nodes' logs: either the "
     hint += "replica is lagging, or more than half of the primaries are not answering"
     raise NodeFailed.of("failover-dropped", message, node=step.node, hint=hint)
 
 
-def _later(replica: View, elected: str) -> str:
-    again = f"rerun the same command in {duration(_between_elections(replica))}"
-    return f"{again}, the minimum time between two elections for the same {elected}"
+def _retry_hint(replica: View, scope: str) -> str:
+    again = f"rerun the same command in {duration(_election_interval(replica))}"
+    return f"{again}, the minimum time between two elections for the same {scope}"
 
 
-def _between_elections(view: View) -> float:
+def _election_interval(view: View) -> float:
     """Return the minimum number of seconds between a replica's elections (clusterHandleSlaveFailover)."""
     return max(4 * view.node_timeout, 4.0)
 
 
-async def _until_electable(fleet: Asker, view: View) -> float:
+async def _seconds_until_electable(fleet: Asker, view: View) -> float:
     """Return the seconds until a replica can be elected again, or 0.
 
     Until then, Redis does not start another election. It either aborts the failover, after blocking clients'
@@ -116,63 +116,67 @@ async def _until_electable(fleet: Asker, view: View) -> float:
     if view.kind == "valkey" and view.version >= (8, 1):
         return 0.0
     state, link = await fleet.ask(view.name, CLUSTER_INFO, ("CLIENT", "LIST", "TYPE", "master"))
-    age = re.search(r" age=(\d+) ", text(link))
+    age = re.search(r" age=(\d+) ", as_text(link))
     if age is None or "cluster_stats_messages_auth-req_sent" not in parse_fields(state):
         return 0.0
-    return max(0.0, _between_elections(view) + 1 - int(age[1]))
+    return max(0.0, _election_interval(view) + 1 - int(age[1]))
 
 
-async def _must_end(why: Callable[[], Awaitable[str | None]], step: Failover, seconds: float) -> None:
-    """Poll `why` until it returns None. After `seconds`, raise NodeFailed with the last reason."""
-    if reason := await poll_while(why, seconds):
+async def _wait_or_fail(
+    find_reason: Callable[[], Awaitable[str | None]], step: Failover, seconds: float
+) -> None:
+    """Poll `find_reason` until it returns None. After `seconds`, raise NodeFailed with the last reason."""
+    if reason := await poll_while(find_reason, seconds):
         message = f"gave up waiting after {duration(seconds)}: {reason}."
         hint = f"check the logs of {step.node} and {step.peer}, then rerun the same command"
         raise NodeFailed.of("failover-incomplete", message, node=step.node, hint=hint)
 
 
-async def _why_behind(fleet: Asker, step: Failover) -> str | None:
+async def _lag_reason(fleet: Asker, step: Failover) -> str | None:
     """Return why a replica is not ready to take over, or None if it is."""
-    replica, primary = await asyncio.gather(*(replication(fleet, name) for name in (step.node, step.peer)))
+    replica, primary = await asyncio.gather(
+        *(read_replication(fleet, name) for name in (step.node, step.peer))
+    )
     if replica.get("master_link_status", "down") != "up":
         return f"{step.node} is not in sync with {step.peer}"
-    lag = number(primary.get("master_repl_offset", "")) - number(replica.get("slave_repl_offset", ""))
-    return f"{step.node} is {lag} bytes behind {step.peer}" if lag > _MAX_LAG else None
+    lag = to_int(primary.get("master_repl_offset", "")) - to_int(replica.get("slave_repl_offset", ""))
+    return f"{step.node} is {lag} bytes behind {step.peer}" if lag > _MAX_LAG_BYTES else None
 
 
-def _dropped_after(view: View) -> float:
+def _failover_timeout(view: View) -> float:
     """Return the seconds after which a replica has silently aborted a manual failover.
 
     That is 5 s (CLUSTER_MF_TIMEOUT, configurable since Valkey 8.1), plus 1 s for the server to notice.
     """
-    return (number(view.config.get("cluster-manual-failover-timeout", "")) or 5000) / 1000 + 1
+    return (to_int(view.config.get("cluster-manual-failover-timeout", "")) or 5000) / 1000 + 1
 
 
 async def _is_replica(fleet: Asker, name: str) -> bool:
-    return (await replication(fleet, name)).get("role") != "master"
+    return (await read_replication(fleet, name)).get("role") != "master"
 
 
-async def _why_not_agreed(fleet: Asker, views: Views, step: Failover) -> str | None:
+async def _disagreement(fleet: Asker, views: Views, step: Failover) -> str | None:
     """Return None once all nodes see the failover and the old primary is in sync, or else the reason."""
     new_id, old_id = views[step.node].id, views[step.peer].id
     look = await look_at(fleet, views)
     if look.away:
         return next(iter(look.away.values())).message.removesuffix(".")
-    if look.views[step.node].me.replica:
-        # The replica won with the votes from an earlier election, which `_until_electable` could not detect.
+    if look.views[step.node].me.is_replica:
+        # The replica won with the votes from an earlier election, which `_seconds_until_electable` could not detect.
         message = f"{step.node} took over from {step.peer} without a new vote, so the other nodes gave the "
         message += "slots back."
-        hint = _later(views[step.node], "replica")
+        hint = _retry_hint(views[step.node], "replica")
         raise NodeFailed.of("failover-undone", message, node=step.node, hint=hint)
     for name, view in look.views.items():
-        new, old = view.knows(new_id), view.knows(old_id)
-        if new is None or old is None or new.replica or old.primary != new_id or old.slots:
+        new, old = view.line_for(new_id), view.line_for(old_id)
+        if new is None or old is None or new.is_replica or old.primary != new_id or old.slots:
             return f"{name} does not yet know that {step.node} took over from {step.peer}"
     if not look.views[step.peer].in_sync:
         return f"{step.peer} is not in sync with {step.node}, its new primary"
     return None
 
 
-async def attach(
+async def move_replicas(
     fleet: Asker,
     actor: Actor,
     boost: Boost,
@@ -186,17 +190,17 @@ async def attach(
     data, its elections are turned off. `progress` is called whenever more data has arrived. Raises NodeFailed
     if a node rejects the command or a sync makes no progress.
     """
-    for primary, group in grouped((step.primary, step) for step in steps).items():
+    for primary, group in group_pairs((step.primary, step) for step in steps).items():
         names = [step.node for step in group]
-        await boost.hold(names, elections=True)
+        await boost.borrow(names, elections=True)
         await send_or_fail(actor, group, views)
-        await asyncio.gather(*(_synced(fleet, step, views[primary], progress) for step in group))
-        await boost.release(names)
+        await asyncio.gather(*(_wait_for_sync(fleet, step, views[primary], progress) for step in group))
+        await boost.revert_borrowed(names)
 
 
 async def send_or_fail(
     actor: Actor,
-    steps: Sequence[OneCommand],
+    steps: Sequence[CommandStep],
     views: Views,
     seconds: float = _SEND_SECONDS,
     then: Sequence[Command] = (),
@@ -205,9 +209,9 @@ async def send_or_fail(
 
     For `then`, see `Actor.send`.
     """
-    refused: set[OneCommand] = {*steps}
+    refused: set[CommandStep] = {*steps}
 
-    async def send() -> set[OneCommand]:
+    async def send() -> set[CommandStep]:
         nonlocal refused
         refused = await actor.send([step for step in steps if step in refused], views, then=then)
         return refused
@@ -219,25 +223,29 @@ async def send_or_fail(
         raise NodeFailed(*problems)
 
 
-async def _synced(fleet: Asker, step: Replicate, primary: View, progress: Callable[[], object]) -> None:
+async def _wait_for_sync(
+    fleet: Asker, step: Replicate, primary: View, progress: Callable[[], object]
+) -> None:
     """Wait until a replica has its new primary's data, for as long as the sync makes progress."""
     # Allow for repl-diskless-sync-delay, the time that a primary waits for more replicas before a full sync.
-    deadline = Deadline(_SYNC_SECONDS + number(primary.config.get(DELAY, "")), bounded=False)
+    deadline = Deadline(_SYNC_SECONDS + to_int(primary.config.get(SYNC_DELAY, "")), bounded=False)
     while True:
-        why, stage, numbers = await _sync(fleet, step, primary)
-        if why is None:
+        reason, stage, counters = await _sync_state(fleet, step, primary)
+        if reason is None:
             return
-        if deadline.progress(*numbers, of=stage):
+        if deadline.note_progress(*counters, key=stage):
             progress()
-        if deadline.over:
-            message = f"{step.node} cannot sync with {step.primary}: {why}, and there has been no progress "
+        if deadline.expired:
+            message = (
+                f"{step.node} cannot sync with {step.primary}: {reason}, and there has been no progress "
+            )
             message += f"for {duration(deadline.seconds)}."
             hint = f"run '{STATUS}' to look for the cause and fix it, then rerun the same command"
             raise NodeFailed.of("replica-out-of-sync", message, node=step.node, hint=hint)
-        await asyncio.sleep(PAUSE)
+        await asyncio.sleep(POLL_SECONDS)
 
 
-async def until_resynced(fleet: Asker, replica: View, views: Views) -> None:
+async def wait_for_resync(fleet: Asker, replica: View, views: Views) -> None:
     """Wait while a restarted replica syncs from its unchanged primary. `views` are from before the restart.
 
     Until then, the replica has keys that clients have deleted, which a look could take for the primary's
@@ -247,20 +255,20 @@ async def until_resynced(fleet: Asker, replica: View, views: Views) -> None:
     if primary is None or not replica.keys:
         return
     step = Replicate(replica.name, primary.name)
-    delay = min(number(primary.config.get(DELAY, "5")), _SYNC_SECONDS)
+    delay = min(to_int(primary.config.get(SYNC_DELAY, "5")), _SYNC_SECONDS)
     deadline = Deadline(delay + _RECONNECT_SECONDS, bounded=False)
 
     async def syncing() -> bool:
-        why, stage, numbers = await _sync(fleet, step, primary)
-        deadline.progress(*numbers, of=stage)
-        history = (await replication(fleet, primary.name)).get("master_replid")
-        return why is not None and history == primary.info.get("master_replid") and not deadline.over
+        reason, stage, counters = await _sync_state(fleet, step, primary)
+        deadline.note_progress(*counters, key=stage)
+        history = (await read_replication(fleet, primary.name)).get("master_replid")
+        return reason is not None and history == primary.info.get("master_replid") and not deadline.expired
 
     with suppress(NodeFailed):
         await poll_while(syncing)
 
 
-async def _sync(fleet: Asker, step: Replicate, primary: View) -> tuple[str | None, str, list[int]]:
+async def _sync_state(fleet: Asker, step: Replicate, primary: View) -> tuple[str | None, str, list[int]]:
     """Return why a sync is not done (None if it is), its stage, and the counters that show its progress."""
     try:
         # Ask the replica first, so that an earlier save is never mistaken for the save of a started sync.
@@ -269,11 +277,15 @@ async def _sync(fleet: Asker, step: Replicate, primary: View) -> tuple[str | Non
     except NodeFailed as failed:
         return failed.problems[0].message.removesuffix("."), "no answer", [0]
     fields = parse_fields(replica, loading)
-    own_lines = (line.split(" ") for line in text(nodes).splitlines() if "myself" in line)
+    own_lines = (line.split(" ") for line in as_text(nodes).splitlines() if "myself" in line)
     if fields.get("master_link_status") == "up" and any(line[3:4] == [primary.id] for line in own_lines):
         return None, "done", []
     # A replica gets no data while its primary saves, so the save counts as progress too. Until the sync has
     # started, that is another save, which the sync has to wait for.
     stage = "started" if fields.get("master_sync_in_progress") == "1" else "waiting"
     saved = save_progress(primary, parse_fields(saving))
-    return "the replication link is not up", stage, [*saved, *(number(fields.get(key, "")) for key in _GROWS)]
+    return (
+        "the replication link is not up",
+        stage,
+        [*saved, *(to_int(fields.get(key, "")) for key in _SYNC_COUNTERS)],
+    )

@@ -16,15 +16,15 @@ from clusterboot.events import Event, Looked, Reporter
 if TYPE_CHECKING:
     from clusterboot.render.reporter import Clock, RunReporter
 
-# The screen opens after at most `_LATER` seconds, when a user may start to wonder if the run is stuck.
-# Usually the first poll of the nodes finishes sooner. The screen then opens `_MOMENT` seconds after that
+# The screen opens after at most `_MAX_DELAY_SECONDS` seconds, when a user may start to wonder if the run is stuck.
+# Usually the first poll of the nodes finishes sooner. The screen then opens `_AFTER_LOOK_SECONDS` seconds after that
 # poll, while the next steps are being sent.
-_LATER, _MOMENT = 1.0, 0.01
+_MAX_DELAY_SECONDS, _AFTER_LOOK_SECONDS = 1.0, 0.01
 
 
 @contextmanager
-def deferred_reporter(opens: Callable[[Clock], RunReporter]) -> Iterator[Reporter]:
-    """Yield a reporter that buffers events with their times, until it calls `opens` to create the screen."""
+def deferred_reporter(open_screen: Callable[[Clock], RunReporter]) -> Iterator[Reporter]:
+    """Yield a reporter that buffers events with their times, until it calls `open_screen` to create the screen."""
     events: deque[tuple[float, Event]] = deque()
     screen: RunReporter | None = None
     loop = asyncio.get_running_loop()
@@ -32,7 +32,7 @@ def deferred_reporter(opens: Callable[[Clock], RunReporter]) -> Iterator[Reporte
     def show() -> None:
         nonlocal screen
         if screen is None:
-            screen = stack.enter_context(opens(lambda: events[0][0] if events else time.monotonic()))
+            screen = stack.enter_context(open_screen(lambda: events[0][0] if events else time.monotonic()))
         while events:
             screen(events[0][1])
             events.popleft()
@@ -41,7 +41,7 @@ def deferred_reporter(opens: Callable[[Clock], RunReporter]) -> Iterator[Reporte
         with suppress(ImportError):  # a broken installation; the final `show` raises it
             show()
 
-    timer = loop.call_later(_LATER, show_early)
+    timer = loop.call_later(_MAX_DELAY_SECONDS, show_early)
 
     def report(event: Event) -> None:
         nonlocal timer
@@ -50,7 +50,7 @@ def deferred_reporter(opens: Callable[[Clock], RunReporter]) -> Iterator[Reporte
             show()
         elif isinstance(event, Looked):
             timer.cancel()
-            timer = loop.call_later(_MOMENT, show_early)
+            timer = loop.call_later(_AFTER_LOOK_SECONDS, show_early)
 
     with ExitStack() as stack:
         try:

@@ -8,44 +8,44 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from clusterboot.errors import Problem
-from clusterboot.nodes.views import grouped
+from clusterboot.nodes.views import group_pairs
 from clusterboot.plan.steps import Meet
 from clusterboot.render import words
 from clusterboot.render.words import MAX_MESSAGE, clean
-from clusterboot.results import Transfer, UpResult, Validated
+from clusterboot.results import PlannedMove, UpResult, ValidateResult
 
 # Mermaid's default limits. A diagram cannot raise them; only the page that embeds it can (see `secure` in
 # Mermaid's config schema).
 _MAX_ARROWS, _MAX_TEXT = 500, 50_000
 MAX_ROWS = 200
-_MAX_DRAWN = 60  # a diagram of hundreds of nodes is unreadable
+_MAX_DIAGRAM_NODES = 60  # a diagram of hundreds of nodes is unreadable
 # In bytes. GitHub rejects a step's entire summary if it exceeds 1 MiB (AttachmentSizeLimit in
 # FileCommandManager.cs), and the step's other output needs room too.
-MAX_SUMMARY = 1_000_000
-_NOT_DRAWN = ("", "The diagrams are omitted because they would be too large.")
-_STATES = {"ok": "ok", "fail": "cluster_state:fail", "away": "does not answer", None: ""}
+MAX_SUMMARY_BYTES = 1_000_000
+_NO_DIAGRAMS = ("", "The diagrams are omitted because they would be too large.")
+_STATE_LABELS = {"ok": "ok", "fail": "cluster_state:fail", "away": "does not answer", None: ""}
 
 
 def error_lines(problems: Iterable[Problem]) -> Iterator[str]:
     """Yield a workflow command for each problem in a file, so that GitHub annotates that location."""
     for problem in problems:
-        if at := problem.location:
-            place = {"file": _from_workspace(at.file), "line": at.line, "col": at.column}
-            yield command("error", problem.message, **place, title=problem.code)
+        if location := problem.location:
+            place = {"file": _workspace_path(location.file), "line": location.line, "col": location.column}
+            yield workflow_command("error", problem.message, **place, title=problem.code)
 
 
-def command(name: str, message: str = "", **properties: object) -> str:
+def workflow_command(name: str, message: str = "", **properties: object) -> str:
     """Return a workflow command, escaped in the same way as in GitHub's Actions toolkit (command.ts)."""
-    given = ((key, _escaped(str(value))) for key, value in properties.items() if value is not None)
+    given = ((key, _escape_command(str(value))) for key, value in properties.items() if value is not None)
     shown = ",".join(f"{key}={value.replace(':', '%3A').replace(',', '%2C')}" for key, value in given)
-    return f"::{name}{' ' if shown else ''}{shown}::{_escaped(message)}"
+    return f"::{name}{' ' if shown else ''}{shown}::{_escape_command(message)}"
 
 
-def _escaped(text: str) -> str:
+def _escape_command(text: str) -> str:
     return clean(text, MAX_MESSAGE).replace("%", "%25").replace("\r", "%0D").replace("\n", "%0A")
 
 
-def _from_workspace(file: str) -> str:
+def _workspace_path(file: str) -> str:
     """Return a file's path relative to the repository root, as GitHub expects it."""
     root = os.environ.get("GITHUB_WORKSPACE")
     if root and (path := Path(file).absolute()).is_relative_to(root):
@@ -53,7 +53,7 @@ def _from_workspace(file: str) -> str:
     return file
 
 
-def raised_limits(diagram: str) -> str | None:
+def required_limits(diagram: str) -> str | None:
     """Return the Mermaid limits that a diagram needs, as JSON, or None if the defaults are enough."""
     arrows = diagram.count("->")  # labels cannot match, because > is escaped in them
     if arrows <= _MAX_ARROWS and len(diagram) <= _MAX_TEXT:
@@ -61,13 +61,13 @@ def raised_limits(diagram: str) -> str | None:
     return f'{{"maxEdges": {max(arrows, _MAX_ARROWS)}, "maxTextSize": {max(len(diagram), _MAX_TEXT)}}}'
 
 
-def plan_diagram(result: Validated) -> str:
+def plan_diagram(result: ValidateResult) -> str:
     """Return the diagram of a plan for fresh nodes: a box for each zone, solid arrows for the MEETs."""
-    spots = result.placement.spots
-    zones = grouped((node.zone, node.name) for node in result.topology.nodes)
+    spots = result.placement.places
+    zones = group_pairs((node.zone, node.name) for node in result.topology.nodes)
     arrows = [(meet.node, "-->|MEET|", meet.peer) for meet in result.plan.meets]
     arrows += [(name, "-.->|replica of|", spot.primary) for name, spot in spots.items() if spot.primary]
-    slots = {node.name: spots[node.name].slots.short for node in result.topology.nodes}
+    slots = {node.name: spots[node.name].slots.summary for node in result.topology.nodes}
     return _flowchart(slots, arrows, zones)
 
 
@@ -80,67 +80,80 @@ def _flowchart(
     ids = {name: f"n{number}" for number, name in enumerate(slots)}
     lines = ["flowchart LR"]
     for number, (zone, inside) in enumerate((zones or {None: list(slots)}).items()):
-        shown = [f'{ids[name]}["{_label(name)}{slots[name] and f"<br/>{slots[name]}"}"]' for name in inside]
+        shown = [
+            f'{ids[name]}["{_escape_label(name)}{slots[name] and f"<br/>{slots[name]}"}"]' for name in inside
+        ]
         if zone is None:
             lines += [f"  {line}" for line in shown]
         else:
-            lines += [f'  subgraph z{number}["{_label(zone)}"]', *(f"    {line}" for line in shown), "  end"]
+            lines += [
+                f'  subgraph z{number}["{_escape_label(zone)}"]',
+                *(f"    {line}" for line in shown),
+                "  end",
+            ]
     lines += [f"  {ids[start]} {arrow} {ids[end]}" for start, arrow, end in arrows]
     return "\n".join(lines) + "\n"
 
 
-def _label(text: str) -> str:
+def _escape_label(text: str) -> str:
     """Escape text for a label, so that none of it is read as Mermaid, Markdown or HTML."""
     # Mermaid's numeric entities have the form #NN;.
     return re.sub(r"[^A-Za-z0-9 .:\[\]/_-]", lambda match: f"#{ord(match[0])};", clean(text))
 
 
-def summary(result: UpResult, errors: Sequence[Problem] = (), room: int = MAX_SUMMARY) -> str:
-    """Return the Markdown job summary. To fit into `room` bytes, it drops the diagrams first, then rows."""
-    pictures = _pictures(result)
-    for rows, shown in ((MAX_ROWS, pictures), (MAX_ROWS, _NOT_DRAWN), (20, _NOT_DRAWN), (0, _NOT_DRAWN)):
-        markdown = _summary(result, errors, rows, shown)
-        if len(markdown.encode()) <= room:
+def job_summary(result: UpResult, errors: Sequence[Problem] = (), max_bytes: int = MAX_SUMMARY_BYTES) -> str:
+    """Return the Markdown job summary. To fit into `max_bytes` bytes, it drops the diagrams first, then rows."""
+    diagrams = _diagrams(result)
+    for max_rows, shown in (
+        (MAX_ROWS, diagrams),
+        (MAX_ROWS, _NO_DIAGRAMS),
+        (20, _NO_DIAGRAMS),
+        (0, _NO_DIAGRAMS),
+    ):
+        markdown = _summary_markdown(result, errors, max_rows, shown)
+        if len(markdown.encode()) <= max_bytes:
             return markdown
     return ""
 
 
-def _summary(result: UpResult, errors: Sequence[Problem], rows: int, pictures: Sequence[str]) -> str:
-    name = f" {_cell(result.topology.name)}" if result.topology.name else ""
-    shape = words.shape(result.topology, result.target, meet_only=result.mesh_only)
-    how = "nothing was changed" if result.dry_run else f"after {words.seconds(result.seconds)}"
+def _summary_markdown(
+    result: UpResult, errors: Sequence[Problem], max_rows: int, diagrams: Sequence[str]
+) -> str:
+    name = f" {_escape_cell(result.topology.name)}" if result.topology.name else ""
+    shape = words.cluster_shape(result.topology, result.target, meet_only=result.mesh_only)
+    how = "nothing was changed" if result.dry_run else f"after {words.format_seconds(result.seconds)}"
     state = "Ready" if result.ready else "a full mesh" if result.verdict.ready else "not Ready"
-    mark = "✅" if result.verdict.ready else "❌"
-    lines = [f"### {mark} Cluster{name}: {state}", "", f"{shape}; {how}.", ""]
+    icon = "✅" if result.verdict.ready else "❌"
+    lines = [f"### {icon} Cluster{name}: {state}", "", f"{shape}; {how}.", ""]
     if result.dry_run and result.plan.steps:
         lines.append(f"- missing: {words.count_steps(result.plan.steps)}")
-    lines += [f"- {_cell(line)}" for line in words.rebalanced(result)]
-    lines += [f"- {_cell(error.message)}" for error in errors[:rows]]
-    lines += _left_out(errors, rows, "error")
-    lines += _moves(result.transfers, rows)
+    lines += [f"- {_escape_cell(line)}" for line in words.rebalance_lines(result)]
+    lines += [f"- {_escape_cell(error.message)}" for error in errors[:max_rows]]
+    lines += _omitted_note(errors, max_rows, "error")
+    lines += _moves_table(result.planned_moves, max_rows)
     named = any(row.name != row.address for row in result.nodes)
     header = ["node", *(["address"] if named else []), "role", "slots", "state", "version"]
     lines += ["", f"| {' | '.join(header)} |", "|---" * len(header) + "|"]
-    for row in result.nodes[:rows]:
-        role = f"replica of {_cell(words.node(row.primary))}" if row.primary else row.role or ""
-        address = [_cell(row.address) if row.address != row.name else ""] if named else []
-        cells = (_cell(row.name), *address, role, row.slots.short, _STATES[row.state])
-        lines.append(f"| {' | '.join((*cells, _cell(row.version or '')))} |")
-    lines += _left_out(result.nodes, rows, "node")
-    return "\n".join((*lines, *pictures)) + "\n"
+    for row in result.nodes[:max_rows]:
+        role = f"replica of {_escape_cell(words.node_label(row.primary))}" if row.primary else row.role or ""
+        address = [_escape_cell(row.address) if row.address != row.name else ""] if named else []
+        cells = (_escape_cell(row.name), *address, role, row.slots.summary, _STATE_LABELS[row.state])
+        lines.append(f"| {' | '.join((*cells, _escape_cell(row.version or '')))} |")
+    lines += _omitted_note(result.nodes, max_rows, "node")
+    return "\n".join((*lines, *diagrams)) + "\n"
 
 
-def _pictures(result: UpResult) -> Sequence[str]:
+def _diagrams(result: UpResult) -> Sequence[str]:
     """Return two diagrams: the primaries with arrows to their replicas, and the MEETs between nodes."""
-    slots = {row.name: row.slots.short for row in result.nodes}
-    follows = [(row.primary, "-->", row.name) for row in result.nodes if row.primary in slots]
-    shards = _flowchart(slots, follows)
+    slots = {row.name: row.slots.summary for row in result.nodes}
+    arrows = [(row.primary, "-->", row.name) for row in result.nodes if row.primary in slots]
+    shards = _flowchart(slots, arrows)
     sent = [done.step for done in result.steps if isinstance(done.step, Meet)]
     steps = result.plan.meets if result.dry_run else tuple(dict.fromkeys(sent))
     met = {end: "" for step in steps for end in (step.node, step.peer)}
     meets = _flowchart(met, [(step.node, "-->|MEET|", step.peer) for step in steps])
-    if len(result.nodes) > _MAX_DRAWN or raised_limits(shards) or raised_limits(meets):
-        return _NOT_DRAWN
+    if len(result.nodes) > _MAX_DIAGRAM_NODES or required_limits(shards) or required_limits(meets):
+        return _NO_DIAGRAMS
     lines = ["", f"```mermaid\n{shards}```"]
     if steps:
         lines += ["", f"How the nodes {'would meet' if result.dry_run else 'met'}:", ""]
@@ -148,22 +161,22 @@ def _pictures(result: UpResult) -> Sequence[str]:
     return lines
 
 
-def _left_out(rows: Sequence[object], shown: int, noun: str) -> list[str]:
-    return [f"\n… and {words.count(len(rows) - shown, f'more {noun}')}."] if len(rows) > shown else []
+def _omitted_note(rows: Sequence[object], shown: int, noun: str) -> list[str]:
+    return [f"\n… and {words.count_of(len(rows) - shown, f'more {noun}')}."] if len(rows) > shown else []
 
 
-def _moves(transfers: Sequence[Transfer], rows: int) -> list[str]:
+def _moves_table(moves: Sequence[PlannedMove], max_rows: int) -> list[str]:
     """Return a table of what a dry run would move."""
-    if not transfers:
+    if not moves:
         return []
     lines = ["", "| from | to | slots | keys | by |", "|---|---|--:|--:|---|"]
-    for move in transfers[:rows]:
-        ends = f"{_cell(move.step.node)} | {_cell(move.step.peer)}"
+    for move in moves[:max_rows]:
+        ends = f"{_escape_cell(move.step.node)} | {_escape_cell(move.step.peer)}"
         lines.append(f"| {ends} | {len(move.step.slots):,} | {move.keys:,} | {move.method} |")
-    return lines + _left_out(transfers, rows, "move")
+    return lines + _omitted_note(moves, max_rows, "move")
 
 
-def _cell(text: str) -> str:
+def _escape_cell(text: str) -> str:
     """Escape text for a table cell, so that none of it is read as Markdown or HTML."""
     shown = re.sub(r"([\\`*_{}\[\]()#+!|~$@])", r"\\\1", clean(text))
     return shown.replace("&", "&amp;").replace("<", "&lt;")

@@ -13,30 +13,30 @@ from typing import Any
 
 from clusterboot import results
 from clusterboot.base.slots import Slots
-from clusterboot.base.wording import defused
-from clusterboot.errors import Exit, Location, Problem, worst
+from clusterboot.base.wording import escape_ci_commands
+from clusterboot.errors import Exit, Location, Problem, worst_exit
 from clusterboot.plan.restart_order import Restart
 from clusterboot.plan.steps import Step
 from clusterboot.render import words
 from clusterboot.render.troubleshooting import Entry
 from clusterboot.topology import Topology
 
-SCHEMA = 1
+SCHEMA_VERSION = 1
 
 Document = dict[str, Any]
 
 # These characters are valid in JSON, but terminals act on some of them, line readers split at others, and a
 # lone surrogate cannot be encoded as UTF-8.
-_UNSAFE = re.compile(
+_UNSAFE_CHARACTERS = re.compile(
     "[\x7f-\xa0\xad\u0600-\u0605\u061c\u180e\u200b-\u200f\u2028-\u202f\u2060-\u206f\ufeff\ufff9-\uffff"
     "\ud800-\udfff\U000e0000-\U000e0fff]"
 )
 
 # The problem and node fields that appear in documents, in this order.
-_OF_NODE = "name address ip id role primary slots keys memory maxmemory version state unseen unseen_by"
+_NODE_FIELDS = "name address ip id role primary slots keys memory maxmemory version state unseen unseen_by"
 
 # The fields of each command's document if the command failed before it had a result.
-_EMPTY: Mapping[str, Document] = {
+_EMPTY_RESULT: Mapping[str, Document] = {
     "init": {"file": None, "topology": None},
     "validate": {"nodes": [], "placement": {}, "plan": None},
     "plan": {"nodes": [], "placement": {}, "plan": None},
@@ -69,15 +69,15 @@ _EMPTY: Mapping[str, Document] = {
 }
 
 
-def dumps(doc: Document, *, line: bool = False) -> str:
-    """Return a document as UTF-8 text, or as one `line`, with nothing that terminals or CI runners act on."""
-    text = json.dumps(doc, ensure_ascii=False, indent=None if line else 2, allow_nan=False)
-    return defused(_UNSAFE.sub(lambda match: json.dumps(match[0])[1:-1], text))
+def dumps(doc: Document, *, one_line: bool = False) -> str:
+    """Return a document as UTF-8 text, or as one `one_line`, with nothing that terminals or CI runners act on."""
+    text = json.dumps(doc, ensure_ascii=False, indent=None if one_line else 2, allow_nan=False)
+    return escape_ci_commands(_UNSAFE_CHARACTERS.sub(lambda match: json.dumps(match[0])[1:-1], text))
 
 
 def failure(command: str, errors: Sequence[Problem], warnings: Sequence[Problem] = ()) -> Document:
     """Return the document of a command that failed before it had a result. The result fields are empty."""
-    return _document(command, errors, warnings, **_EMPTY.get(command, {}))
+    return _document(command, errors, warnings, **_EMPTY_RESULT.get(command, {}))
 
 
 def init(result: results.InitResult) -> Document:
@@ -86,24 +86,24 @@ def init(result: results.InitResult) -> Document:
     return _document("init", (), result.warnings, None, **fields)
 
 
-def validated(result: results.Validated, command: str = "validate") -> Document:
+def validate(result: results.ValidateResult, command: str = "validate") -> Document:
     """Return the document of `validate`, or of `plan`, which has the same keys."""
-    topology, spots = result.topology, result.placement.spots
+    topology, spots = result.topology, result.placement.places
     rows = [results.NodeRow(node.name, node.address, None, *spots[node.name]) for node in topology.nodes]
     placement = {name: _fields(spot, "role", "primary", "slots") for name, spot in spots.items()}
     fields: Document = {"nodes": nodes(rows, topology), "placement": placement, "plan": _plan(result)}
     return _document(command, (), result.warnings, **fields)
 
 
-def validated_files(files: Sequence[tuple[str, Document]]) -> Document:
+def validate_files(files: Sequence[tuple[str, Document]]) -> Document:
     """Return the document of `validate` for several files; `files` holds each file's own document."""
     documents = [{"file": file, **document} for file, document in files]
-    together = {
+    merged = {
         key: [{**entry, "file": entry["file"] or doc["file"]} for doc in documents for entry in doc[key]]
         for key in ("errors", "warnings")
     }
-    status = worst(Exit(document["exit"]) for document in documents)
-    return {**_document("validate", status=status, **_EMPTY["validate"]), **together, "files": documents}
+    status = worst_exit(Exit(document["exit"]) for document in documents)
+    return {**_document("validate", status=status, **_EMPTY_RESULT["validate"]), **merged, "files": documents}
 
 
 def up(result: results.UpResult, errors: Sequence[Problem] = (), status: Exit | None = None) -> Document:
@@ -114,8 +114,8 @@ def up(result: results.UpResult, errors: Sequence[Problem] = (), status: Exit | 
         "ready": result.ready,
         "mesh": result.verdict.mesh,
         "nodes": nodes(result.nodes, result.topology),
-        "steps": [{**step(done.step), "again": done.again, "extra": done.extra} for done in result.steps],
-        "repaired": sum(done.again for done in result.steps),
+        "steps": [{**step(done.step), "again": done.resent, "extra": done.extra} for done in result.steps],
+        "repaired": sum(done.resent for done in result.steps),
         "extra_meets": sum(done.extra for done in result.steps),
         "boost": _fields(boost, "used", "settings", "nodes", "restored", "reason") if boost else None,
         "moved": {**_fields(moved, "slots", "keys"), "seconds": round(moved.seconds, 3)},
@@ -123,14 +123,14 @@ def up(result: results.UpResult, errors: Sequence[Problem] = (), status: Exit | 
         "seconds": round(result.seconds, 3),
     }
     if result.dry_run:
-        transfers = [
-            _fields(transfer.step, "node", "peer", "slots")
-            | _fields(transfer, "keys", "method", "why_copied")
-            | {"memory": transfer.size}
-            for transfer in result.transfers
+        moves = [
+            _fields(move.step, "node", "peer", "slots")
+            | _fields(move, "keys", "method", "why_copied")
+            | {"memory": move.size}
+            for move in result.planned_moves
         ]
         balanced = result.balanced and result.balanced._asdict()
-        fields |= {"dry_run": True, "plan": _plan(result), "transfers": transfers, "balanced": balanced}
+        fields |= {"dry_run": True, "plan": _plan(result), "transfers": moves, "balanced": balanced}
     return _document("up", errors, result.warnings, status, **fields)
 
 
@@ -145,13 +145,13 @@ def status(result: results.StatusResult) -> Document:
 def standalone(result: results.StandaloneResult) -> Document:
     """Return the document of `status` for a server that is not a cluster node."""
     reasons = [problem(reason) for reason in result.reasons]
-    fields = {**_EMPTY["status"], "reasons": reasons, "nodes": _nodes_with_activity(result)}
+    fields = {**_EMPTY_RESULT["status"], "reasons": reasons, "nodes": _nodes_with_activity(result)}
     return _document("status", (), result.warnings, Exit.NODE, **fields)
 
 
 def roll(result: results.RollResult, errors: Sequence[Problem] = ()) -> Document:
     """Return the document of `roll`, with the `errors` that stopped it."""
-    fields = _fields(result, *_EMPTY["roll"])
+    fields = _fields(result, *_EMPTY_RESULT["roll"])
     fields |= {"steps": list(map(step, result.steps)), "nodes": nodes(result.nodes, result.topology)}
     fields["seconds"] = round(result.seconds, 3)
     if result.dry_run:
@@ -168,14 +168,14 @@ def call(result: results.CallResult) -> Document:
 def backup(result: results.BackupResult) -> Document:
     """Return the document of `backup`."""
     shards = [shard.fields for shard in result.shards]
-    fields: Document = {"changed": True, "folder": result.folder, "shards": shards}
+    fields: Document = {"changed": True, "folder": result.directory, "shards": shards}
     fields |= {total: sum(shard[total] for shard in shards) for total in ("keys", "bytes")}
     return _document("backup", (), result.warnings, **fields, seconds=round(result.seconds, 3))
 
 
 def restore(result: results.RestoreResult, source: Sequence[str], errors: Sequence[Problem] = ()) -> Document:
     """Return the document of `restore`, with the `errors` that stopped it."""
-    fields = _EMPTY["restore"] | _fields(
+    fields = _EMPTY_RESULT["restore"] | _fields(
         result, "keys", "expired", "outdated", "kept", "replaced", "libraries"
     )
     fields |= {"memory": result.memory} if result.dry_run and not errors else {}
@@ -187,7 +187,7 @@ def restore(result: results.RestoreResult, source: Sequence[str], errors: Sequen
 def down(result: results.DownResult) -> Document:
     """Return the document of `down`."""
     changed = bool(result.stopped or result.reset or (result.gone and not result.kept))
-    return _document("down", changed=changed, **_fields(result, *_EMPTY["down"]))
+    return _document("down", changed=changed, **_fields(result, *_EMPTY_RESULT["down"]))
 
 
 def ls(result: results.LsResult) -> Document:
@@ -195,7 +195,7 @@ def ls(result: results.LsResult) -> Document:
     clusters = [
         {
             **_fields(cluster, "name", "file"),
-            "version": words.server(cluster.version),
+            "version": words.server_label(cluster.version),
             "running": sum(server.running for server in cluster.servers),
             "kept": cluster.kept,
             "nodes": [_fields(server, "address", "pid", "running", "log") for server in cluster.servers],
@@ -205,7 +205,7 @@ def ls(result: results.LsResult) -> Document:
     return _document("ls", warnings=result.warnings, clusters=clusters)
 
 
-def explained(entries: Sequence[Entry]) -> Document:
+def explain(entries: Sequence[Entry]) -> Document:
     """Return the document of `explain`."""
     return _document("explain", entries=[entry._asdict() for entry in entries])
 
@@ -214,10 +214,10 @@ def problem(reported: Problem) -> Document:
     """Return an error, warning or reason. `file`, `line` and `column` are null unless it is in a file."""
     return {
         **_fields(reported, "code", "message", "node", "peer"),
-        "hint": words.advice(reported) or None,
+        "hint": words.format_advice(reported) or None,
         **(reported.location._asdict() if reported.location else dict.fromkeys(Location._fields)),
         "commands": [words.with_file(command, reported.source) for command in reported.commands],
-        "unless": reported.unless and words.with_file(reported.unless, reported.source),
+        "unless": reported.server_steps and words.with_file(reported.server_steps, reported.source),
         "retire": reported.retire,
     }
 
@@ -230,14 +230,16 @@ def step(planned: Step | Restart) -> Document:
 def nodes(rows: Sequence[results.NodeRow], topology: Topology) -> list[Document]:
     """Return the nodes' current state. Unknown fields of a node that did not answer are null."""
     zones = {node.name: node.zone for node in topology.nodes}
-    return [{**_fields(row, *_OF_NODE.split()), "zone": zones.get(row.name)} for row in rows]
+    return [{**_fields(row, *_NODE_FIELDS.split()), "zone": zones.get(row.name)} for row in rows]
 
 
 def _nodes_with_activity(result: results.StatusResult | results.StandaloneResult) -> list[Document]:
     documents = nodes(result.nodes, result.topology)
     for document, row in zip(documents, result.nodes, strict=True):
         document["ops_per_second"] = row.ops_per_second
-        document["response_ms"] = None if row.response is None else round(1000 * row.response, 2)
+        document["response_ms"] = (
+            None if row.response_seconds is None else round(1000 * row.response_seconds, 2)
+        )
     return documents
 
 
@@ -249,9 +251,9 @@ def _document(
     **fields: Any,
 ) -> Document:
     """Return the document of a command: the common keys first, then `fields`."""
-    status = worst(error.exit for error in errors) if status is None else status
+    status = worst_exit(error.exit for error in errors) if status is None else status
     return {
-        "schema": SCHEMA,
+        "schema": SCHEMA_VERSION,
         "command": command,
         "ok": status in (Exit.DONE, Exit.MISSING),
         "exit": int(status),
@@ -262,7 +264,7 @@ def _document(
     }
 
 
-def _plan(result: results.Validated | results.UpResult) -> Document:
+def _plan(result: results.ValidateResult | results.UpResult) -> Document:
     topology, plan = result.topology, result.plan
     return {"strategy": topology.strategy, "groups": plan.groups, "steps": list(map(step, plan.steps))}
 

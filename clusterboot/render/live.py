@@ -14,22 +14,22 @@ from typing import TYPE_CHECKING, Self
 from rich.console import Console
 
 from clusterboot.errors import ClusterbootError
-from clusterboot.events import Event, Moved, Warned
+from clusterboot.events import Event, MoveProgress, Warned
 from clusterboot.render import text, words
-from clusterboot.render.page import BAD, DIM, GOOD, HEAD, OPTIONAL, WARN, Column, Page, Part
-from clusterboot.render.reporter import GONE, Clock, Lines, RunReporter, warn
+from clusterboot.render.page import BAD, DIM, GOOD, HEADING, OPTIONAL, WARN, Column, Page, Part
+from clusterboot.render.reporter import CLOSED_STREAM_ERRORS, Clock, LogReporter, RunReporter, warn
 from clusterboot.render.words import clean
 from clusterboot.results import StatusResult
 
 if TYPE_CHECKING:
     from rich.live import Live
 
-FRAMES = 10  # per second
+FRAMES_PER_SECOND = 10  # per second
 MAX_ROWS = 16  # up to this many nodes get a line each; beyond that, only nodes that are not ready are named
 _MAX_NAMES = 5
-_STYLES = {"ready": GOOD, "away": BAD}
+_STATE_STYLES = {"ready": GOOD, "away": BAD}
 # rich's default pink looks like an error, and on a light terminal its dark track looks like a full bar.
-_BAR, _TRACK = "cyan", "grey50"
+_BAR_STYLE, _TRACK_STYLE = "cyan", "grey50"
 
 
 def reporter(
@@ -39,43 +39,43 @@ def reporter(
     if quiet:
         return RunReporter(clock)
     on_github = groups and words.on_github()
-    if drawable(console) and not on_github:
-        return Screen(console, clock)
-    return Lines(console, clock, groups=on_github)
+    if can_redraw(console) and not on_github:
+        return LiveReporter(console, clock)
+    return LogReporter(console, clock, groups=on_github)
 
 
-def drawable(console: Console) -> bool:
+def can_redraw(console: Console) -> bool:
     """Return whether the console is a real terminal that can move its cursor. FORCE_COLOR is not enough."""
     return console.is_interactive and console.file.isatty()
 
 
-class Screen(RunReporter):
+class LiveReporter(RunReporter):
     """A few lines that are redrawn in place. When the run ends, only one line with the timings remains."""
 
     def __init__(self, console: Console, clock: Clock) -> None:
         super().__init__(clock)
         self.live: Live | None = None
         self._console = console
-        self._over = False
+        self._finished = False
 
     def __enter__(self) -> Self:
-        with suppress(*GONE):
-            self.live = _start(self._console, self._frames(), transient=True)
+        with suppress(*CLOSED_STREAM_ERRORS):
+            self.live = _start_live(self._console, self._frame_renderer(), transient=True)
         return self
 
     def __exit__(self, *exc: object) -> None:
         super().__exit__(*exc)
-        self._over = True
-        with suppress(*GONE):
+        self._finished = True
+        with suppress(*CLOSED_STREAM_ERRORS):
             if self.live is not None:
                 self.live.stop()
             page = Page(self._console)
-            if spent := self.spent():
-                page.line((spent, DIM), hang=0)
+            if timings := self.phase_timings():
+                page.line((timings, DIM), hang=0)
             # A failed run reports how much it moved in its result, but an interrupted run has no result.
             moved = self.speed.last
-            if any(exc) and not isinstance(exc[1], ClusterbootError) and isinstance(moved, Moved):
-                page.line(f"{moved.slots:,} of {moved.all_slots:,} slots moved")
+            if any(exc) and not isinstance(exc[1], ClusterbootError) and isinstance(moved, MoveProgress):
+                page.line(f"{moved.slots:,} of {moved.total_slots:,} slots moved")
             page.print()
 
     def __call__(self, event: Event, /) -> None:
@@ -84,19 +84,21 @@ class Screen(RunReporter):
         if isinstance(event, Warned):
             warn(self._console, event.problem)
 
-    def _frames(self) -> Callable[[], Page]:
+    def _frame_renderer(self) -> Callable[[], Page]:
         """Return a function that draws the current frame. rich calls it from its own thread."""
         from rich.progress import BarColumn, MofNCompleteColumn, Progress, SpinnerColumn, TextColumn
         from rich.table import Column as Wrapped
 
         console = self._console
         spinner = SpinnerColumn("line" if console.options.ascii_only else "dots")
-        name = TextColumn("{task.description}", HEAD, markup=False, table_column=Wrapped())
+        name = TextColumn("{task.description}", HEADING, markup=False, table_column=Wrapped())
         elapsed = TextColumn(" {task.elapsed:.1f} s", DIM)
         title = Progress(spinner, name, elapsed, console=console, get_time=self.clock)
         phase = title.add_task("", total=None)
         label, share = TextColumn("  {task.description}"), MofNCompleteColumn(" of ")
-        filled = BarColumn(style=_TRACK, complete_style=_BAR, finished_style=GOOD, pulse_style=_BAR)
+        filled = BarColumn(
+            style=_TRACK_STYLE, complete_style=_BAR_STYLE, finished_style=GOOD, pulse_style=_BAR_STYLE
+        )
         bars = Progress(label, filled, share, console=console, get_time=self.clock)
         links, nodes = bars.add_task("links"), bars.add_task("nodes")
         moved = TextColumn("{task.completed:,} of {task.total:,}")
@@ -105,21 +107,21 @@ class Screen(RunReporter):
 
         def draw() -> Page:
             page = Page(console)
-            if self._over:
+            if self._finished:
                 page.line()  # end on one empty line, because rich cannot erase lines that have scrolled away
                 return page
             title.update(phase, description=page.text(self.title()).plain)
             page.parts.append(title)
             verdict, last = self.verdict, self.speed.last
             if last is not None:
-                number, total, noun = self.speed.share
-                moves.update(bar, completed=number, total=total, description=noun)
+                completed, total, noun = self.speed.completion
+                moves.update(bar, completed=completed, total=total, description=noun)
                 page.parts.append(moves)
-                _, *details = self.speed.parts()  # the bar already shows the first part
+                _, *details = self.speed.progress_parts()  # the bar already shows the first part
                 page.line(f"  {', '.join(details)}", hang=2)
             elif verdict is not None:
-                bars.update(links, completed=verdict.links, total=verdict.total)
-                bars.update(nodes, completed=self.most_ready, total=self.size)
+                bars.update(links, completed=verdict.links, total=verdict.total_links)
+                bars.update(nodes, completed=self.peak_ready_count, total=self.node_count)
                 page.parts.append(bars)
             _add_nodes(page, self)
             if self.phase is not None and self.phase.name == "retire" and (done := self.progress()):
@@ -136,20 +138,20 @@ def _add_nodes(page: Page, run: RunReporter) -> None:
     target, verdict = run.target, run.verdict
     if target is None or verdict is None:
         if run.away:
-            page.line((f"  not answering: {words.names(run.away, _MAX_NAMES)}", WARN), hang=4)
+            page.line((f"  not answering: {words.join_names(run.away, _MAX_NAMES)}", WARN), hang=4)
         return
-    healths = {name: None if name in run.away else verdict.nodes.get(name) for name in target.spots}
-    states = words.states(healths)
+    healths = {name: None if name in run.away else verdict.nodes.get(name) for name in target.places}
+    states = words.node_states(healths)
     # While slots move, only nodes that are not ready are of interest.
     if run.speed.last is None and len(states) <= min(MAX_ROWS, page.console.height - 8):
         others = len(states) - 1
         missed = {name: len({*health.unseen} - {name}) for name, health in healths.items() if health}
         sees = [f"sees {others - missed[name]}/{others}" if name in missed else "" for name in healths]
-        shown: list[Part] = [(state, _STYLES.get(state, WARN)) for state in states.values()]
+        shown: list[Part] = [(state, _STATE_STYLES.get(state, WARN)) for state in states.values()]
         page.line()
         page.table(
-            Column("", [clean(name) for name in states], least=16),
-            Column("", [spot.role for spot in target.spots.values()], OPTIONAL),
+            Column("", [clean(name) for name in states], min_width=16),
+            Column("", [spot.role for spot in target.places.values()], OPTIONAL),
             Column("", sees, 1),
             Column("", shown),
         )
@@ -157,7 +159,9 @@ def _add_nodes(page: Page, run: RunReporter) -> None:
     for state in dict.fromkeys(states.values()):
         if state != "ready":
             names = [name for name in states if states[name] == state]
-            page.line((f"  {state}: ", _STYLES.get(state, WARN)), words.names(names, _MAX_NAMES), hang=4)
+            page.line(
+                (f"  {state}: ", _STATE_STYLES.get(state, WARN)), words.join_names(names, _MAX_NAMES), hang=4
+            )
 
 
 @contextmanager
@@ -173,33 +177,33 @@ def watch(
     polls, and the age of the last poll if the next one is late.
     """
     shown, printed = Page(console), ""
-    looked, looked_at = clock(), ""
+    look_time, look_label = clock(), ""
 
     def draw() -> Page:
         page = Page(console)
-        seconds = int(clock() - looked)
+        seconds = int(clock() - look_time)
         since = words.duration(seconds)
-        look = f"last check {looked_at}" if looked_at else f"first check running for {since}"
-        age = f", {since} ago" if looked_at and seconds > interval + 1 else ""
+        look = f"last check {look_label}" if look_label else f"first check running for {since}"
+        age = f", {since} ago" if look_label and seconds > interval + 1 else ""
         page.line((f"every {words.duration(interval)}, {look}{age}", DIM))
         page.parts += shown.parts
         return page
 
     def show(result: StatusResult) -> None:
-        nonlocal shown, printed, looked, looked_at
+        nonlocal shown, printed, look_time, look_label
         page = Page(console)
         text.status(page, result, watched=True)
         # Replace the page as a whole, because rich's thread may draw a frame at any time.
-        shown, looked, looked_at = page, clock(), time_of_day()
+        shown, look_time, look_label = page, clock(), time_of_day()
         if live is None:
-            if (state := _without_activity(console, result)) != printed:
+            if (state := _text_without_activity(console, result)) != printed:
                 if printed:
                     console.print()
-                console.print(looked_at)
+                console.print(look_label)
                 shown.print()
             printed = state
 
-    live = _start(console, draw, transient=False) if drawable(console) else None
+    live = _start_live(console, draw, transient=False) if can_redraw(console) else None
     try:
         yield show
     finally:
@@ -207,17 +211,17 @@ def watch(
             live.stop()
 
 
-def _without_activity(console: Console, result: StatusResult) -> str:
+def _text_without_activity(console: Console, result: StatusResult) -> str:
     """Return a status as text for detecting changes. It names slow nodes, but omits ops/s and latencies."""
     page = Page(console)
     text.status(page, result)
-    page.line(*(warning.node or "" for warning in words.about_slow_nodes(result.warnings)))
+    page.line(*(warning.node or "" for warning in words.slow_node_warnings(result.warnings)))
     with console.capture() as capture:
         page.print()
     return capture.get()
 
 
-def _start(console: Console, draw: Callable[[], Page], *, transient: bool) -> Live:
+def _start_live(console: Console, draw: Callable[[], Page], *, transient: bool) -> Live:
     """Start a live screen that redraws itself; it stops redrawing when its stream is gone."""
     from rich.control import Control
     from rich.live import Live
@@ -236,17 +240,17 @@ def _start(console: Console, draw: Callable[[], Page], *, transient: bool) -> Li
             try:
                 if self.width < before:
                     # Narrowing the window wraps what was drawn, and rich does not know about those rows.
-                    lengths = [sum(segment.cell_length for segment in line) for line in self.page.drawn]
+                    lengths = [sum(segment.cell_length for segment in line) for line in self.page.drawn_lines]
                     wrapped = sum(max(0, min(length, before) - 1) // self.width for length in lengths)
                     up = ((ControlType.CURSOR_UP, 1), (ControlType.ERASE_IN_LINE, 2))
                     console.control(Control((ControlType.ERASE_IN_LINE, 2), *up * wrapped))
                 super().refresh()
-            except GONE:
+            except CLOSED_STREAM_ERRORS:
                 return
 
     live = Display(
         console=console,
-        refresh_per_second=FRAMES,
+        refresh_per_second=FRAMES_PER_SECOND,
         transient=transient,
         redirect_stdout=False,
         redirect_stderr=False,

@@ -17,21 +17,23 @@ from rich.segment import Segment, Segments
 from rich.text import Text
 
 from clusterboot.errors import Interrupted
-from clusterboot.render.words import Defused, obeyed, spell
+from clusterboot.render.words import CiSafeStream, escape, under_ci_runner
 
 Part = str | tuple[str, str]  # text, or text and its style
 
-GOOD, BAD, WARN, DIM, HEAD = "green", "bold red", "yellow", "dim", "bold"
+GOOD, BAD, WARN, DIM, HEADING = "green", "bold red", "yellow", "dim", "bold"
 
-OPTIONAL = 10  # if a table is too wide, columns of this `rank` and above are dropped before others shrink
-_UNBOUNDED = 10**9
-# Quoted text is meant to be typed, so it must not wrap. `_GLUE` stands in for its spaces during wrapping.
-_TYPED, _GLUE = re.compile(r"(?<!\w)'[^']+'(?!\w)"), "\ue000"
-_ASCII = str.maketrans(dict(zip("→▶─├└●○✗✓·–×’…", ">>-+`*oxv.-x'~", strict=True)))
+OPTIONAL = (
+    10  # if a table is too wide, columns of this `drop_rank` and above are dropped before others shrink
+)
+_UNLIMITED_WIDTH = 10**9
+# Quoted text is meant to be typed, so it must not wrap. `_NO_BREAK_SPACE` stands in for its spaces during wrapping.
+_QUOTED_TEXT, _NO_BREAK_SPACE = re.compile(r"(?<!\w)'[^']+'(?!\w)"), "\ue000"
+_TO_ASCII = str.maketrans(dict(zip("→▶─├└●○✗✓·–×’…", ">>-+`*oxv.-x'~", strict=True)))
 
 
-def console(*, stderr: bool = False, no_color: bool = False, still: bool = False) -> Console:
-    """Return a console for stdout or stderr. With `still`, it only appends lines and never redraws them.
+def console(*, stderr: bool = False, no_color: bool = False, append_only: bool = False) -> Console:
+    """Return a console for stdout or stderr. With `append_only`, it only appends lines and never redraws them.
 
     `no_color` and NO_COLOR (https://no-color.org) also turn off bold. The words alone carry the meaning.
     """
@@ -39,9 +41,9 @@ def console(*, stderr: bool = False, no_color: bool = False, still: bool = False
     stream = sys.stderr if stderr else sys.stdout
     return Console(
         # Without a file, rich looks up the stream on every print.
-        file=cast("IO[str]", Defused(stream)) if obeyed() else None,
+        file=cast("IO[str]", CiSafeStream(stream)) if under_ci_runner() else None,
         stderr=stderr,
-        force_interactive=False if still else None,
+        force_interactive=False if append_only else None,
         color_system=None if plain else "auto",
         markup=False,
         emoji=False,
@@ -59,24 +61,24 @@ def confirm(console: Console, question: str) -> bool:
 
     try:
         return YesOrNo.ask(question, console=console, default=False)
-    except (EOFError, Interrupted) as ended:
+    except (EOFError, Interrupted) as error:
         console.print()
-        if isinstance(ended, Interrupted):
+        if isinstance(error, Interrupted):
             raise
         return False
 
 
 class Column(NamedTuple):
-    """A table column. If the table is too wide, columns with a `rank` are dropped, highest rank first.
+    """A table column. If the table is too wide, columns with a `drop_rank` are dropped, highest rank first.
 
-    If `least` is set, the column may shrink to that width, and its cells are then shortened in the middle.
+    If `min_width` is set, the column may shrink to that width, and its cells are then shortened in the middle.
     """
 
     title: str
     cells: Sequence[Part | Text]
-    rank: int = 0
+    drop_rank: int = 0
     right: bool = False
-    least: int | None = None
+    min_width: int | None = None
 
 
 class Page:
@@ -85,9 +87,9 @@ class Page:
     def __init__(self, console: Console) -> None:
         self.console = console
         self.parts: list[RenderableType] = []
-        self.drawn: list[list[Segment]] = []  # the lines, as they were last rendered
-        self.headed = False  # whether the first line is a summary
-        self._details = 0  # the index in `parts` where the details begin, if there are any
+        self.drawn_lines: list[list[Segment]] = []  # the lines, as they were last rendered
+        self.has_headline = False  # whether the first line is a summary
+        self._details_start = 0  # the index in `parts` where the details begin, if there are any
         self._last_line: list[RenderableType] = []
         self._ascii = console.options.ascii_only
 
@@ -95,12 +97,12 @@ class Page:
         """Add a paragraph whose continuation lines are indented by `hang`. With None, it never wraps."""
         self.parts.append(_Paragraph(self.text(*parts), hang))
 
-    def details(self) -> None:
+    def start_details(self) -> None:
         """Start the details section with an empty line. Everything added before it is called the verdict."""
-        self.headed, self._details = True, len(self.parts)
+        self.has_headline, self._details_start = True, len(self.parts)
         self.line()
 
-    def last_line(self, *parts: Part) -> None:
+    def set_last_line(self, *parts: Part) -> None:
         """Set a line that is always printed last and never wraps."""
         self._last_line = ["", _Paragraph(self.text(*parts), None)]
 
@@ -120,54 +122,54 @@ class Page:
         """Return text that is safe for the console."""
         text = Text(overflow="ignore")
         for part in parts:
-            shown, how = (part, "") if isinstance(part, str) else part
+            shown, style = (part, "") if isinstance(part, str) else part
             # Callers clean and truncate external text. This escapes anything that they missed.
-            shown = spell(shown)
+            shown = escape(shown)
             if self._ascii:
                 encoding = self.console.encoding
-                shown = shown.replace("…", "...").translate(_ASCII)
+                shown = shown.replace("…", "...").translate(_TO_ASCII)
                 shown = shown.encode(encoding, "backslashreplace").decode(encoding)
-            text.append(shown, how or None)
+            text.append(shown, style or None)
         return text
 
     def print(self) -> None:
         """Write the whole page in one call.
 
-        If a `headed` page is taller than the terminal, the verdict moves below the details so that it stays
+        If a `has_headline` page is taller than the terminal, the verdict moves below the details so that it stays
         visible. If the verdict alone is too tall, its first line is repeated at the end.
         """
-        end = self._details or len(self.parts)
-        verdict, details = self.parts[:end], self.parts[end:]
-        parts = [*verdict, *details, *self._last_line]
-        if self.headed and self.console.is_terminal and self._scrolls(parts):
-            parts = [*details[1:], *details[:1], *verdict, *self._last_line]
-            if self._scrolls([*verdict, *self._last_line]):
-                parts += ["", *verdict[:1]]
-        if lines := self._rendered(self.console.options, parts):
-            self.console.print(Segments(_trimmed(lines)), crop=False)
+        end = self._details_start or len(self.parts)
+        summary, details = self.parts[:end], self.parts[end:]
+        parts = [*summary, *details, *self._last_line]
+        if self.has_headline and self.console.is_terminal and self._would_scroll(parts):
+            parts = [*details[1:], *details[:1], *summary, *self._last_line]
+            if self._would_scroll([*summary, *self._last_line]):
+                parts += ["", *summary[:1]]
+        if lines := self._render(self.console.options, parts):
+            self.console.print(Segments(_trim_padding(lines)), crop=False)
 
-    def _scrolls(self, parts: Sequence[RenderableType]) -> bool:
+    def _would_scroll(self, parts: Sequence[RenderableType]) -> bool:
         """Return whether the first line will have scrolled off by the time the shell shows its prompt."""
         width, height = self.console.size
-        lines = self._rendered(self.console.options, parts)
+        lines = self._render(self.console.options, parts)
         # The terminal wraps lines that are too long.
         rows = sum(max(1, -(-Segment.get_line_length(line) // width)) for line in lines)
         return rows >= height
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
-        self.drawn = self._rendered(options, self.parts)
-        yield from _trimmed(self.drawn)
+        self.drawn_lines = self._render(options, self.parts)
+        yield from _trim_padding(self.drawn_lines)
 
-    def _rendered(self, options: ConsoleOptions, parts: Sequence[RenderableType]) -> list[list[Segment]]:
+    def _render(self, options: ConsoleOptions, parts: Sequence[RenderableType]) -> list[list[Segment]]:
         if not self.console.is_terminal:
-            options = options.update(width=_UNBOUNDED)
+            options = options.update(width=_UNLIMITED_WIDTH)
         lines = list(Segment.split_lines(self.console.render(Group(*parts), options)))
         if self._ascii:  # rich adds an ellipsis of its own
-            lines = [[Segment(text.translate(_ASCII), style) for text, style, _ in line] for line in lines]
+            lines = [[Segment(text.translate(_TO_ASCII), style) for text, style, _ in line] for line in lines]
         return lines
 
 
-def _trimmed(lines: list[list[Segment]]) -> Iterator[Segment]:
+def _trim_padding(lines: list[list[Segment]]) -> Iterator[Segment]:
     """Yield the lines without trailing padding, which would wrap if the window became narrower."""
     for line in lines:
         while line and not line[-1].text.rstrip(" "):
@@ -188,17 +190,17 @@ class _Paragraph(NamedTuple):
             return
         width = max(8, options.max_width - self.hang)
 
-        def whole(typed: re.Match[str]) -> str:
-            return typed[0].replace(" ", _GLUE) if len(typed[0]) < width else typed[0]
+        def protect_spaces(typed: re.Match[str]) -> str:
+            return typed[0].replace(" ", _NO_BREAK_SPACE) if len(typed[0]) < width else typed[0]
 
         # Never break a quoted command. If it were pasted from two lines, the shell would run the first half.
         text = self.text.copy()
-        text.plain = _TYPED.sub(whole, text.plain)
+        text.plain = _QUOTED_TEXT.sub(protect_spaces, text.plain)
         first = text.wrap(console, options.max_width)[0]
         skip = len(text) - len(text.plain[len(first) :].lstrip(" "))
         lines = [first, *text[skip:].wrap(console, width)]
         for line in lines:
-            line.plain = line.plain.replace(_GLUE, " ")
+            line.plain = line.plain.replace(_NO_BREAK_SPACE, " ")
         yield Text("\n" + " " * self.hang, overflow="ignore", no_wrap=True).join(lines)
 
 
@@ -214,30 +216,32 @@ class _Table(NamedTuple):
 
         shown = list(self.columns)
 
-        def needed(*, shrunk: bool) -> int:
-            widths = [min(width, column.least or width) if shrunk else width for column, _, width in shown]
+        def total_width(*, shrunk: bool) -> int:
+            widths = [
+                min(width, column.min_width or width) if shrunk else width for column, _, width in shown
+            ]
             return sum(widths) + 2 * (len(widths) - 1) + self.indent
 
-        for entry in sorted(self.columns, key=lambda entry: -entry[0].rank):
-            rank = entry[0].rank
-            if rank and len(shown) > 1 and needed(shrunk=rank < OPTIONAL) > options.max_width:
+        for entry in sorted(self.columns, key=lambda entry: -entry[0].drop_rank):
+            rank = entry[0].drop_rank
+            if rank and len(shown) > 1 and total_width(shrunk=rank < OPTIONAL) > options.max_width:
                 shown.remove(entry)
         widths = [width for _, _, width in shown]
-        least = [min(width, column.least or width) for column, _, width in shown]
-        for _ in range(needed(shrunk=False) - options.max_width):
+        min_widths = [min(width, column.min_width or width) for column, _, width in shown]
+        for _ in range(total_width(shrunk=False) - options.max_width):
             # Narrow the widest column that may still shrink.
-            place = max(range(len(widths)), key=lambda at: widths[at] if widths[at] > least[at] else 0)
-            widths[place] = max(least[place], widths[place] - 1)
+            widest = max(range(len(widths)), key=lambda at: widths[at] if widths[at] > min_widths[at] else 0)
+            widths[widest] = max(min_widths[widest], widths[widest] - 1)
         table = Table(box=None, show_header=False, padding=(0, 0, 0, 2))
         line_end, texts = Text("\n", no_wrap=True, overflow="ellipsis"), []
         for (column, cells, _), width in zip(shown, widths, strict=True):
             table.add_column(justify="right" if column.right else "left", width=width)
-            texts.append(line_end.join(_without_middle(cell, width) for cell in cells))
+            texts.append(line_end.join(_shorten_middle(cell, width) for cell in cells))
         table.add_row(*texts)
         yield Padding.indent(table, self.indent - 2) if self.indent > 2 else table
 
 
-def _without_middle(text: Text, width: int) -> Text:
+def _shorten_middle(text: Text, width: int) -> Text:
     """Shorten `text` in the middle, because node names differ at the start (host) or the end (number)."""
     if text.cell_len <= width:
         return text

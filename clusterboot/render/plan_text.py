@@ -10,37 +10,37 @@ from rich.cells import cell_len
 
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.command_lines import UP
-from clusterboot.base.wording import agree
-from clusterboot.nodes.views import grouped
+from clusterboot.base.wording import inflect
+from clusterboot.nodes.views import group_pairs
 from clusterboot.plan import steps as kinds
 from clusterboot.plan.steps import Forget, Meet, MoveSlots, Plan, Step
 from clusterboot.render import tables, words
-from clusterboot.render.page import DIM, GOOD, HEAD, OPTIONAL, Column, Page, Part
+from clusterboot.render.page import DIM, GOOD, HEADING, OPTIONAL, Column, Page, Part
 from clusterboot.render.words import clean
-from clusterboot.results import Transfer, Validated
+from clusterboot.results import PlannedMove, ValidateResult
 
 MAX_STEPS = 6  # steps shown per kind in a large cluster's plan
 _MAX_LEAVING = 10  # retiring nodes shown by name
 _MAX_NAMED = 4  # nodes named per FORGET; beyond that, only their number is shown
-_EPOCHS = " (version numbers: the higher one wins a disputed slot)"
+_EPOCH_NOTE = " (version numbers: the higher one wins a disputed slot)"
 
 
-def plan(page: Page, result: Validated) -> None:
+def plan(page: Page, result: ValidateResult) -> None:
     """Add the plan for fresh nodes: first the nodes with their placement, then the steps."""
     topology, target = result.topology, result.placement
     big = len(topology.nodes) > tables.MAX_NODES
-    page.line(("Plan for fresh nodes: ", HEAD), in_short(result))
+    page.line(("Plan for fresh nodes: ", HEADING), plan_summary(result))
     page.line()
     if big:
-        tables.spread(page, topology, target)
+        tables.add_distribution(page, topology, target)
         if topology.slots != "none":
-            page.line((f"  {_shares([len(spot.slots) for spot in target.spots.values()])}", DIM))
+            page.line((f"  {_format_shares([len(spot.slots) for spot in target.places.values()])}", DIM))
     else:
-        tables.planned(page, topology, target)
+        tables.add_placement(page, topology, target)
     if topology.retire:
-        names = words.names([words.node(entry.name) for entry in topology.retire], _MAX_LEAVING)
-        page.line(f"  {names} {agree('is', topology.retire)} removed by 'up --rebalance'", hang=4)
-    page.details()
+        names = words.join_names([words.node_label(entry.name) for entry in topology.retire], _MAX_LEAVING)
+        page.line(f"  {names} {inflect('is', topology.retire)} removed by 'up --rebalance'", hang=4)
+    page.start_details()
     add_steps(page, result.plan, big=big)
     if big:
         page.line()
@@ -49,44 +49,44 @@ def plan(page: Page, result: Validated) -> None:
     page.line(("  → ", DIM), words.with_file(f"for the live nodes: '{UP} --dry-run'"), hang=4)
 
 
-def _shares(sizes: Sequence[int]) -> str:
+def _format_shares(sizes: Sequence[int]) -> str:
     """Return the slot count of the primaries that get slots: "546 to 547 slots (3.3%) per primary"."""
     owned = [size for size in sizes if size] or [0]
     ends = (min(owned), max(owned))
     slots = "1 slot" if ends == (1, 1) else f"{' to '.join(dict.fromkeys(f'{end:,}' for end in ends))} slots"
-    return f"{slots} ({' to '.join(dict.fromkeys(map(words.percent, ends)))}%) per primary"
+    return f"{slots} ({' to '.join(dict.fromkeys(map(words.slot_percent, ends)))}%) per primary"
 
 
-def validated(page: Page, result: Validated, file: str) -> None:
+def validated(page: Page, result: ValidateResult, file: str) -> None:
     """Add a line saying that a topology file is valid, with its plan for fresh nodes."""
-    page.line((clean(file), HEAD), (" is valid", GOOD), f": {in_short(result)}")
+    page.line((clean(file), HEADING), (" is valid", GOOD), f": {plan_summary(result)}")
 
 
-def in_short(result: Validated) -> str:
+def plan_summary(result: ValidateResult) -> str:
     """Return a summary of a cluster and how it forms: "6 nodes, 3 primaries, 3 replicas, star of 5 MEETs"."""
     meets = len(result.plan.meets)
-    how = f"{result.topology.strategy} of {words.count(meets, 'MEET')}" if meets else "no MEET"
-    return f"{words.shape(result.topology, result.placement)}, {how}"
+    how = f"{result.topology.strategy} of {words.count_of(meets, 'MEET')}" if meets else "no MEET"
+    return f"{words.cluster_shape(result.topology, result.placement)}, {how}"
 
 
-def add_steps(page: Page, planned: Plan, transfers: Sequence[Transfer] = (), *, big: bool) -> None:
+def add_steps(page: Page, planned: Plan, estimates: Sequence[PlannedMove] = (), *, big: bool) -> None:
     """Add the steps by kind, in the order they are sent. A `big` plan shows only a few of each kind."""
-    most = MAX_STEPS if big else len(planned.steps) + len(transfers)
-    page.line(("Steps, in order", HEAD))
+    limit = MAX_STEPS if big else len(planned.steps) + len(estimates)
+    page.line(("Steps, in order", HEADING))
     for kind, group in groupby(planned.steps, key=lambda step: step.kind):
         steps: list[Any] = [*group]
         if kind == "slots-move":
-            _add_moves(page, steps, transfers, most)
+            _add_moves(page, steps, estimates, limit)
         else:
-            meaning = [(_EPOCHS, DIM)] if kind == "epoch" else []
-            page.line(f"  {words.count(len(steps), words.STEPS[kind])}", *meaning, hang=4)
+            meaning = [(_EPOCH_NOTE, DIM)] if kind == "epoch" else []
+            page.line(f"  {words.count_of(len(steps), words.STEP_NAMES[kind])}", *meaning, hang=4)
             add = _add_meets if kind == "meet" else _add_forgets if kind == "forget" else _add_rows
-            add(page, steps, most)
+            add(page, steps, limit)
 
 
-def _add_rows(page: Page, steps: Sequence[Step], most: int) -> None:
+def _add_rows(page: Page, steps: Sequence[Step], limit: int) -> None:
     """Add a line for each step: its node, and what the step does to that node."""
-    rows = [(clean(step.node), _value(step)) for step in steps[:most]]
+    rows = [(clean(step.node), _step_detail(step)) for step in steps[:limit]]
     columns = list(zip(*rows, strict=True))
     if isinstance(steps[0], kinds.Replicate | kinds.Failover | kinds.Detach) and not _fits(page, columns):
         # Put the second name below the first, so that neither is truncated.
@@ -94,8 +94,8 @@ def _add_rows(page: Page, steps: Sequence[Step], most: int) -> None:
             page.line(f"    {replica}", hang=None)
             page.line(f"      {primary}", hang=None)
     else:
-        page.table(*(Column("", column, least=12) for column in columns), indent=4)
-    _add_rest(page, len(steps), most)
+        page.table(*(Column("", column, min_width=12) for column in columns), indent=4)
+    _add_omitted_count(page, len(steps), limit)
 
 
 def _fits(page: Page, columns: Iterable[Sequence[str]]) -> bool:
@@ -104,20 +104,20 @@ def _fits(page: Page, columns: Iterable[Sequence[str]]) -> bool:
     return not page.console.is_terminal or width <= page.console.width
 
 
-def _add_rest(page: Page, number: int, most: int) -> None:
+def _add_omitted_count(page: Page, total: int, limit: int) -> None:
     """Add a line that says how many items are not shown, if any."""
-    if number > most:
-        page.line((f"    and {number - most} more", DIM))
+    if total > limit:
+        page.line((f"    and {total - limit} more", DIM))
 
 
-def _value(step: Step) -> str:
+def _step_detail(step: Step) -> str:
     match step:
         case kinds.SetEpoch():
             return str(step.epoch)
         case kinds.AddSlots() | kinds.BumpEpoch():
-            return step.slots.short
+            return step.slots.summary
         case kinds.DropSlots():
-            return f"{step.slots.short}, which {clean(step.peer)} keeps"
+            return f"{step.slots.summary}, which {clean(step.peer)} keeps"
         case kinds.Replicate():
             return f"of {clean(step.primary)}"
         case kinds.Failover():
@@ -127,13 +127,13 @@ def _value(step: Step) -> str:
         case kinds.TakeOver():
             since = "since it started" if step.silence is None else f"for {words.duration(step.silence)}"
             how = "by vote" if step.votes else "by TAKEOVER"
-            keys = words.large(step.keys, "key")
+            keys = words.large_count(step.keys, "key")
             return f"in place of {clean(step.peer)}, {how}: {keys}, no contact {since}"
         case _:
             return "HARD"  # a RESET; the remaining kinds are drawn elsewhere
 
 
-def _add_meets(page: Page, meets: Sequence[Meet], most: int) -> None:
+def _add_meets(page: Page, meets: Sequence[Meet], limit: int) -> None:
     """Draw the MEETs in order: as a chain (a to b to c), or as a star if one node meets several."""
     start = 0
     while start < len(meets):
@@ -141,9 +141,9 @@ def _add_meets(page: Page, meets: Sequence[Meet], most: int) -> None:
         chained = end < len(meets) and meets[end].node == meets[start].peer
         while end < len(meets) and meets[end].node == (meets[end - 1].peer if chained else meets[start].node):
             end += 1
-        peers = [_peer(meet) for meet in meets[start : min(end, start + most)]]
-        if end - start > most:
-            peers.append(f"{end - start - most} more")
+        peers = [_format_peer(meet) for meet in meets[start : min(end, start + limit)]]
+        if end - start > limit:
+            peers.append(f"{end - start - limit} more")
         hub = clean(meets[start].node)
         if chained or len(peers) == 1:
             arrows: list[Part] = [part for peer in peers for part in ((" ─▶ ", DIM), peer)]
@@ -156,42 +156,50 @@ def _add_meets(page: Page, meets: Sequence[Meet], most: int) -> None:
         start = end
 
 
-def _peer(meet: Meet) -> str:
+def _format_peer(meet: Meet) -> str:
     """Return a MEET's peer, with its address and bus port unless its name already shows them."""
     bus = f"@{meet.bus_port}" if meet.bus_port is not None else ""
     address = str(Endpoint(meet.host, meet.port))
     return f"{clean(meet.peer)}{bus if address == meet.peer else f' ({clean(address + bus)})'}"
 
 
-def _add_moves(page: Page, planned: Sequence[MoveSlots], transfers: Sequence[Transfer], most: int) -> None:
-    """Add the first `most` moves. They come from `transfers` if given; `planned` has no key counts."""
-    steps = [transfer.step for transfer in transfers] or planned
-    keys = f" with {words.large(sum(move.keys for move in transfers), 'key')}" if transfers else ""
-    if sizes := [move.size for move in transfers if move.size is not None]:
-        keys += f", about {words.size(sum(sizes))}"
-    slots = words.large(sum(len(step.slots) for step in steps), "slot")
-    page.line(f"  {words.count(len(steps), words.STEPS['slots-move'])}: {slots}{keys}", hang=4)
-    rows = [[clean(step.node), clean(step.peer), f"{len(step.slots):,}"] for step in steps[:most]]
-    for row, move in zip(rows, transfers, strict=False):
+def _add_moves(
+    page: Page, planned: Sequence[MoveSlots], estimates: Sequence[PlannedMove], limit: int
+) -> None:
+    """Add the first `limit` moves. They come from `estimates` if given; `planned` has no key counts."""
+    steps = [move_estimate.step for move_estimate in estimates] or planned
+    keys = f" with {words.large_count(sum(move.keys for move in estimates), 'key')}" if estimates else ""
+    if sizes := [move.size for move in estimates if move.size is not None]:
+        keys += f", about {words.format_size(sum(sizes))}"
+    slots = words.large_count(sum(len(step.slots) for step in steps), "slot")
+    page.line(f"  {words.count_of(len(steps), words.STEP_NAMES['slots-move'])}: {slots}{keys}", hang=4)
+    rows = [[clean(step.node), clean(step.peer), f"{len(step.slots):,}"] for step in steps[:limit]]
+    for row, move in zip(rows, estimates, strict=False):
         row += [f"{move.keys:,}", move.method]
     columns = list(zip(("from", "to", "slots", "keys", "by"), *rows, strict=False))
     if _fits(page, columns):
         table = [Column(title, cells, right=title in ("slots", "keys")) for title, *cells in columns]
-        page.table(*table, Column("", [(step.slots.short, DIM) for step in steps[:most]], OPTIONAL), indent=4)
+        page.table(
+            *table, Column("", [(step.slots.summary, DIM) for step in steps[:limit]], OPTIONAL), indent=4
+        )
     else:
-        for node, peer, number, *measured in rows:
+        for node, peer, slot_count, *measured in rows:
             page.line(f"    {node}", (" → ", DIM), peer, hang=6)
             more = f" with {measured[0]} keys: {measured[1]}" if measured else ""
-            page.line((f"      {number} slots{more}", DIM), hang=6)
-    _add_rest(page, len(steps), most)
-    for why in dict.fromkeys(move.why_copied for move in transfers if move.why_copied):
-        page.line((f"    keys must be copied: {clean(why)}", DIM), hang=6)
+            page.line((f"      {slot_count} slots{more}", DIM), hang=6)
+    _add_omitted_count(page, len(steps), limit)
+    for reason in dict.fromkeys(move.why_copied for move in estimates if move.why_copied):
+        page.line((f"    keys must be copied: {clean(reason)}", DIM), hang=6)
 
 
-def _add_forgets(page: Page, steps: Sequence[Forget], most: int) -> None:
+def _add_forgets(page: Page, steps: Sequence[Forget], limit: int) -> None:
     """Add a line for each forgotten node, with the names or the number of the nodes that forget it."""
-    forgotten_by = grouped((step.peer, step.node) for step in steps)
-    for peer, nodes in list(forgotten_by.items())[:most]:
-        on = words.names(nodes, _MAX_NAMED) if len(nodes) <= _MAX_NAMED else words.count(len(nodes), "node")
-        page.line(f"    {clean(words.node(peer))} on {on}", hang=6)
-    _add_rest(page, len(forgotten_by), most)
+    forgotten_by = group_pairs((step.peer, step.node) for step in steps)
+    for peer, nodes in list(forgotten_by.items())[:limit]:
+        on_nodes = (
+            words.join_names(nodes, _MAX_NAMED)
+            if len(nodes) <= _MAX_NAMED
+            else words.count_of(len(nodes), "node")
+        )
+        page.line(f"    {clean(words.node_label(peer))} on {on_nodes}", hang=6)
+    _add_omitted_count(page, len(forgotten_by), limit)

@@ -15,39 +15,39 @@ from itertools import groupby
 from rich.console import Console
 
 from clusterboot.errors import Exit, Problem
-from clusterboot.render.page import BAD, DIM, HEAD, WARN, Page, Part
+from clusterboot.render.page import BAD, DIM, HEADING, WARN, Page, Part
 from clusterboot.render.troubleshooting import Entry
-from clusterboot.render.words import MAX_HINT, MAX_MESSAGE, advice, clean, is_routine, routine
+from clusterboot.render.words import MAX_HINT, MAX_MESSAGE, clean, format_advice, is_routine, routine_summary
 
-MAX_ALIKE = 10  # problems shown per code; a network failure produces hundreds
+MAX_PER_CODE = 10  # problems shown per code; a network failure produces hundreds
 _MAX_LINES = 30  # per message
 # `explain` wraps at the width of a man page, because a pager would break longer lines in mid-word.
-_COLUMNS = 80
+_EXPLAIN_WIDTH = 80
 # For these codes, `explain` adds nothing to the message.
-_PLAIN = ("out-of-time", "call-refused", "other-databases")
-_STEP = re.compile(r"\d\. ")
+_SELF_EXPLANATORY = ("out-of-time", "call-refused", "other-databases")
+_NUMBERED_STEP = re.compile(r"\d\. ")
 
 ERROR: Part = ("error:", BAD)
 WARNING: Part = ("warning:", WARN)
 REASON: Part = ("  ·", DIM)
 
 
-def errors(console: Console, problems: Sequence[Problem], *, quiet: bool = False) -> None:
+def print_errors(console: Console, problems: Sequence[Problem], *, quiet: bool = False) -> None:
     """Print why a command failed. A problem in a file begins with `file:line:col:` instead of `error:`."""
     page = Page(console)
     add(page, problems, ERROR)
     if not quiet:
-        _add_way_to_explain(page, problems)
+        _add_explain_hint(page, problems)
     # A timeout is the headline, and all other problems are its reasons.
-    page.headed = any(problem.code == "out-of-time" for problem in problems[:1])
+    page.has_headline = any(problem.code == "out-of-time" for problem in problems[:1])
     page.print()
 
 
-def warnings(console: Console, problems: Sequence[Problem]) -> None:
+def print_warnings(console: Console, problems: Sequence[Problem]) -> None:
     """Print warnings; those that need no action share one line."""
     page = Page(console)
     add(page, [problem for problem in problems if not is_routine(problem)], WARNING)
-    if line := routine(problems):
+    if line := routine_summary(problems):
         page.line(("note:", DIM), f" {line}")
     page.print()
 
@@ -55,7 +55,7 @@ def warnings(console: Console, problems: Sequence[Problem]) -> None:
 def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
     """Add problems to a page, each after `label` and with its hint below it.
 
-    Only the first `MAX_ALIKE` problems with the same code are shown, followed by a count of the rest.
+    Only the first `MAX_PER_CODE` problems with the same code are shown, followed by a count of the rest.
     Problems in a file are always shown. If consecutive problems have the same hint and code, the hint and
     code are printed only once, so six unreachable nodes need only six lines. A list of reasons ends with the
     `explain` command.
@@ -65,79 +65,82 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
     for index, (problem, omitted) in enumerate(shown):
         first, *other_lines = _safe_lines(problem.message)
         following = shown[index + 1][0] if index + 1 < len(shown) and not omitted else Problem("", "")
-        hint = advice(problem)
-        like_next = (problem.code, hint) == (following.code, advice(following))
+        hint = format_advice(problem)
+        like_next = (problem.code, hint) == (following.code, format_advice(following))
         code = "" if like_next else f" [{clean(problem.code)}]"
-        page.line(*_head(problem, label), first, (code, DIM), hang=len(margin))
+        page.line(*_message_prefix(problem, label), first, (code, DIM), hang=len(margin))
         for line in other_lines:
             page.line((f"    {line}", DIM), hang=4)
         if omitted:
             page.line(
                 label, (f" and {omitted} more like these; -o json lists them all", DIM), hang=len(margin)
             )
-        if hint and hint != advice(following):
+        if hint and hint != format_advice(following):
             # Hints are never truncated, because a command with a node missing is useless.
             text, *commands = hint.split("\n")
-            number = 5 if _STEP.match(text) else 2
-            page.line((f"{margin}→ ", DIM), clean(text, MAX_HINT), hang=len(margin) + number)
+            indent = 5 if _NUMBERED_STEP.match(text) else 2
+            page.line((f"{margin}→ ", DIM), clean(text, MAX_HINT), hang=len(margin) + indent)
             for line in commands:
                 # Users paste commands, so these must never wrap.
-                hang = len(margin) + 5 if _STEP.match(line) else None
+                hang = len(margin) + 5 if _NUMBERED_STEP.match(line) else None
                 page.line(f"{margin}  ", clean(line, MAX_HINT), hang=hang)
     if label == REASON:
-        _add_way_to_explain(page, problems)
+        _add_explain_hint(page, problems)
 
 
-def _add_way_to_explain(page: Page, problems: Sequence[Problem]) -> None:
+def _add_explain_hint(page: Page, problems: Sequence[Problem]) -> None:
     """Add the command that explains the first problem. Usage errors and warnings do not need it."""
     for problem in problems:
-        if problem.exit in (Exit.REFUSED, Exit.NOT_READY, Exit.NODE) and problem.code not in _PLAIN:
+        if (
+            problem.exit in (Exit.REFUSED, Exit.NOT_READY, Exit.NODE)
+            and problem.code not in _SELF_EXPLANATORY
+        ):
             page.line((f"  more: clusterboot explain {problem.code}", DIM))
             return
 
 
-def entry(page: Page, entry: Entry) -> None:
+def add_explanation(page: Page, entry: Entry) -> None:
     """Add what a code means."""
-    page.line((entry.code, HEAD), (f"  {entry.chapter}", DIM))
+    page.line((entry.code, HEADING), (f"  {entry.chapter}", DIM))
     page.line()
     for message in entry.messages:
-        _wrap(page, message, DIM, margin="  ", hang="  ")
+        _add_wrapped(page, message, DIM, margin="  ", hang="  ")
     page.line()
     for line in entry.text.split("\n"):
-        _wrap(page, line)
+        _add_wrapped(page, line)
     if "docs/" in entry.text:
         page.line()
         page.line(("docs/ is a directory in the clusterboot repository.", DIM))
 
 
-def codes(page: Page, entries: Sequence[Entry]) -> None:
+def add_codes(page: Page, entries: Sequence[Entry]) -> None:
     """Add all codes, chapter by chapter."""
     page.line("'clusterboot explain CODE' explains a message and what to do about it.")
     page.line("The code appears in brackets after the message.")
-    page.details()
+    page.start_details()
     for chapter, its_entries in groupby(entries, lambda entry: entry.chapter):
         if chapter != entries[0].chapter:
             page.line()
-        page.line((chapter, HEAD))
-        _wrap(page, ", ".join(entry.code for entry in its_entries), margin="  ")
+        page.line((chapter, HEADING))
+        _add_wrapped(page, ", ".join(entry.code for entry in its_entries), margin="  ")
 
 
-def _wrap(page: Page, text: str, style: str = "", margin: str = "", hang: str = "") -> None:
+def _add_wrapped(page: Page, text: str, style: str = "", margin: str = "", hang: str = "") -> None:
     """Add a wrapped paragraph. A `Page` on its own wraps only on a terminal."""
     if item := re.match(r"- |\d+\. ", text):
         hang = " " * item.end()
-    width = min(page.console.width, _COLUMNS)
+    width = min(page.console.width, _EXPLAIN_WIDTH)
     paragraph = textwrap.TextWrapper(width, margin, margin + hang, break_on_hyphens=False)
     for line in paragraph.wrap(page.text(text).plain) or [""]:  # the ASCII form is longer, so convert first
         page.line((line, style), hang=None)
 
 
-def _head(problem: Problem, label: Part) -> list[Part]:
+def _message_prefix(problem: Problem, label: Part) -> list[Part]:
     """Return the text before the message, with the location first, as compilers print it."""
     if problem.location is None:
         return [label, " "]
     location = problem.location._replace(file=clean(problem.location.file, MAX_MESSAGE))
-    where: Part = (f"{location}:", HEAD)
+    where: Part = (f"{location}:", HEADING)
     if location.line is None:
         return [label, " ", where, " "]
     # A warning keeps its label.
@@ -154,12 +157,12 @@ def _safe_lines(message: str) -> list[str]:
 
 def _first_of_each_code(problems: Sequence[Problem]) -> Iterator[tuple[Problem, int]]:
     """Yield the problems to show, each with the number of similar problems omitted after it."""
-    number = Counter(problem.code for problem in problems if problem.location is None)
+    totals = Counter(problem.code for problem in problems if problem.location is None)
     seen: Counter[str] = Counter()
     for problem in problems:
-        code, omitted = problem.code, number[problem.code] - MAX_ALIKE
+        code, omitted = problem.code, totals[problem.code] - MAX_PER_CODE
         if problem.location is not None or omitted <= 1:
             yield problem, 0
-        elif seen[code] < MAX_ALIKE:
+        elif seen[code] < MAX_PER_CODE:
             seen[code] += 1
-            yield problem, omitted if seen[code] == MAX_ALIKE else 0
+            yield problem, omitted if seen[code] == MAX_PER_CODE else 0

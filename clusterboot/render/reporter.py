@@ -15,10 +15,21 @@ from rich.cells import cell_len, set_cell_size
 from rich.color import ColorSystem
 from rich.console import Console
 
-from clusterboot.base.wording import beginning
+from clusterboot.base.wording import truncate_with_note
 from clusterboot.diagnosis.verdict import Verdict
 from clusterboot.errors import Problem
-from clusterboot.events import Copied, Done, Event, Looked, Moved, Note, Phase, PhaseName, Planned, Warned
+from clusterboot.events import (
+    CopyProgress,
+    Event,
+    Looked,
+    MoveProgress,
+    Note,
+    Phase,
+    PhaseName,
+    Planned,
+    StepDone,
+    Warned,
+)
 from clusterboot.plan.placement import Placement
 from clusterboot.render import problems, words
 from clusterboot.render.page import DIM, WARN, Page
@@ -28,29 +39,29 @@ if TYPE_CHECKING:
     from clusterboot.wire.traffic import Exchange
 
 # The rate is measured over this many recent seconds, because a move adapts its pace to the nodes' capacity.
-_WINDOW = 30.0
+_RATE_WINDOW_SECONDS = 30.0
 # A rate measured over fewer seconds than this is meaningless.
-_LEAST_SECONDS = 0.5
+_MIN_RATE_SECONDS = 0.5
 
 
 class Speed(NamedTuple):
     """How fast slots move or keys are copied.
 
-    `events` holds the events of the last `_WINDOW` seconds, and the last event before that period.
+    `events` holds the events of the last `_RATE_WINDOW_SECONDS` seconds, and the last event before that period.
     """
 
-    events: tuple[Moved | Copied, ...] = ()
+    events: tuple[MoveProgress | CopyProgress, ...] = ()
 
-    def after(self, event: Moved | Copied) -> Speed:
+    def with_event(self, event: MoveProgress | CopyProgress) -> Speed:
         """Return the speed with `event` added. If its time is before the last event's, a new move begins."""
         if self.events and event.seconds < self.events[-1].seconds:
             return Speed((event,))
-        since = event.seconds - _WINDOW
+        since = event.seconds - _RATE_WINDOW_SECONDS
         start = max((index for index, old in enumerate(self.events) if old.seconds <= since), default=0)
         return Speed((*self.events[start:], event))
 
     @property
-    def last(self) -> Moved | Copied | None:
+    def last(self) -> MoveProgress | CopyProgress | None:
         """The last event, or None when nothing has moved yet."""
         return self.events[-1] if self.events else None
 
@@ -59,52 +70,52 @@ class Speed(NamedTuple):
         points = [(event.seconds, getattr(event, field)) for event in self.events] or [(0.0, 0)]
         end, last = points[-1]
         for start, first in (points[0], (0.0, 0)):
-            if end - start >= _LEAST_SECONDS:
+            if end - start >= _MIN_RATE_SECONDS:
                 return float((last - first) / (end - start))
         return 0.0
 
     def seconds_left(self) -> float | None:
         """Return the estimated seconds left, based on slots or keys, or None if unknown."""
         last = self.last
-        left = {} if last is None else {"keys": last.all_keys - last.keys}
-        left |= {"slots": last.all_slots - last.slots} if isinstance(last, Moved) else {}
-        pairs = ((number, self.rate(field)) for field, number in left.items())
-        return max((number / rate for number, rate in pairs if number > 0 and rate > 0), default=None)
+        left = {} if last is None else {"keys": last.total_keys - last.keys}
+        left |= {"slots": last.total_slots - last.slots} if isinstance(last, MoveProgress) else {}
+        pairs = ((amount, self.rate(field)) for field, amount in left.items())
+        return max((amount / rate for amount, rate in pairs if amount > 0 and rate > 0), default=None)
 
     @property
-    def share(self) -> tuple[int, int, str]:
+    def completion(self) -> tuple[int, int, str]:
         """The number done, the total, and their unit: "slots" or "keys"."""
         last = self.events[-1]
         return (
-            (last.slots, last.all_slots, "slots")
-            if isinstance(last, Moved)
-            else (last.keys, last.all_keys, "keys")
+            (last.slots, last.total_slots, "slots")
+            if isinstance(last, MoveProgress)
+            else (last.keys, last.total_keys, "keys")
         )
 
-    def parts(self) -> Iterator[str]:
-        """Yield the parts of a progress line: the `share`, keys or bytes, the rate and the time left."""
+    def progress_parts(self) -> Iterator[str]:
+        """Yield the parts of a progress line: the `completion`, keys or bytes, the rate and the time left."""
         last = self.last
         if last is None:
             return
-        number, total, noun = self.share
-        yield f"{number:,} of {total:,} {noun}"
-        done = number >= total
-        if isinstance(last, Copied):
+        completed, total, noun = self.completion
+        yield f"{completed:,} of {total:,} {noun}"
+        done = completed >= total
+        if isinstance(last, CopyProgress):
             rate = self.rate("size")
-            yield words.size(last.size) + (f" ({words.size(int(rate))}/s)" if rate else "")
-        elif last.keys or last.all_keys:
-            about = "" if done else f" of about {max(last.keys, last.all_keys):,}"
+            yield words.format_size(last.size) + (f" ({words.format_size(int(rate))}/s)" if rate else "")
+        elif last.keys or last.total_keys:
+            about = "" if done else f" of about {max(last.keys, last.total_keys):,}"
             yield f"{last.keys:,}{about} keys"
-        if last.all_keys and (keys := self.rate("keys")):
+        if last.total_keys and (keys := self.rate("keys")):
             yield f"{keys:,.0f} keys/s"
         elif rate := self.rate(noun):
             yield f"{rate:,.0f} {noun}/s"
         seconds = self.seconds_left()
         if seconds is not None and not done:
-            yield f"about {_rounded(seconds)} left"
+            yield f"about {_format_estimate(seconds)} left"
 
 
-def _rounded(seconds: float) -> str:
+def _format_estimate(seconds: float) -> str:
     """Return an estimate: "5 s", "12 min", "3 h 5 min"."""
     if seconds < 120:
         return f"{max(1, round(seconds))} s"
@@ -114,9 +125,9 @@ def _rounded(seconds: float) -> str:
 
 Clock = Callable[[], float]
 
-INTERVAL = 5.0  # seconds between progress lines during a long phase
-_SHORTEST = 0.05  # seconds; anything less would be shown as 0.0 s
-_LABELS: dict[PhaseName, str] = {
+PROGRESS_SECONDS = 5.0  # seconds between progress lines during a long phase
+_MIN_SHOWN_SECONDS = 0.05  # seconds; anything less would be shown as 0.0 s
+_PHASE_LABELS: dict[PhaseName, str] = {
     "look": "poll",
     "lower": "lower timers",
     "mesh": "wait for mesh",
@@ -124,35 +135,37 @@ _LABELS: dict[PhaseName, str] = {
     "restore": "restore timers",
     "move": "rebalance",
 }
-_STAGES = frozenset({"move", "retire", "roll", "check"})
+_STAGED_PHASES = frozenset({"move", "retire", "roll", "check"})
 
 # The exceptions that a closed pipe or stream raises. rich turns a broken pipe into SystemExit, which must not
 # stop a run that still has timers to restore.
-GONE = (OSError, ValueError, SystemExit)
+CLOSED_STREAM_ERRORS = (OSError, ValueError, SystemExit)
 
 
 class RunReporter:
     """A `Reporter` that shows nothing, and the base class of reporters that do.
 
-    It is a context manager, so that a screen is always cleaned up. `warned` holds the warnings. Times are
+    It is a context manager, so that a screen is always cleaned up. `warnings` holds the warnings. Times are
     seconds, as returned by `clock`. Attributes are replaced rather than mutated, so that another thread can
     read them.
     """
 
     def __init__(self, clock: Clock) -> None:
-        self.warned: list[Problem] = []
+        self.warnings: list[Problem] = []
         self.phase: Phase | None = None
         self.target: Placement | None = None
         self.verdict: Verdict | None = None
-        self.ready = self.most_ready = 0  # how many nodes are ready, and the highest number so far
+        self.ready_count = self.peak_ready_count = (
+            0  # how many nodes are ready, and the highest number so far
+        )
         self.away: tuple[str, ...] = ()
         self.note = ""
         self.clock = clock
-        self.started = self._since = clock()
-        self._spent: dict[PhaseName, float] = {}
+        self.started = self._phase_start = clock()
+        self._phase_seconds: dict[PhaseName, float] = {}
         self._looked = False
         self.speed = Speed()
-        self._done: list[Done] = []
+        self._done: list[StepDone] = []
 
     def __enter__(self) -> Self:
         return self
@@ -164,74 +177,74 @@ class RunReporter:
         """Handle one event, quickly and without raising. Repeating the current phase updates its detail."""
         match event:
             case Phase():
-                if self.begins(event):
+                if self.is_new_phase(event):
                     self._end_phase()
                     self._done, self._looked = [], False
                     self.note, self.speed = "", Speed()
                 self.phase = event
             case Planned():
                 self.target = event.target
-            case Done():
+            case StepDone():
                 self._done.append(event)
             case Looked():
                 self.verdict, self.away, self._looked = event.verdict, event.away, True
-                self.ready = [*words.states(event.verdict.nodes).values()].count("ready")
-                self.most_ready = max(self.most_ready, self.ready)
-            case Moved() | Copied():
-                self.speed = self.speed.after(event)
+                self.ready_count = [*words.node_states(event.verdict.nodes).values()].count("ready")
+                self.peak_ready_count = max(self.peak_ready_count, self.ready_count)
+            case MoveProgress() | CopyProgress():
+                self.speed = self.speed.with_event(event)
             case Note():
                 self.note = clean(event.text, 400)
             case Warned():
-                self.warned.append(event.problem)
+                self.warnings.append(event.problem)
 
-    def begins(self, event: Event) -> bool:
+    def is_new_phase(self, event: Event) -> bool:
         """Return whether an event begins a new phase. Each stage of `--rebalance` counts as a phase."""
         if not isinstance(event, Phase) or self.phase is None:
             return isinstance(event, Phase)
-        return event.name != self.phase.name or (event.name in _STAGES and event != self.phase)
+        return event.name != self.phase.name or (event.name in _STAGED_PHASES and event != self.phase)
 
     def _end_phase(self) -> None:
         now = self.clock()
         if self.phase is not None:
             name = self.phase.name
-            self._spent[name] = self._spent.get(name, 0.0) + now - self._since
-        self._since = now
+            self._phase_seconds[name] = self._phase_seconds.get(name, 0.0) + now - self._phase_start
+        self._phase_start = now
 
     def title(self) -> str:
         """Return the phase and its detail: "meet: 5 MEETs, star around a"."""
         if self.phase is None:
             return "start"
-        label = _LABELS.get(self.phase.name, self.phase.name)
+        label = _PHASE_LABELS.get(self.phase.name, self.phase.name)
         return f"{label}: {clean(self.phase.detail, 400)}" if self.phase.detail else label
 
     def progress(self) -> str:
         """Return what was done and seen in this phase, which may be empty."""
-        parts = [*self.speed.parts(), *words.count_done(self._done)]
+        parts = [*self.speed.progress_parts(), *words.count_done(self._done)]
         if self._looked and self.verdict is not None:
-            parts.append(f"{self.verdict.links} of {self.verdict.total} links")
-            parts.append(f"{self.ready} of {words.count(self.size, 'node')} ready")
+            parts.append(f"{self.verdict.links} of {self.verdict.total_links} links")
+            parts.append(f"{self.ready_count} of {words.count_of(self.node_count, 'node')} ready")
         if self.away:
-            parts.append(f"not answering: {words.names(self.away, 5)}")
+            parts.append(f"not answering: {words.join_names(self.away, 5)}")
         return ", ".join(parts)
 
     @property
-    def size(self) -> int:
+    def node_count(self) -> int:
         """How many nodes there are, as far as that is known."""
         if self.target is not None:
-            return len(self.target.spots)
+            return len(self.target.places)
         return len(self.verdict.nodes) + len(self.away) if self.verdict is not None else 0
 
-    def spent(self) -> str:
+    def phase_timings(self) -> str:
         """Return the duration of each phase that took measurable time: "poll 0.1s · mesh 0.4s"."""
         return " · ".join(
-            f"{_LABELS.get(name, name).removeprefix('wait for ')} {words.seconds(took).replace(' ', '')}"
-            for name, took in self._spent.items()
-            if took >= _SHORTEST
+            f"{_PHASE_LABELS.get(name, name).removeprefix('wait for ')} {words.format_seconds(took).replace(' ', '')}"
+            for name, took in self._phase_seconds.items()
+            if took >= _MIN_SHOWN_SECONDS
         )
 
 
-class Lines(RunReporter):
-    """Prints plain log lines: each phase, its outcome, and its progress every `INTERVAL` seconds.
+class LogReporter(RunReporter):
+    """Prints plain log lines: each phase, its outcome, and its progress every `PROGRESS_SECONDS` seconds.
 
     With `groups`, each phase is a collapsible group in the GitHub Actions log.
     """
@@ -246,97 +259,97 @@ class Lines(RunReporter):
 
     def __exit__(self, *exc: object) -> None:
         super().__exit__(*exc)
-        self._end()
+        self._write_phase_end()
 
     def __call__(self, event: Event, /) -> None:
         """Handle one event."""
-        begins = self.begins(event)
-        if begins:
-            self._end()
+        new_phase = self.is_new_phase(event)
+        if new_phase:
+            self._write_phase_end()
         super().__call__(event)
-        if begins:
-            self._command("group", self.title())
-            self._line(self.title())
+        if new_phase:
+            self._write_command("group", self.title())
+            self._write_line(self.title())
         elif isinstance(event, Warned) and self._groups:
             if not words.is_routine(event.problem):
-                self._command("warning", event.problem.message, title=event.problem.code)
+                self._write_command("warning", event.problem.message, title=event.problem.code)
         elif isinstance(event, Warned):
             warn(self._console, event.problem)
         elif isinstance(event, Planned):
-            self._line(f"plan: {words.count_steps(event.plan.steps) or 'nothing is missing'}")
+            self._write_line(f"plan: {words.count_steps(event.plan.steps) or 'nothing is missing'}")
         elif isinstance(event, Note):
             # A run repeats its notes in every round, but a log needs each one only once.
             if self.note and self.note not in self._notes:
                 self._notes.add(self.note)
-                self._line(f"  {self.note}")
-        elif not isinstance(event, Phase) and self.clock() - self._written_at >= INTERVAL:
+                self._write_line(f"  {self.note}")
+        elif not isinstance(event, Phase) and self.clock() - self._written_at >= PROGRESS_SECONDS:
             self._write_progress()
 
-    def _end(self) -> None:
+    def _write_phase_end(self) -> None:
         self._write_progress()
         self._last_progress = ""
         if self.phase is not None:
-            self._command("endgroup")
+            self._write_command("endgroup")
 
-    def _command(self, name: str, message: str = "", **properties: object) -> None:
-        """Write a GitHub workflow command directly, because `words.Defused` would disable it."""
+    def _write_command(self, name: str, message: str = "", **properties: object) -> None:
+        """Write a GitHub workflow command directly, because `words.CiSafeStream` would disable it."""
         if self._groups:
             from clusterboot.render import github
 
             stream = getattr(self._console.file, "raw", self._console.file)
-            with suppress(*GONE):
-                stream.write(f"{github.command(name, message, **properties)}\n")
+            with suppress(*CLOSED_STREAM_ERRORS):
+                stream.write(f"{github.workflow_command(name, message, **properties)}\n")
                 stream.flush()
 
     def _write_progress(self) -> None:
         progress = self.progress()
         if progress and progress != self._last_progress:
             self._last_progress = progress
-            self._line(f"  {progress}")
+            self._write_line(f"  {progress}")
 
-    def _line(self, text: str) -> None:
+    def _write_line(self, text: str) -> None:
         self._written_at = self.clock()
         page = Page(self._console)
-        page.line(f"{words.seconds(self._written_at - self.started):>8}  {text}", hang=12)
-        with suppress(*GONE):
+        page.line(f"{words.format_seconds(self._written_at - self.started):>8}  {text}", hang=12)
+        with suppress(*CLOSED_STREAM_ERRORS):
             page.print()
 
 
 def warn(console: Console, problem: Problem) -> None:
     """Print a warning that needs action. A closed stream does not stop the run."""
     if not words.is_routine(problem):
-        with suppress(*GONE):
-            problems.warnings(console, [problem])
+        with suppress(*CLOSED_STREAM_ERRORS):
+            problems.print_warnings(console, [problem])
 
 
 # The most characters of a reply that --verbose shows when the output is not a terminal. --log records more.
-MAX_REPLY = 1_000
+MAX_REPLY_LENGTH = 1_000
 _LINE_ENDS = re.compile(r"[\r\n]+")
 
 
-def printer(console: Console) -> Callable[[Exchange], None]:
+def exchange_printer(console: Console) -> Callable[[Exchange], None]:
     """Return a function that prints a command and its reply (--verbose). On a terminal, they fit one line."""
     page = Page(console)
     colors = ColorSystem.STANDARD if console.color_system else None
 
-    def safe(text: str) -> str:
+    def escape(text: str) -> str:
         return page.text(text).plain
 
-    def cut(text: str, width: int) -> str:
+    def truncate(text: str, width: int) -> str:
         return text if cell_len(text) <= width else set_cell_size(text, width - len(ellipsis)) + ellipsis
 
-    arrow, ellipsis = safe(" → "), safe("…")
+    arrow, ellipsis = escape(" → "), escape("…")
 
     def show(exchange: Exchange) -> None:
-        node, sent = safe(f"{exchange.node} "), safe(exchange.command)
-        reply = safe(_LINE_ENDS.sub(" | ", beginning(exchange.reply.strip(), MAX_REPLY)))
+        node, sent = escape(f"{exchange.node} "), escape(exchange.command)
+        reply = escape(_LINE_ENDS.sub(" | ", truncate_with_note(exchange.reply.strip(), MAX_REPLY_LENGTH)))
         if console.is_terminal:
-            room = max(12, console.width - cell_len(node + arrow))
+            available = max(12, console.width - cell_len(node + arrow))
             # A short reply always stays visible.
-            sent = cut(sent, max(room * 2 // 3, room - cell_len(reply)))
-            reply = cut(reply, room - cell_len(sent))
+            sent = truncate(sent, max(available * 2 // 3, available - cell_len(reply)))
+            reply = truncate(reply, available - cell_len(sent))
         style = console.get_style(WARN if exchange.failed else DIM)
-        with suppress(*GONE):
+        with suppress(*CLOSED_STREAM_ERRORS):
             # This is ten times as fast as `console.print`, and a run may send thousands of commands.
             console.file.write(style.render(node + sent + arrow + reply, color_system=colors) + "\n")
             console.file.flush()

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from shlex import quote
 from textwrap import wrap
 
-from clusterboot.base.addresses import is_numeric
+from clusterboot.base.addresses import is_ip_address
 from clusterboot.plan.steps import AddSlots, Meet, Plan, Replicate, SetEpoch, Step
 from clusterboot.render import words
 from clusterboot.render.words import clean
@@ -20,11 +20,13 @@ from clusterboot.topology import Auth, Node, Tls, Topology
 # Maps each password source (an Auth without a username) to its shell variable and the lines that set it.
 Passwords = dict[Auth, tuple[str, str]]
 
-_VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
+_VARIABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 
-_NODES = "# The nodes. $REDIS_CLI selects another client, such as valkey-cli. $CLUSTER_TIMEOUT is in seconds."
+_NODES_COMMENT = (
+    "# The nodes. $REDIS_CLI selects another client, such as valkey-cli. $CLUSTER_TIMEOUT is in seconds."
+)
 
-_FUNCTIONS = r"""give_up() { # REASON
+_COMMON_FUNCTIONS = r"""give_up() { # REASON
     printf 'error: %s\n' "$1" >&2
     exit 1
 }
@@ -58,7 +60,7 @@ pause() { # WHY: the reason to report on timeout
     sleep 0.2 2>/dev/null || sleep 1
 }"""
 
-_RESOLVE = r"""resolve() { # HOST: its IP address, because CLUSTER MEET does not accept hostnames
+_RESOLVE_FUNCTION = r"""resolve() { # HOST: its IP address, because CLUSTER MEET does not accept hostnames
     address=
     if command -v getent >/dev/null 2>&1; then
         address=$(getent ahostsv4 "$1" 2>/dev/null | awk 'NR == 1 { print $1 }')
@@ -70,7 +72,7 @@ _RESOLVE = r"""resolve() { # HOST: its IP address, because CLUSTER MEET does not
     printf '%s\n' "$address"
 }"""
 
-_ROLES = r"""replicas() { # NODE: how many replicas it knows of
+_REPLICAS_FUNCTION = r"""replicas() { # NODE: how many replicas it knows of
     "$1" CLUSTER NODES 2>/dev/null | awk '$3 ~ /slave/ { n++ } END { print n + 0 }'
 }"""
 
@@ -89,50 +91,56 @@ def script(topology: Topology, plan: Plan, file: str | None = None) -> str:
 
 def _blocks(topology: Topology, plan: Plan, file: str | None) -> Iterator[str]:
     functions = {node.name: f"node_{number}" for number, node in enumerate(topology.nodes, 1)}
-    every, total = list(functions.values()), len(functions)
-    nodes = words.count(total, "node")
-    serving = any(isinstance(step, AddSlots) for step in plan.steps)
+    all_nodes, total = list(functions.values()), len(functions)
+    nodes = words.count_of(total, "node")
+    has_slots = any(isinstance(step, AddSlots) for step in plan.steps)
     replicas = [functions[step.node] for step in plan.steps if isinstance(step, Replicate)]
-    passwords = _passwords(topology)
-    source = f" in {_comment(file)}" if file else ""
+    passwords = _password_variables(topology)
+    source = f" in {_comment_text(file)}" if file else ""
     yield f"""#!/bin/sh
 # Forms the cluster{source} on fresh nodes, which know no other nodes and hold no data:
 # {nodes}; {words.count_steps(plan.steps) or "nothing to do"}.
 # Unlike 'clusterboot up', it repairs nothing and cannot resume after an interruption.
 set -eu"""
     yield "\n".join(lines for _, lines in passwords.values())
-    calls = [_function(node, functions[node.name], topology.tls, passwords) for node in topology.nodes]
-    yield "\n".join((_NODES, *calls))
-    names = [f"    {function}) printf %s {quote(_comment(name))} ;;" for name, function in functions.items()]
+    calls = [_node_function(node, functions[node.name], topology.tls, passwords) for node in topology.nodes]
+    yield "\n".join((_NODES_COMMENT, *calls))
+    names = [
+        f"    {function}) printf %s {quote(_comment_text(name))} ;;" for name, function in functions.items()
+    ]
     yield "\n".join(('name() { # NODE: its name in the topology\n    case "$1" in', *names, "    esac\n}"))
-    yield _FUNCTIONS.replace("TIMEOUT:-TIMEOUT", f"TIMEOUT:-{max(60, total)}")
-    yield "" if all(is_numeric(step.host) for step in plan.meets) else _RESOLVE
-    yield _ROLES if replicas else ""
-    nothing = "# Change nothing until every node has answered and is fresh."
-    yield "\n".join((nothing, _each(every, '    fresh "$node"')))
+    yield _COMMON_FUNCTIONS.replace("TIMEOUT:-TIMEOUT", f"TIMEOUT:-{max(60, total)}")
+    yield "" if all(is_ip_address(step.host) for step in plan.meets) else _RESOLVE_FUNCTION
+    yield _REPLICAS_FUNCTION if replicas else ""
+    comment = "# Change nothing until every node has answered and is fresh."
+    yield "\n".join((comment, _for_each_node(all_nodes, '    fresh "$node"')))
     for kind, heading in _HEADINGS.items():
-        steps = [_command(step, functions) for step in plan.steps if step.kind == kind]
+        steps = [_step_command(step, functions) for step in plan.steps if step.kind == kind]
         if steps:
             yield "\n".join((f"# {heading}", *steps))
         if steps and kind == "meet":
             sees = f'seen=$(sees "$node"); [ "$seen" -eq {total} ]'
-            why = f'$(name "$node") sees $seen of {total} nodes; can the nodes reach each other\'s bus ports?'
+            reason = (
+                f'$(name "$node") sees $seen of {total} nodes; can the nodes reach each other\'s bus ports?'
+            )
             gossip = "# Gossip does the rest. Wait until every node sees every other node."
-            yield f"{gossip}\ndeadline\n{_wait(every, sees, why)}"
-    if serving:
+            yield f"{gossip}\ndeadline\n{_wait_loop(all_nodes, sees, reason)}"
+    if has_slots:
         serves = '"$node" CLUSTER INFO 2>/dev/null | grep -q "^cluster_state:ok"'
-        waits = [_wait(every, serves, '$(name "$node") still reports cluster_state:fail')]
+        waits = [_wait_loop(all_nodes, serves, '$(name "$node") still reports cluster_state:fail')]
         if replicas:
             knows = f'known=$(replicas "$node"); [ "$known" -eq {len(replicas)} ]'
-            waits.append(_wait(every, knows, f'$(name "$node") knows $known of {len(replicas)} replicas'))
+            waits.append(
+                _wait_loop(all_nodes, knows, f'$(name "$node") knows $known of {len(replicas)} replicas')
+            )
             in_sync = '"$node" INFO replication 2>/dev/null | grep -q "^master_link_status:up"'
-            waits.append(_wait(replicas, in_sync, '$(name "$node") is not in sync with its primary'))
+            waits.append(_wait_loop(replicas, in_sync, '$(name "$node") is not in sync with its primary'))
         also = " and knows every replica" if replicas else ""
         yield "\n".join((f"# Wait until every node serves clients{also}.", "deadline", *waits))
-    yield f"echo {quote(nodes + (': Ready' if serving else ': a full mesh'))}"
+    yield f"echo {quote(nodes + (': Ready' if has_slots else ': a full mesh'))}"
 
 
-def _command(step: Step, functions: dict[str, str]) -> str:
+def _step_command(step: Step, functions: dict[str, str]) -> str:
     node = functions[step.node]
     match step:
         case SetEpoch():
@@ -142,8 +150,8 @@ def _command(step: Step, functions: dict[str, str]) -> str:
             return f"must {node} CLUSTER ADDSLOTS {' '.join(ranges)}"
         case Meet():
             # Resolve in an assignment, so that a failure stops the script. `set -e` ignores it in arguments.
-            resolved = "" if is_numeric(step.host) else f"ip=$(resolve {quote(step.host)})\n"
-            host = quote(step.host) if is_numeric(step.host) else '"$ip"'
+            resolved = "" if is_ip_address(step.host) else f"ip=$(resolve {quote(step.host)})\n"
+            host = quote(step.host) if is_ip_address(step.host) else '"$ip"'
             bus = "" if step.bus_port is None else f" {step.bus_port}"
             return f"{resolved}must {node} CLUSTER MEET {host} {step.port}{bus}"
         case Replicate():
@@ -152,26 +160,26 @@ def _command(step: Step, functions: dict[str, str]) -> str:
             raise AssertionError(f"fresh nodes need no {step.kind}")
 
 
-def _function(node: Node, function: str, tls: Tls | None, passwords: Passwords) -> str:
+def _node_function(node: Node, function: str, tls: Tls | None, passwords: Passwords) -> str:
     """Return a shell function that sends its arguments to one node as a command."""
     auth = node.auth or Auth()
     variable, _ = passwords.get(auth._replace(username=None), ("", ""))
     environment = f'REDISCLI_AUTH="{variable}" ' if variable else ""
-    options = _options({"-h": node.host, "-p": node.port, "--user": auth.username}, tls)
+    options = _cli_options({"-h": node.host, "-p": node.port, "--user": auth.username}, tls)
     line = f'{function}() {{ {environment}"${{REDIS_CLI:-redis-cli}}" {options} "$@" </dev/null; }}'
-    named = _comment(node.name)
+    named = _comment_text(node.name)
     return line if named == node.address else f"{line} # {named}"
 
 
-def connect(program: str, node: Node, tls: Tls | None, *, password: bool) -> str:
+def connect_command(program: str, node: Node, tls: Tls | None, *, password: bool) -> str:
     """Return the command that a user runs to connect to the cluster. `program` prompts for the password."""
     user = node.auth.username if node.auth and password else None
     host = None if node.host == "127.0.0.1" else node.host  # redis-cli's default host needs no -h
-    asks = "" if password else None
-    return f"{program} -c {_options({'-h': host, '-p': node.port, '--user': user, '--askpass': asks}, tls)}"
+    askpass = "" if password else None
+    return f"{program} -c {_cli_options({'-h': host, '-p': node.port, '--user': user, '--askpass': askpass}, tls)}"
 
 
-def _options(options: dict[str, object], tls: Tls | None) -> str:
+def _cli_options(options: dict[str, object], tls: Tls | None) -> str:
     """Return shell-quoted redis-cli options, including TLS. None omits an option; "" gives a bare flag."""
     if tls is not None:
         options |= {"--tls": "", "--cacert": tls.ca, "--cert": tls.cert, "--key": tls.key}
@@ -180,43 +188,43 @@ def _options(options: dict[str, object], tls: Tls | None) -> str:
     return " ".join(flag if value == "" else f"{flag} {quote(str(value))}" for flag, value in given.items())
 
 
-def _passwords(topology: Topology) -> Passwords:
+def _password_variables(topology: Topology) -> Passwords:
     passwords: Passwords = {}
-    asked = 0
+    substitutes = 0
     for node in topology.nodes:
         auth = (node.auth or Auth())._replace(username=None)
         if auth == Auth() or auth in passwords:
             continue
         # This goes inside "${NAME:?…}", so it must not contain quotes, braces or expansions.
-        name = re.sub(r"[^A-Za-z0-9_.:,\[\] -]", "?", _comment(node.name))
-        whose = f"the password of {name}"
+        name = re.sub(r"[^A-Za-z0-9_.:,\[\] -]", "?", _comment_text(node.name))
+        description = f"the password of {name}"
         comment = ""
         if auth.password_file is not None:
             source = f"$(cat <{quote(str(auth.password_file))})"
-        elif auth.password_env is not None and _VARIABLE.fullmatch(auth.password_env):
-            source = f'"${{{auth.password_env}:?must hold {whose}}}"'
+        elif auth.password_env is not None and _VARIABLE_NAME.fullmatch(auth.password_env):
+            source = f'"${{{auth.password_env}:?must hold {description}}}"'
         else:
-            asked += 1
-            variable = "REDISCLI_AUTH" if asked == 1 else f"REDISCLI_AUTH_{asked}"
+            substitutes += 1
+            variable = "REDISCLI_AUTH" if substitutes == 1 else f"REDISCLI_AUTH_{substitutes}"
             comment = "# This password is in plain text in the topology, so it is omitted here.\n"
             if auth.password_env is not None:
-                name = _comment(auth.password_env)
+                name = _comment_text(auth.password_env)
                 comment = f"# A shell cannot read the variable {name} that the topology names.\n"
-            source = f'"${{{variable}:?set it to {whose}}}"'
-        holder = f"password_{len(passwords) + 1}"
-        passwords[auth] = (f"${holder}", f"{comment}{holder}={source}")
+            source = f'"${{{variable}:?set it to {description}}}"'
+        shell_name = f"password_{len(passwords) + 1}"
+        passwords[auth] = (f"${shell_name}", f"{comment}{shell_name}={source}")
     return passwords
 
 
-def _wait(nodes: Sequence[str], condition: str, why: str) -> str:
-    return _each(nodes, f'    until {condition}; do\n        pause "{why}"\n    done')
+def _wait_loop(nodes: Sequence[str], condition: str, reason: str) -> str:
+    return _for_each_node(nodes, f'    until {condition}; do\n        pause "{reason}"\n    done')
 
 
-def _each(nodes: Sequence[str], body: str) -> str:
+def _for_each_node(nodes: Sequence[str], body: str) -> str:
     lines = wrap(" ".join(nodes), 90, break_long_words=False)
     return "for node in " + " \\\n    ".join(lines) + f"; do\n{body}\ndone"
 
 
-def _comment(text: str) -> str:
+def _comment_text(text: str) -> str:
     """Return topology text that is safe in a comment: printable ASCII on one line."""
     return clean(text).encode("ascii", "backslashreplace").decode("ascii")

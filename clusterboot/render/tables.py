@@ -8,30 +8,30 @@ from datetime import UTC, datetime
 from heapq import nlargest
 
 from clusterboot.base.wording import milliseconds
-from clusterboot.nodes.memory import NEARLY_FULL, percent
-from clusterboot.nodes.views import grouped
-from clusterboot.plan.contents import Balanced
+from clusterboot.nodes.memory import NEARLY_FULL_PERCENT, percent_full
+from clusterboot.nodes.views import group_pairs
+from clusterboot.plan.contents import BalanceTotals
 from clusterboot.plan.placement import Placement
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.render import words
-from clusterboot.render.page import BAD, DIM, GOOD, HEAD, OPTIONAL, WARN, Column, Page, Part
+from clusterboot.render.page import BAD, DIM, GOOD, HEADING, OPTIONAL, WARN, Column, Page, Part
 from clusterboot.render.words import clean
 from clusterboot.results import NodeRow
 from clusterboot.topology import Topology
 from clusterboot.topology.model import Balance
 
 MAX_NODES = 32  # the most nodes that get a row each; more would not fit on a screen
-_MAX_MISSED = 20
-_TOP = 3  # busiest and slowest nodes
-_NAME = 16  # the minimum width of a name column
+_MAX_UNSEEN_NODES = 20
+_TOP_NODES = 3  # busiest and slowest nodes
+_NAME_WIDTH = 16  # the minimum width of a name column
 
 
-def _shards(primary_of: Mapping[str, str | None]) -> Iterator[tuple[str, str]]:
+def _tree_order(primary_of: Mapping[str, str | None]) -> Iterator[tuple[str, str]]:
     """Yield each primary and then its replicas, as pairs of name and tree branch symbol.
 
     A replica whose primary is not one of the listed primaries gets no branch.
     """
-    replicas_of = grouped((primary, name) for name, primary in primary_of.items())
+    replicas_of = group_pairs((primary, name) for name, primary in primary_of.items())
     primaries = set(replicas_of.pop(None, ()))
     for name, primary in primary_of.items():
         if primary not in primaries:
@@ -41,68 +41,76 @@ def _shards(primary_of: Mapping[str, str | None]) -> Iterator[tuple[str, str]]:
             yield from ((replica, "└ ") for replica in replicas[-1:])
 
 
-def same_version(rows: Sequence[NodeRow]) -> str:
+def version_suffix(rows: Sequence[NodeRow]) -> str:
     """Return ", Valkey 9.1.2" for the headline if every node answers and runs that version, otherwise ""."""
     [version, *others] = {row.version for row in rows} or {None}
     return f", {clean(version.capitalize())}" if version and not others else ""
 
 
-def actual(page: Page, topology: Topology, rows: Sequence[NodeRow], slow: Set[str] | None = None) -> None:
-    """Add a table of the nodes' current state. It shows versions only if `same_version` does not.
+def add_nodes(page: Page, topology: Topology, rows: Sequence[NodeRow], slow: Set[str] | None = None) -> None:
+    """Add a table of the nodes' current state. It shows versions only if `version_suffix` does not.
 
     If `slow` (the names of the slow nodes) is given, the table also shows each node's activity.
     """
     by_name = {row.name: row for row in rows}
     zones = {node.name: node.zone or "" for node in topology.nodes}
     mesh_only = topology.slots == "none"
-    order = list(_shards({row.name: row.primary for row in rows}))
+    order = list(_tree_order({row.name: row.primary for row in rows}))
     shown = [by_name[name] for name, _ in order]
-    roles = [_role(by_name[name], branch, topology) for name, branch in order]
-    alone = words.not_seen({row.name: row.unseen for row in rows if row.id is not None})
+    roles = [_role_cell(by_name[name], branch, topology) for name, branch in order]
+    isolated = words.isolated_nodes({row.name: row.unseen for row in rows if row.id is not None})
     # If no node has keys, omit the keys and memory columns.
     loaded = shown if any(row.keys for row in rows) else []
     # If the activity columns need the room, drop the role and slots columns first. Their values rarely
     # change, and the tree already shows the roles.
     timed, role_rank, slots_rank = ([], 1, 0) if slow is None else (shown, OPTIONAL + 2, OPTIONAL + 1)
     page.table(
-        Column("node", [f"{branch}{clean(name)}" for name, branch in order], least=_NAME),
-        Column("address", [_address(row) for row in shown], OPTIONAL + 3, least=_NAME),
+        Column("node", [f"{branch}{clean(name)}" for name, branch in order], min_width=_NAME_WIDTH),
+        Column("address", [_address_cell(row) for row in shown], OPTIONAL + 3, min_width=_NAME_WIDTH),
         Column("role", [] if mesh_only else roles, role_rank),
-        Column("slots", [row.slots.short for row in shown], slots_rank, least=12),
+        Column("slots", [row.slots.summary for row in shown], slots_rank, min_width=12),
         Column("keys", ["" if row.keys is None else f"{row.keys:,}" for row in loaded], OPTIONAL, right=True),
-        Column("memory", [_memory(row) for row in loaded], 3, right=True),
-        Column("ops/s", [_ops(row) for row in timed], right=True),
-        Column("response", [_response(row, slow or ()) for row in timed], right=True),
-        # This column is dropped first. It rarely varies, and `who_sees_whom` shows any missing links.
-        Column("sees", [_sees(row, len(rows) - 1, alone) for row in shown], OPTIONAL + 5, right=True),
-        Column("state", [_state(row, mesh_only, alone) for row in shown]),
-        Column("server", [] if same_version(rows) else [clean(row.version or "") for row in shown], 2),
+        Column("memory", [_memory_cell(row) for row in loaded], 3, right=True),
+        Column("ops/s", [_ops_cell(row) for row in timed], right=True),
+        Column("response", [_response_cell(row, slow or ()) for row in timed], right=True),
+        # This column is dropped first. It rarely varies, and `add_link_matrix` shows any missing links.
+        Column("sees", [_sees_cell(row, len(rows) - 1, isolated) for row in shown], OPTIONAL + 5, right=True),
+        Column("state", [_state_cell(row, mesh_only, isolated) for row in shown]),
+        Column("server", [] if version_suffix(rows) else [clean(row.version or "") for row in shown], 2),
         Column("zone", [(clean(zones.get(row.name, "")), DIM) for row in shown], OPTIONAL + 4),
     )
 
 
-def busiest_and_slowest(page: Page, rows: Sequence[NodeRow], slow: Set[str]) -> None:
+def add_busiest_and_slowest(page: Page, rows: Sequence[NodeRow], slow: Set[str]) -> None:
     """Add the nodes with the most operations and the longest response times, side by side."""
-    busiest = nlargest(_TOP, rows, key=lambda row: row.ops_per_second or 0)
-    slowest = nlargest(_TOP, rows, key=lambda row: row.response or 0)
+    busiest = nlargest(_TOP_NODES, rows, key=lambda row: row.ops_per_second or 0)
+    slowest = nlargest(_TOP_NODES, rows, key=lambda row: row.response_seconds or 0)
     page.table(
-        Column("busiest", [clean(row.name) for row in busiest if row.ops_per_second], least=_NAME),
-        Column("ops/s", [_ops(row) for row in busiest if row.ops_per_second], right=True),
-        Column("slowest", [clean(row.name) for row in slowest if row.response], least=_NAME),
-        Column("response", [_response(row, slow) for row in slowest if row.response], right=True),
+        Column("busiest", [clean(row.name) for row in busiest if row.ops_per_second], min_width=_NAME_WIDTH),
+        Column("ops/s", [_ops_cell(row) for row in busiest if row.ops_per_second], right=True),
+        Column(
+            "slowest", [clean(row.name) for row in slowest if row.response_seconds], min_width=_NAME_WIDTH
+        ),
+        Column(
+            "response", [_response_cell(row, slow) for row in slowest if row.response_seconds], right=True
+        ),
     )
 
 
-def _ops(row: NodeRow) -> str:
+def _ops_cell(row: NodeRow) -> str:
     # A fixed width keeps the columns from jumping between looks.
     return "" if row.ops_per_second is None else f"{row.ops_per_second:7,}"
 
 
-def _response(row: NodeRow, slow: Container[str]) -> Part:
-    return "" if row.response is None else (milliseconds(row.response), WARN if row.name in slow else "")
+def _response_cell(row: NodeRow, slow: Container[str]) -> Part:
+    return (
+        ""
+        if row.response_seconds is None
+        else (milliseconds(row.response_seconds), WARN if row.name in slow else "")
+    )
 
 
-def _address(row: NodeRow) -> str:
+def _address_cell(row: NodeRow) -> str:
     """Return the address if it differs from the name, and the IP address if the host is a hostname."""
     address = clean(row.address) if row.address != row.name else ""
     if row.ip is None or row.ip in row.address:
@@ -110,44 +118,44 @@ def _address(row: NodeRow) -> str:
     return f"{address} ({clean(row.ip)})" if address else clean(row.ip)
 
 
-def _role(row: NodeRow, branch: str, topology: Topology) -> str:
-    leaves = ", retiring" if row.name in topology.leaving else ""
+def _role_cell(row: NodeRow, branch: str, topology: Topology) -> str:
+    retiring = ", retiring" if row.name in topology.leaving else ""
     if row.role == "replica" and not branch:
-        return f"replica of {clean(words.node(row.primary or '?'))}{leaves}"
-    return f"{row.role}{leaves}" if row.role else ""
+        return f"replica of {clean(words.node_label(row.primary or '?'))}{retiring}"
+    return f"{row.role}{retiring}" if row.role else ""
 
 
-def _memory(row: NodeRow) -> Part:
+def _memory_cell(row: NodeRow) -> Part:
     if row.memory is None:
         return ""
     if row.maxmemory is None:
-        return words.size(row.memory)
-    full = percent(row.memory, row.maxmemory)
-    return (f"{words.size(row.memory)} ({full}%)", WARN if full >= NEARLY_FULL else "")
+        return words.format_size(row.memory)
+    used = percent_full(row.memory, row.maxmemory)
+    return (f"{words.format_size(row.memory)} ({used}%)", WARN if used >= NEARLY_FULL_PERCENT else "")
 
 
-def _sees(row: NodeRow, others: int, alone: Set[str]) -> Part:
+def _sees_cell(row: NodeRow, others: int, isolated: Set[str]) -> Part:
     if row.id is None:
         return ""
     missed = {*row.unseen} - {row.name}
     # If no node sees a certain node, only that node is at fault, so do not highlight the others' counts.
-    return (f"{others - len(missed)}/{others}", "" if alone >= missed else BAD)
+    return (f"{others - len(missed)}/{others}", "" if isolated >= missed else BAD)
 
 
-def _state(row: NodeRow, mesh_only: bool, alone: Set[str]) -> Part:
+def _state_cell(row: NodeRow, mesh_only: bool, isolated: Set[str]) -> Part:
     if row.state == "away" or row.state is None:
         return ("away", BAD)
-    if row.name in alone:
+    if row.name in isolated:
         return ("not seen", BAD)
     return "" if mesh_only else (clean(row.state), GOOD if row.state == "ok" else BAD)
 
 
-def planned(
+def add_placement(
     page: Page,
     topology: Topology,
     target: Placement,
     moves: Sequence[MoveSlots] = (),
-    balanced: Balanced | None = None,
+    balanced: BalanceTotals | None = None,
 ) -> None:
     """Add a table of each node's planned role, slots and zone, and its share after any `moves`.
 
@@ -155,72 +163,74 @@ def planned(
     instead, and the table also shows the current shares.
     """
     by_name = {node.name: node for node in topology.nodes}
-    order = list(_shards({name: spot.primary for name, spot in target.spots.items()}))
+    order = list(_tree_order({name: spot.primary for name, spot in target.places.items()}))
     nodes = [by_name[name] for name, _ in order]
-    slots_after = Counter({name: len(spot.slots) for name, spot in target.spots.items()})
+    slots_after = Counter({name: len(spot.slots) for name, spot in target.places.items()})
     for step in moves:
         slots_after[step.node] -= len(step.slots)
         slots_after[step.peer] += len(step.slots)
     sizes = [slots_after[name] for name, _ in order]
     addresses = [clean(node.address) if node.address != node.name else "" for node in nodes]
-    leaves = dict.fromkeys(topology.leaving, ", retiring")
-    roles = [f"{target.spots[name].role}{leaves.get(name, '')}" for name, _ in order]
-    shares = [f"{size:,} ({words.percent(size)}%)" if size > 0 else "" for size in sizes]
+    retiring = dict.fromkeys(topology.leaving, ", retiring")
+    roles = [f"{target.places[name].role}{retiring.get(name, '')}" for name, _ in order]
+    shares = [f"{size:,} ({words.slot_percent(size)}%)" if size > 0 else "" for size in sizes]
     title, now = "share after" if moves else "share", []
     if balanced is not None:
-        now, shares = ([_part(balanced.by, amounts, name) for name, _ in order] for amounts in balanced[1:])
+        now, shares = (
+            [_share_cell(balanced.by, amounts, name) for name, _ in order] for amounts in balanced[1:]
+        )
         title = "after"
         if balanced.before == balanced.after:
             title, now = balanced.by, []
     page.table(
-        Column("node", [f"{branch}{clean(name)}" for name, branch in order], least=_NAME),
-        Column("address", addresses, OPTIONAL, least=_NAME),
+        Column("node", [f"{branch}{clean(name)}" for name, branch in order], min_width=_NAME_WIDTH),
+        Column("address", addresses, OPTIONAL, min_width=_NAME_WIDTH),
         Column("role", [] if topology.slots == "none" else roles, 1),
-        Column("slots", [target.spots[name].slots.short for name, _ in order], least=12),
+        Column("slots", [target.places[name].slots.summary for name, _ in order], min_width=12),
         Column(balanced.by if balanced else "", now, right=True),
         Column(title, shares, 0 if balanced else 2, right=True),
         Column("zone", [(clean(node.zone or ""), DIM) for node in nodes], 2),
     )
 
 
-def _part(by: Balance, amounts: Mapping[str, int], name: str) -> str:
+def _share_cell(by: Balance, amounts: Mapping[str, int], name: str) -> str:
     """Return a primary's amount and its share of the total: "1.2 GB (33%)". Load shows only the share."""
     if name not in amounts:
         return ""
-    part = f"{100 * amounts[name] / max(1, sum(amounts.values())):.0f}%"
+    share = f"{100 * amounts[name] / max(1, sum(amounts.values())):.0f}%"
     if by == "load":
-        return part
-    return f"{words.size(amounts[name]) if by == 'memory' else format(amounts[name], ',')} ({part})"
+        return share
+    return f"{words.format_size(amounts[name]) if by == 'memory' else format(amounts[name], ',')} ({share})"
 
 
-def spread(page: Page, topology: Topology, target: Placement) -> None:
+def add_distribution(page: Page, topology: Topology, target: Placement) -> None:
     """Add the planned number of primaries and replicas per zone, or per host if there are no zones."""
     zoned = any(node.zone is not None for node in topology.nodes)
     places = {node.name: (node.zone or "no zone") if zoned else node.host for node in topology.nodes}
-    roles_at = grouped((place, target.spots[name].role) for name, place in places.items())
+    roles_at = group_pairs((place, target.places[name].role) for name, place in places.items())
     kind = "zone" if zoned else "host"
     omitted = len(roles_at) - MAX_NODES
     shown = list(roles_at.items())[: MAX_NODES if omitted > 1 else None]
     page.table(
-        Column(kind, [clean(place) for place, _ in shown], least=_NAME),
+        Column(kind, [clean(place) for place, _ in shown], min_width=_NAME_WIDTH),
         Column("primaries", [str(roles.count("primary")) for _, roles in shown], right=True),
         Column("replicas", [str(roles.count("replica")) for _, roles in shown], right=True),
     )
     if omitted > 1:
-        page.line((f"  and {words.count(omitted, f'more {kind}')}", DIM))
+        page.line((f"  and {words.count_of(omitted, f'more {kind}')}", DIM))
 
 
-def slow_log(page: Page, reply: object) -> bool:
+def add_slow_log(page: Page, reply: object) -> bool:
     """Add a SLOWLOG GET reply with one row per command. Returns False if the reply has a different shape."""
     if not isinstance(reply, list):
         return False
     rows = []
     for entry in reply:
         match entry:
-            case [_, int(at), int(microseconds), list(command), str(client), *_] if (
-                0 <= at < 2**32 and 0 <= microseconds < 2**63
+            case [_, int(timestamp), int(microseconds), list(command), str(client), *_] if (
+                0 <= timestamp < 2**32 and 0 <= microseconds < 2**63
             ):
-                when = f"{datetime.fromtimestamp(at, UTC):%Y-%m-%d %H:%M:%S}"
+                when = f"{datetime.fromtimestamp(timestamp, UTC):%Y-%m-%d %H:%M:%S}"
                 line = clean(" ".join(map(str, command)), words.MAX_MESSAGE)
                 rows.append((when, milliseconds(microseconds / 10**6), clean(client), line))
             case _:
@@ -233,38 +243,38 @@ def slow_log(page: Page, reply: object) -> bool:
         Column("time (UTC)", times),
         Column("took", durations, right=True),
         Column("client", clients, 1),
-        Column("command", commands, least=20),
+        Column("command", commands, min_width=20),
     )
     return True
 
 
-def who_sees_whom(page: Page, rows: Sequence[NodeRow]) -> None:
+def add_link_matrix(page: Page, rows: Sequence[NodeRow]) -> None:
     """If any answering nodes do not see each other, add the link matrix (a list for a large cluster)."""
     answering = {row.name for row in rows if row.id is not None}
     if not any(answering & set(row.unseen) - {row.name} for row in rows):
         return
     page.line()
     if len(rows) > MAX_NODES:
-        _not_seen(page, rows, answering)
+        _add_unseen_nodes(page, rows, answering)
         return
-    page.line(("who sees whom", HEAD), ("  (row sees column: · seen, ✗ not seen, ? not answering)", DIM))
+    page.line(("who sees whom", HEADING), ("  (row sees column: · seen, ✗ not seen, ? not answering)", DIM))
     # Use one character per node if two do not fit, so that 32 nodes still fit in 40 columns.
-    room = page.console.width if page.console.is_terminal else 1000
-    gap = " " if 8 + 2 * len(rows) + _NAME <= room else ""
+    width = page.console.width if page.console.is_terminal else 1000
+    gap = " " if 8 + 2 * len(rows) + _NAME_WIDTH <= width else ""
     digits = len(str(len(rows)))
     numbers = [str(number).rjust(digits) for number in range(1, len(rows) + 1)]
     # Each column's number is written vertically above it.
     heading = [page.text((gap.join(digit), DIM)) for digit in zip(*numbers, strict=True)]
-    cells = [page.text(*_links(row, rows, gap)) for row in rows]
+    cells = [page.text(*_link_cells(row, rows, gap)) for row in rows]
     above: list[Part] = [""] * digits
     page.table(
         Column("", [*above, *((number, DIM) for number in numbers)]),
-        Column("", [*above, *(clean(row.name) for row in rows)], 1, least=4),
+        Column("", [*above, *(clean(row.name) for row in rows)], 1, min_width=4),
         Column("", [*heading, *cells]),
     )
 
 
-def _links(row: NodeRow, rows: Sequence[NodeRow], gap: str) -> Iterator[Part]:
+def _link_cells(row: NodeRow, rows: Sequence[NodeRow], gap: str) -> Iterator[Part]:
     unseen = set(row.unseen)
     for index, other in enumerate(rows):
         if index and gap:
@@ -277,16 +287,23 @@ def _links(row: NodeRow, rows: Sequence[NodeRow], gap: str) -> Iterator[Part]:
             yield ("✗", BAD) if other.name in unseen else ("·", DIM)
 
 
-def _not_seen(page: Page, rows: Sequence[NodeRow], answering: Set[str]) -> None:
+def _add_unseen_nodes(page: Page, rows: Sequence[NodeRow], answering: Set[str]) -> None:
     """Add a line for each node that answers but is not seen, starting with those that most nodes miss."""
-    page.line(("nodes not seen", HEAD))
+    page.line(("nodes not seen", HEADING))
     missed = [row for row in rows if row.name in answering and row.unseen_by]
     missed.sort(key=lambda row: -len(row.unseen_by))
-    for row in missed[:_MAX_MISSED]:
-        blind = row.unseen_by
-        others = f"all {len(blind)} others" if len(blind) >= len(answering) - 1 > 1 else words.names(blind, 4)
+    for row in missed[:_MAX_UNSEEN_NODES]:
+        unseen_by = row.unseen_by
+        others = (
+            f"all {len(unseen_by)} others"
+            if len(unseen_by) >= len(answering) - 1 > 1
+            else words.join_names(unseen_by, 4)
+        )
         page.line(f"  {clean(row.name)} is not seen by {others}", hang=4)
-    if len(missed) > _MAX_MISSED:
+    if len(missed) > _MAX_UNSEEN_NODES:
         page.line(
-            (f"  and {words.count(len(missed) - _MAX_MISSED, 'more node')}; -o json lists them all", DIM)
+            (
+                f"  and {words.count_of(len(missed) - _MAX_UNSEEN_NODES, 'more node')}; -o json lists them all",
+                DIM,
+            )
         )

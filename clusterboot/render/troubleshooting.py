@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 _PAGE = Path(__file__).with_name("troubleshooting.md")
-_MARKDOWN = (
+_MARKDOWN_TO_TEXT = (
     (r"\n+\*\*Do:\*\*", "\n\nDo:"),
     # A line break within a paragraph or a list item.
     (r"(?<!\n)\n(?!\n|- |\d+\. |[|>#]|\Z) *", " "),
@@ -35,15 +35,15 @@ class Entry(NamedTuple):
     text: str
 
     @property
-    def family(self) -> str:
+    def code_prefix(self) -> str:
         """The prefix of all codes that share this entry (`topology-…`), or empty for a single code."""
         return self.code[:-1] if self.code.endswith("…") else ""
 
 
-def read() -> list[Entry]:
+def read_entries() -> list[Entry]:
     """Return all entries in page order."""
     page = _PAGE.read_text(encoding="utf-8")
-    for markdown, plain in _MARKDOWN:
+    for markdown, plain in _MARKDOWN_TO_TEXT:
         page = re.sub(markdown, plain, page)
     _, *parts = re.split(r"(?m)^## (.*)$", page)
     entries = []

@@ -3,7 +3,7 @@
 Terminals obey escape sequences, and invisible or right-to-left text misleads readers (Boucher and Anderson,
 "Trojan Source", 2021). So `clean` escapes every character that is not plain and printable: ESC becomes \\x1b.
 CI runners treat certain output as commands: `::` at the start of a line and `##[` anywhere (GitHub), `##vso[`
-(Azure) and `##teamcity[`. `Defused` disables these sequences.
+(Azure) and `##teamcity[`. `CiSafeStream` disables these sequences.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import TYPE_CHECKING, TextIO
 
-from clusterboot.base.slots import ALL
-from clusterboot.base.wording import count as count
+from clusterboot.base.slots import ALL_SLOTS
+from clusterboot.base.wording import count_of as count_of
 from clusterboot.base.wording import duration as duration
 from clusterboot.base.wording import join_words
 
 if TYPE_CHECKING:
     from clusterboot.diagnosis.verdict import NodeHealth
     from clusterboot.errors import Problem
-    from clusterboot.events import Done
+    from clusterboot.events import StepDone
     from clusterboot.plan.placement import Placement
     from clusterboot.plan.steps import Step
     from clusterboot.results import UpResult
@@ -33,17 +33,17 @@ if TYPE_CHECKING:
 MAX_MESSAGE = 4000
 MAX_NAME = 256
 MAX_HINT = 2000 * MAX_NAME  # long enough for a hint that names every node of the largest topology
-_MAX_MARKS = 2
+_MAX_COMBINING = 2
 _MAX_RETIRED = 10
-_ID = re.compile("[0-9a-f]{40}")
-_TO_RUNNER = re.compile(r"^([ \t]*):(?=:)|##(?=\w*\[)", re.MULTILINE)
+_NODE_ID = re.compile("[0-9a-f]{40}")
+_RUNNER_COMMAND = re.compile(r"^([ \t]*):(?=:)|##(?=\w*\[)", re.MULTILINE)
 # Matches a command that has TOPOLOGY, the placeholder that `command_lines` uses for the topology file.
-_COMMAND = re.compile(r"clusterboot (\w+|restore \S+) TOPOLOGY\b")
+_PLACEHOLDER_COMMAND = re.compile(r"clusterboot (\w+|restore \S+) TOPOLOGY\b")
 # The topology file that this process was given.
-_called_with = {"file": "TOPOLOGY"}
-_shown_with: set[str] = set()
+_hint_file = {"file": "TOPOLOGY"}
+_files_shown: set[str] = set()
 # Step names by kind, in the order in which the steps are sent.
-STEPS = {
+STEP_NAMES = {
     "take-over": "takeover",
     "epoch-bump": "epoch bump",
     "epoch": "config epoch",
@@ -59,7 +59,7 @@ STEPS = {
 }
 # Warnings that need no action, by code. Failovers and moved replicas are normal in a cluster, and are left
 # alone until the user asks to restore the roles in the topology.
-_ROUTINE = {"failed-over": "failover", "replica-moved": "moved replica"}
+_ROUTINE_WARNINGS = {"failed-over": "failover", "replica-moved": "moved replica"}
 
 
 def clean(text: str, limit: int = MAX_NAME) -> str:
@@ -71,22 +71,22 @@ def clean(text: str, limit: int = MAX_NAME) -> str:
     """
     if len(text) > 2 * limit:
         text = f"{text[:limit]}{text[-limit:]}"
-    text = spell(text)
+    text = escape(text)
     if len(text) <= limit:
         return text
     head = (limit - 1) // 2
     return f"{text[:head]}…{text[len(text) - (limit - 1 - head) :]}"
 
 
-def spell(text: str) -> str:
+def escape(text: str) -> str:
     """Return `text` with unsafe characters (see `clean`) escaped as in a Python string."""
     if text.isascii() and text.isprintable():
         return text
     shown: list[str] = []
-    marks = 0
+    combining = 0
     for char in text:
-        marks = marks + 1 if unicodedata.category(char) in ("Mn", "Me") else 0
-        plain = char.isprintable() and marks <= _MAX_MARKS
+        combining = combining + 1 if unicodedata.category(char) in ("Mn", "Me") else 0
+        plain = char.isprintable() and combining <= _MAX_COMBINING
         shown.append(char if plain else char.encode("unicode_escape", "surrogatepass").decode("ascii"))
     return "".join(shown)
 
@@ -96,12 +96,12 @@ def on_github() -> bool:
     return os.environ.get("GITHUB_ACTIONS") == "true"
 
 
-def obeyed() -> bool:
+def under_ci_runner() -> bool:
     """Return whether this process runs under a CI runner that looks for commands in its output."""
     return on_github() or not os.environ.keys().isdisjoint({"TF_BUILD", "TEAMCITY_VERSION"})
 
 
-class Defused:
+class CiSafeStream:
     """A text stream whose output a CI runner never reads as a command. `raw` is the underlying stream."""
 
     def __init__(self, raw: TextIO) -> None:
@@ -109,25 +109,25 @@ class Defused:
 
     def write(self, text: str) -> int:
         """Write text, inserting a space into anything that would be a command."""
-        return self.raw.write(_TO_RUNNER.sub(lambda start: f"{start[0]} ", text))
+        return self.raw.write(_RUNNER_COMMAND.sub(lambda start: f"{start[0]} ", text))
 
     def __getattr__(self, name: str) -> object:
         return getattr(self.raw, name)
 
 
-def large(number: int, noun: str) -> str:
+def large_count(number: int, noun: str) -> str:
     """Return a number that may be large with its noun: "4,096 slots"."""
     return f"{number:,} {noun if number == 1 else noun + 's'}"
 
 
-def size(number: int) -> str:
+def format_size(byte_count: int) -> str:
     """Return a number of bytes in the units of maxmemory, in which 1 GB is 1024 MB: "1.2 GB", "340 MB"."""
-    power = max(2, min(4, (number.bit_length() - 1) // 10))
-    value = number / 1024**power
+    power = max(2, min(4, (byte_count.bit_length() - 1) // 10))
+    value = byte_count / 1024**power
     return f"{value:.{1 if value < 10 else 0}f} {'MGT'[power - 2]}B"
 
 
-def seconds(value: float) -> str:
+def format_seconds(value: float) -> str:
     """Return a duration with one decimal: "0.8 s", or "2 min 5.0 s" for two minutes or more."""
     value = max(0.0, value)
     if round(value, 1) < 120:
@@ -136,71 +136,71 @@ def seconds(value: float) -> str:
     return f"{minutes:.0f} min {rest:.1f} s"
 
 
-def names(words: Sequence[str], most: int) -> str:
-    """Return up to `most` names, and how many more there are."""
-    shown = ", ".join(clean(word) for word in words[:most])
-    return f"{shown} and {len(words) - most} more" if len(words) > most else shown
+def join_names(words: Sequence[str], limit: int) -> str:
+    """Return up to `limit` names, and how many more there are."""
+    shown = ", ".join(clean(word) for word in words[:limit])
+    return f"{shown} and {len(words) - limit} more" if len(words) > limit else shown
 
 
-def node(name: str) -> str:
+def node_label(name: str) -> str:
     """Return a node's name. A node without a name goes by its ID, which is cut to 8 digits."""
-    return f"{name[:8]}…" if _ID.fullmatch(name) else name
+    return f"{name[:8]}…" if _NODE_ID.fullmatch(name) else name
 
 
-def server(version: str | None) -> str | None:
+def server_label(version: str | None) -> str | None:
     """Return a server and its version as nodes report it: "redis 7.0.15" for "Redis 7.0.15"."""
     kind, space, number = (version or "").partition(" ")
     return f"{kind.lower()} {number}" if space and kind in ("Redis", "Valkey") else version
 
 
-def percent(number: int) -> str:
+def slot_percent(slot_count: int) -> str:
     """Return a number of slots as a percentage of all slots: "25.0"."""
-    return f"{100 * number / len(ALL):.1f}"
+    return f"{100 * slot_count / len(ALL_SLOTS):.1f}"
 
 
 def count_steps(steps: Iterable[Step]) -> str:
     """Return how many steps of each kind there are: "3 config epochs, 3 slot ranges, 5 MEETs"."""
-    number = Counter(step.kind for step in steps)
-    return ", ".join(count(number[kind], name) for kind, name in STEPS.items() if number[kind])
+    per_kind = Counter(step.kind for step in steps)
+    return ", ".join(count_of(per_kind[kind], name) for kind, name in STEP_NAMES.items() if per_kind[kind])
 
 
-def count_done(steps: Sequence[Done]) -> list[str]:
+def count_done(steps: Sequence[StepDone]) -> list[str]:
     """Return the steps that were done: the planned ones, repeated MEETs, MEETs beyond the plan."""
-    planned = count_steps(done.step for done in steps if not (done.again or done.extra))
-    again, extra = sum(done.again for done in steps), sum(done.extra for done in steps)
-    repeated = f"{count(again, 'MEET')} sent again" if again else ""
-    return [part for part in (planned, repeated, count(extra, "extra MEET") if extra else "") if part]
+    planned = count_steps(done.step for done in steps if not (done.resent or done.extra))
+    again, extra = sum(done.resent for done in steps), sum(done.extra for done in steps)
+    repeated = f"{count_of(again, 'MEET')} sent again" if again else ""
+    return [part for part in (planned, repeated, count_of(extra, "extra MEET") if extra else "") if part]
 
 
-def shape(topology: Topology, target: Placement, *, meet_only: bool = False) -> str:
+def cluster_shape(topology: Topology, target: Placement, *, meet_only: bool = False) -> str:
     """Return "6 nodes, 3 primaries, 3 replicas"; with `meet_only` no node gets a role."""
-    total = count(len(topology.nodes), "node")
+    total = count_of(len(topology.nodes), "node")
     if topology.slots == "none":
         return f"{total}, a mesh without slots"
     if meet_only:
         return total
-    replicas = sum(spot.role == "replica" for spot in target.spots.values())
-    primaries = count(len(target.spots) - replicas, "primary", "primaries")
+    replicas = sum(spot.role == "replica" for spot in target.places.values())
+    primaries = count_of(len(target.places) - replicas, "primary", "primaries")
     leaving = len(topology.leaving)
-    parts = [count(replicas, "replica")] if replicas else []
+    parts = [count_of(replicas, "replica")] if replicas else []
     parts += [f"{leaving} of them retiring"] if leaving else []
     return ", ".join((total, primaries, *parts))
 
 
-def rebalanced(result: UpResult) -> Iterator[str]:
+def rebalance_lines(result: UpResult) -> Iterator[str]:
     """Yield one line each for takeovers, moved slots and retired nodes, if there were any."""
-    from clusterboot.diagnosis.verdict import answers
+    from clusterboot.diagnosis.verdict import served_suffix
     from clusterboot.plan.steps import TakeOver
 
     moved = result.moved
     takeovers = [done.step for done in result.steps if isinstance(done.step, TakeOver)]
     if pairs := [f"{step.node} took over from {step.peer}" for step in takeovers]:
-        yield f"{names(pairs, _MAX_RETIRED)}{answers(result.verdict.served)}"
+        yield f"{join_names(pairs, _MAX_RETIRED)}{served_suffix(result.verdict.served)}"
     if moved.slots:
-        keys = f" with {large(moved.keys, 'key')}" if moved.keys else ""
-        yield f"{large(moved.slots, 'slot')}{keys} moved in {seconds(moved.seconds)}"
+        keys = f" with {large_count(moved.keys, 'key')}" if moved.keys else ""
+        yield f"{large_count(moved.slots, 'slot')}{keys} moved in {format_seconds(moved.seconds)}"
     if result.retired:
-        retired = names([node(name) for name in result.retired], _MAX_RETIRED)
+        retired = join_names([node_label(name) for name in result.retired], _MAX_RETIRED)
         # --take-over removes nodes that have no entry under 'retire'.
         listed = [entry for entry in result.topology.retire if entry.line and entry.name in result.retired]
         entries = "its entry" if len(listed) == 1 else "their entries"
@@ -209,55 +209,55 @@ def rebalanced(result: UpResult) -> Iterator[str]:
 
 
 def is_routine(warning: Problem) -> bool:
-    """Return whether a warning needs no action. `routine` summarizes such warnings."""
-    return warning.code in _ROUTINE
+    """Return whether a warning needs no action. `routine_summary` summarizes such warnings."""
+    return warning.code in _ROUTINE_WARNINGS
 
 
-def about_slow_nodes(warnings: Iterable[Problem]) -> list[Problem]:
+def slow_node_warnings(warnings: Iterable[Problem]) -> list[Problem]:
     """Return the warnings about slow nodes, which `status --watch` shows."""
     return [warning for warning in warnings if warning.code == "node-slow"]
 
 
-def routine(warnings: Iterable[Problem]) -> str:
+def routine_summary(warnings: Iterable[Problem]) -> str:
     """Return "3 failovers, no action needed […]", or nothing if all `warnings` need action."""
     codes = Counter(warning.code for warning in warnings if is_routine(warning))
-    numbers = join_words([count(number, _ROUTINE[code]) for code, number in codes.items()])
+    numbers = join_words([count_of(number, _ROUTINE_WARNINGS[code]) for code, number in codes.items()])
     return f"{numbers}, no action needed [{', '.join(codes)}]" if codes else ""
 
 
-def states(healths: Mapping[str, NodeHealth | None]) -> dict[str, str]:
+def node_states(healths: Mapping[str, NodeHealth | None]) -> dict[str, str]:
     """Return a one-phrase state for each node: the first thing that it still lacks, or else "ready".
 
     A node that does not answer is "away". If no other node sees a node, or if it does not have its role yet,
     only that node is shown as not ready. The other nodes are not blamed for it.
     """
     answering = {name: health for name, health in healths.items() if health is not None}
-    alone = not_seen({name: health.unseen for name, health in answering.items()})
-    behind = alone | {name for name, health in answering.items() if name in health.stale}
-    return {name: _state(name, health, alone, behind) for name, health in healths.items()}
+    isolated = isolated_nodes({name: health.unseen for name, health in answering.items()})
+    behind = isolated | {name for name, health in answering.items() if name in health.stale}
+    return {name: _node_state(name, health, isolated, behind) for name, health in healths.items()}
 
 
-def not_seen(unseen: Mapping[str, Sequence[str]]) -> set[str]:
+def isolated_nodes(unseen: Mapping[str, Sequence[str]]) -> set[str]:
     """Return the nodes that no other node sees. `unseen` maps each node to the nodes that it does not see.
 
     The result is empty unless most nodes see every node outside the result. So no node is singled out while
     a cluster is only starting to form.
     """
-    alone = set(unseen)
+    isolated = set(unseen)
     for name in sorted(unseen, key=lambda name: len(unseen[name])):
-        alone &= {name, *unseen[name]}
-        if not alone or len(alone) > len(unseen) / 2 + 1:
+        isolated &= {name, *unseen[name]}
+        if not isolated or len(isolated) > len(unseen) / 2 + 1:
             return set()
-    fine = sum(name not in alone and alone.issuperset(missed) for name, missed in unseen.items())
-    return alone if 2 * fine > len(unseen) else set()
+    connected = sum(name not in isolated and isolated.issuperset(missed) for name, missed in unseen.items())
+    return isolated if 2 * connected > len(unseen) else set()
 
 
-def _state(name: str, health: NodeHealth | None, alone: Set[str], behind: Set[str]) -> str:
+def _node_state(name: str, health: NodeHealth | None, isolated: Set[str], behind: Set[str]) -> str:
     if health is None:
         return "away"
-    if name in alone or not alone >= {*health.unseen}:
+    if name in isolated or not isolated >= {*health.unseen}:
         return "joining"
-    if health.strangers:
+    if health.unlisted:
         return "sees unlisted nodes"
     if name in behind or not behind >= {*health.stale}:
         return "learning roles"
@@ -266,9 +266,9 @@ def _state(name: str, health: NodeHealth | None, alone: Set[str], behind: Set[st
     return "ready" if health.serves else "not serving yet"
 
 
-def name_file(file: str | os.PathLike[str]) -> None:
+def set_hint_file(file: str | os.PathLike[str]) -> None:
     """Set the topology file to show in this command's hints."""
-    _called_with["file"] = _quoted_file(os.fspath(file))
+    _hint_file["file"] = _quoted_file(os.fspath(file))
 
 
 def _quoted_file(file: str) -> str:
@@ -277,20 +277,20 @@ def _quoted_file(file: str) -> str:
 
 def with_file(hint: str, source: str | None = None) -> str:
     """Return a hint that users can copy: with the topology file, or a `source`, in place of TOPOLOGY."""
-    file = _quoted_file(source) if source else _called_with["file"]
+    file = _quoted_file(source) if source else _hint_file["file"]
 
-    def command(match: re.Match[str]) -> str:
-        _shown_with.add(file)
+    def fill_in(match: re.Match[str]) -> str:
+        _files_shown.add(file)
         return f"clusterboot {match[1]} {file}"
 
-    return _COMMAND.sub(command, hint)
+    return _PLACEHOLDER_COMMAND.sub(fill_in, hint)
 
 
-def file_was_missing() -> bool:
+def placeholder_was_shown() -> bool:
     """Return whether a hint showed a command that needs a topology file, although none was given."""
-    return "TOPOLOGY" in _shown_with
+    return "TOPOLOGY" in _files_shown
 
 
-def advice(problem: Problem) -> str:
+def format_advice(problem: Problem) -> str:
     """Return what to do about a problem, plus a line for each command that the text does not mention."""
-    return with_file("\n".join(filter(None, (problem.advice, *problem.commands_below))), problem.source)
+    return with_file("\n".join(filter(None, (problem.advice, *problem.unmentioned_commands))), problem.source)

@@ -11,16 +11,16 @@ from typing import NamedTuple
 
 from clusterboot.base.command_lines import DOWN, REBALANCE
 from clusterboot.base.slots import union
-from clusterboot.base.wording import agree, clause
+from clusterboot.base.wording import inflect, with_verb
 from clusterboot.errors import Cause, Exit, Kind, Lasting, Problem, Remedy, refusal, warning
-from clusterboot.nodes.addressing import listed_at
+from clusterboot.nodes.addressing import possible_addresses
 from clusterboot.nodes.history import was_promoted
-from clusterboot.nodes.lost_primaries import LOST, all_lost, heir_of
+from clusterboot.nodes.lost_primaries import LOST_FLAGS, is_lost_to_all, successor_of
 from clusterboot.nodes.versions import can_replicate
 from clusterboot.nodes.views import Peer, View, Views
-from clusterboot.safety.rescue import give_up
-from clusterboot.safety.unlisted_nodes import BACKUP, backups
-from clusterboot.topology import Node, Retire, Topology
+from clusterboot.safety.rescue import give_up_keys_remedy
+from clusterboot.safety.unlisted_nodes import FROM_BACKUP_STEP, nodes_from_backups
+from clusterboot.topology import Node, RetireEntry, Topology
 
 
 class Leaver(NamedTuple):
@@ -40,12 +40,12 @@ class Leaver(NamedTuple):
 class Leaving(NamedTuple):
     """All retiring members, plus warnings about entries that match no node.
 
-    `refusals` block every run. The problems in `maybe_alive` block only runs that remove members.
+    `refusals` block every run. The problems in `removal_refusals` block only runs that remove members.
     """
 
     leavers: tuple[Leaver, ...] = ()
     refusals: tuple[Problem, ...] = ()
-    maybe_alive: tuple[Problem, ...] = ()
+    removal_refusals: tuple[Problem, ...] = ()
     warnings: tuple[Problem, ...] = ()
 
     def extend(self, topology: Topology) -> Topology:
@@ -57,80 +57,84 @@ class Leaving(NamedTuple):
             gone=frozenset(leaver.id for leaver in self.leavers if not leaver.alive),
         )
 
-    def pending(self) -> Iterator[Problem]:
+    def pending_warnings(self) -> Iterator[Problem]:
         """Yield a warning if any retiring member has not been removed yet."""
         if names := [leaver.name for leaver in self.leavers]:
             yield warning(
                 "retire-pending",
-                f"{clause(names, 'is')} listed under 'retire' but {agree('has', names)} not left the "
+                f"{with_verb(names, 'is')} listed under 'retire' but {inflect('has', names)} not left the "
                 "cluster yet.",
                 names[0],
                 hint=f"run '{REBALANCE}' to drain, forget and reset the nodes under 'retire'",
-                kind=Kind.FOR_REBALANCE,
+                kind=Kind.NEEDS_REBALANCE,
             )
 
 
 def find_leaving(
     topology: Topology,
     views: Views,
-    answers: Views,
+    retiring: Views,
     addresses: Mapping[str, str],
     away: Mapping[str, Problem] | None = None,
     gone: Collection[str] = (),
 ) -> Leaving:
     """Return the members that the entries under `retire` refer to.
 
-    `views` has the views of the nodes under `nodes`. `answers` has the views of the `retire` entries that
+    `views` has the views of the nodes under `nodes`. `retiring` has the views of the `retire` entries that
     answered, by entry name. For the entries that did not answer, `addresses` has the numeric address if it is
     known, and `away` has the reason. `gone` has the IDs that the operator has declared permanently lost.
     """
     away = away or {}
-    members = _members(views, answers)
+    members = _member_views(views, retiring)
     leavers: list[Leaver] = []
     refusals: list[Problem] = []
     maybe_alive: list[Problem] = []
     warnings: list[Problem] = []
-    answering = views.updated(answers)
-    heirs = backups(answering)
+    answering = views.with_views(retiring)
+    backed_up = nodes_from_backups(answering)
     for entry in topology.retire:
-        view = answers.get(entry.name)
+        view = retiring.get(entry.name)
         own = view if view is not None and entry.id in (None, view.id) else None
         if name := views.names.get(own.id if own else entry.id or ""):
-            refusals.append(_in_both_lists(entry, name))
+            refusals.append(_both_lists_refusal(entry, name))
             continue
-        if own and (leaver := _of_view(entry, own, members)):
+        if own and (leaver := _leaver_from_view(entry, own, members)):
             leavers.append(leaver)
             continue
         if own and own.me.slots:
-            warnings.append(_elsewhere(entry, views))
+            warnings.append(_other_cluster_warning(entry, views))
         # The member itself did not answer. If a server did answer at its address, it may be a replacement.
         known = addresses if view is None else {**addresses, entry.name: view.ip}
-        by_id = _by_id(entry, members, known)
-        why = away.get(entry.name)
-        if not by_id and why is not None and why.cause in Cause.MAYBE_DEAD:
-            warnings.append(_unknown(entry))
+        by_id = _lines_by_id(entry, members, known)
+        failure = away.get(entry.name)
+        if not by_id and failure is not None and failure.cause in Cause.MAYBE_DEAD:
+            warnings.append(_unknown_entry_warning(entry))
         for node_id, lines in by_id.items():
-            taken = any(leaver.name == entry.name for leaver in leavers)
-            leavers.append(Leaver(node_id if taken else entry.name, node_id, None, alive=False))
-            maybe_alive += _maybe_alive(entry, node_id, lines, why, given_up=node_id in gone)
-            refusals += _slots_lost(entry, node_id, lines, answering) if node_id not in heirs else ()
+            name_taken = any(leaver.name == entry.name for leaver in leavers)
+            leavers.append(Leaver(node_id if name_taken else entry.name, node_id, None, alive=False))
+            maybe_alive += _maybe_alive_refusals(entry, node_id, lines, failure, given_up=node_id in gone)
+            refusals += (
+                _lost_slots_refusals(entry, node_id, lines, answering) if node_id not in backed_up else ()
+            )
     return Leaving(
-        tuple(_without_orphans(leavers, views, answers)), tuple(refusals), tuple(maybe_alive), tuple(warnings)
+        tuple(_flag_orphans(leavers, views, retiring)), tuple(refusals), tuple(maybe_alive), tuple(warnings)
     )
 
 
-def _members(views: Views, answers: Views) -> Views:
+def _member_views(views: Views, retiring: Views) -> Views:
     """Return the views whose CLUSTER NODES lines determine who is a member.
 
     Usually these are the nodes under `nodes`. But if none of them knows a node that owns slots, the whole
     current cluster is retiring, and the new nodes have not met it yet. The retiring nodes' views count then.
     """
-    serving = answers.only({name for name, view in answers.items() if any(peer.slots for peer in view.peers)})
+    serving = retiring.only(
+        {name for name, view in retiring.items() if any(peer.slots for peer in view.peers)}
+    )
     joined = any(peer.slots for peer in views.lines)
     return serving if serving and not joined else views
 
 
-def _without_orphans(leavers: Sequence[Leaver], views: Views, answers: Views) -> Iterator[Leaver]:
+def _flag_orphans(leavers: Sequence[Leaver], views: Views, retiring: Views) -> Iterator[Leaver]:
     """Yield the leavers, with `alive` turned off for replicas that can never get in sync.
 
     There are two cases. The replica's primary may have left already, because a run was killed halfway or
@@ -138,17 +142,17 @@ def _without_orphans(leavers: Sequence[Leaver], views: Views, answers: Views) ->
     primary with a newer version, whose full sync it cannot read.
     """
     primaries = {view.id: view for view in views.values()}
-    primaries |= {leaver.id: answers[leaver.name] for leaver in leavers if leaver.alive}
+    primaries |= {leaver.id: retiring[leaver.name] for leaver in leavers if leaver.alive}
     for leaver in leavers:
         alive = leaver.alive
         if alive and leaver.replica:
-            view = answers[leaver.name]
+            view = retiring[leaver.name]
             primary = primaries.get(view.me.primary or "")
             alive = primary is not None and (view.in_sync or can_replicate(primary, view))
         yield leaver._replace(alive=alive)
 
 
-def nodes_to_ask(topology: Topology, views: Views) -> Iterator[Node]:
+def retiring_nodes(topology: Topology, views: Views) -> Iterator[Node]:
     """Yield a node for every `retire` entry that can be queried.
 
     An entry that is only an ID is queried at the address that members list for that ID.
@@ -156,19 +160,19 @@ def nodes_to_ask(topology: Topology, views: Views) -> Iterator[Node]:
     for entry in topology.retire:
         if entry.node is not None:
             yield entry.node._replace(name=entry.name)
-        elif (where := _listed_at(entry, views)) is not None:
+        elif (addressed := _address_line(entry, views)) is not None:
             auth = topology.nodes[0].auth if topology.nodes else None
-            yield Node(entry.name, where.ip, where.port, auth=auth)
+            yield Node(entry.name, addressed.ip, addressed.port, auth=auth)
 
 
-def _listed_at(entry: Retire, views: Views) -> Peer | None:
+def _address_line(entry: RetireEntry, views: Views) -> Peer | None:
     """Return a line with the address of an ID-only entry, or None if no member is connected to it."""
-    lines = list(_by_id(entry, views, {}).get(entry.id or "", {}).values())
-    where = next((line for line in lines if line.ip and line.port), None)
-    return where if any(line.connected for line in lines) else None
+    lines = list(_lines_by_id(entry, views, {}).get(entry.id or "", {}).values())
+    addressed = next((line for line in lines if line.ip and line.port), None)
+    return addressed if any(line.connected for line in lines) else None
 
 
-def _of_view(entry: Retire, view: View, views: Views) -> Leaver | None:
+def _leaver_from_view(entry: RetireEntry, view: View, views: Views) -> Leaver | None:
     lines = views.lines_about(view.id)
     if not lines and not any(peer.id in views.names for peer in view.peers):
         return None
@@ -177,32 +181,34 @@ def _of_view(entry: Retire, view: View, views: Views) -> Leaver | None:
     # A node that owns slots has their keys, so it stays a member until drained, even if others forgot it.
     # A node without slots that some members forgot only has to be forgotten everywhere, and reset.
     alive = bool(served) or (bool(lines) and all(name in lines for name in members))
-    asked = _listed_at(entry, views)
-    port = asked.port if asked else view.me.port
+    listed = _address_line(entry, views)
+    port = listed.port if listed else view.me.port
     node = entry.node._replace(name=entry.name) if entry.node else Node(entry.name, view.ip, port)
-    return Leaver(entry.name, view.id, node, alive, view.me.replica)
+    return Leaver(entry.name, view.id, node, alive, view.me.is_replica)
 
 
-def _by_id(entry: Retire, views: Views, addresses: Mapping[str, str]) -> dict[str, dict[str, Peer]]:
+def _lines_by_id(
+    entry: RetireEntry, views: Views, addresses: Mapping[str, str]
+) -> dict[str, dict[str, Peer]]:
     """Return the members' lines that match an entry's ID or address, keyed by node ID, then by member."""
     if entry.id is not None:
         lines = views.lines_about(entry.id)
         return {entry.id: lines} if lines else {}
-    places = listed_at(entry.node, addresses.get(entry.name)) if entry.node is not None else ()
+    endpoints = possible_addresses(entry.node, addresses.get(entry.name)) if entry.node is not None else ()
     at_address = {
-        node_id: {name: line for name, line in lines.items() if (line.ip, line.port) in places}
-        for node_id, lines in views.outside.items()
+        node_id: {name: line for name, line in lines.items() if (line.ip, line.port) in endpoints}
+        for node_id, lines in views.outside_lines.items()
     }
     return {node_id: lines for node_id, lines in at_address.items() if lines}
 
 
-def _in_both_lists(entry: Retire, name: str) -> Problem:
+def _both_lists_refusal(entry: RetireEntry, name: str) -> Problem:
     message = f"{entry.name} under 'retire' is the same node as {name} under 'nodes'."
     hint = "remove it from one of the two lists"
     return refusal("retire-listed", message, name, hint=hint, exit=Exit.USAGE)
 
 
-def _unknown(entry: Retire) -> Problem:
+def _unknown_entry_warning(entry: RetireEntry) -> Problem:
     message = (
         f"{entry.name} under 'retire' does not answer, and no node knows it. Either it has already left, or "
         "its address is wrong."
@@ -210,7 +216,7 @@ def _unknown(entry: Retire) -> Problem:
     return warning("retire-unknown", message, entry.name, hint="delete the entry, or correct its address")
 
 
-def _elsewhere(entry: Retire, views: Views) -> Problem:
+def _other_cluster_warning(entry: RetireEntry, views: Views) -> Problem:
     """Warn about an entry that owns slots in another cluster; the nodes in `views` may form a second one."""
     move = (
         f". To move its data here instead, run '{DOWN} --reset --yes' to free these "
@@ -221,63 +227,69 @@ def _elsewhere(entry: Retire, views: Views) -> Problem:
     return warning("retire-unknown", message, entry.name, hint=hint)
 
 
-def _maybe_alive(
-    entry: Retire, node_id: str, lines: Mapping[str, Peer], why: Problem | None, *, given_up: bool
+def _maybe_alive_refusals(
+    entry: RetireEntry, node_id: str, lines: Mapping[str, Peer], failure: Problem | None, *, given_up: bool
 ) -> Iterator[Problem]:
     """Refuse to retire a member that does not answer, as long as other nodes have not marked it as lost.
 
-    `why` is the reason why it does not answer. `given_up` means that the operator has declared it lost. That
+    `failure` is the reason why it does not answer. `given_up` means that the operator has declared it lost. That
     is enough, because a sole surviving primary never marks other nodes as failed.
     """
-    doubtful = [name for name, line in lines.items() if not line.flags & LOST]
-    if doubtful and why is not None and why.cause not in Cause.MAYBE_DEAD:
-        yield why
-    elif doubtful and not given_up:
+    unaware = [name for name, line in lines.items() if not line.flags & LOST_FLAGS]
+    if unaware and failure is not None and failure.cause not in Cause.MAYBE_DEAD:
+        yield failure
+    elif unaware and not given_up:
         message = (
-            f"{entry.name} is listed under 'retire' and does not answer, but {clause(doubtful, 'does')} not "
+            f"{entry.name} is listed under 'retire' and does not answer, but {with_verb(unaware, 'does')} not "
             f"report it as failing. It may still be running (ID {node_id})."
         )
         hint = "rerun the same command once cluster-node-timeout has passed"
-        unless = f"make sure that {entry.name} is stopped, or that clusterboot can reach it"
-        yield refusal("retire-not-answering", message, doubtful[0], entry.name, hint, unless=unless)
+        server_steps = f"make sure that {entry.name} is stopped, or that clusterboot can reach it"
+        yield refusal(
+            "retire-not-answering", message, unaware[0], entry.name, hint, server_steps=server_steps
+        )
 
 
-def _slots_lost(entry: Retire, node_id: str, lines: Mapping[str, Peer], views: Views) -> Iterator[Problem]:
+def _lost_slots_refusals(
+    entry: RetireEntry, node_id: str, lines: Mapping[str, Peer], views: Views
+) -> Iterator[Problem]:
     """Refuse to forget a lost node that still owns slots; `views` covers every node that answers."""
     # A node that is importing a slot still lists the source as the owner, even after a replica takes over.
-    slots = union(line.slots for line in lines.values()) - views.served
-    if not slots or not all_lost(lines.values()):
+    slots = union(line.slots for line in lines.values()) - views.served_slots
+    if not slots or not is_lost_to_all(lines.values()):
         return
     # A member started from a backup marks the slots of its keys as importing (verifyClusterConfigWithData).
     importers = (
         name for name, view in views.items() if view.keys and node_id in dict(view.me.importing).values()
     )
-    replica = heir_of(node_id, views)
-    unless = (
+    replica = successor_of(node_id, views)
+    server_steps = (
         None
         if replica
         else f"if you can start {entry.name} with its data, list it under 'nodes' instead, and stop here"
     )
     if replica:
-        copies = f"Its replica {replica.name} has their keys and will take over automatically"
+        keys_note = f"Its replica {replica.name} has their keys and will take over automatically"
         remedy: Remedy = {"hint": "rerun the same command in 30 seconds"}
-    elif holder := next(importers, None):
-        copies = f"{holder} has keys in these slots, but maybe not all of them"
-        remedy = give_up(node_id, views, f"assign these slots to {holder}, giving up any keys that it lacks:")
-    elif heir := next((name for name, view in views.items() if was_promoted(view) and view.keys), None):
+    elif importer := next(importers, None):
+        keys_note = f"{importer} has keys in these slots, but maybe not all of them"
+        remedy = give_up_keys_remedy(
+            node_id, views, f"assign these slots to {importer}, giving up any keys that it lacks:"
+        )
+    elif promoted := next((name for name, view in views.items() if was_promoted(view) and view.keys), None):
         # If a SETSLOT NODE that gave the lost node these slots reached only their previous owner, its replica
         # never learned of them.
-        copies = f"The former replica {heir} may have their keys"
-        remedy = give_up(
+        keys_note = f"The former replica {promoted} may have their keys"
+        remedy = give_up_keys_remedy(
             node_id, views, "assign the slots to the node that has their keys, giving up any that it lacks:"
         )
     else:
-        copies = "No surviving node has their keys"
-        remedy = give_up(node_id, views)
-        unless = f"{unless}\n{BACKUP}"
+        keys_note = "No surviving node has their keys"
+        remedy = give_up_keys_remedy(node_id, views)
+        server_steps = f"{server_steps}\n{FROM_BACKUP_STEP}"
     member = entry.name if entry.name == node_id else f"{entry.name} (ID {node_id})"
-    message = f"{member} is gone but still owns slots {slots.short}. {copies}."
-    teller = next(iter(lines))
-    remedy["unless"] = unless
-    lasting = Lasting.PASSES if replica else Lasting.SETTING
-    yield refusal("slots-lost", message, teller, entry.name, lasting=lasting, **remedy)
+    message = f"{member} is gone but still owns slots {slots.summary}. {keys_note}."
+    reporter = next(iter(lines))
+    remedy["server_steps"] = server_steps
+    lasting = Lasting.TRANSIENT if replica else Lasting.UNTIL_FIXED
+    yield refusal("slots-lost", message, reporter, entry.name, lasting=lasting, **remedy)

@@ -12,35 +12,35 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from clusterboot.base.command_lines import LOOK_AGAIN, STATUS, TAKEOVER, call
-from clusterboot.base.wording import agree, clause, count, duration, it_or_them, join_words, shortened
+from clusterboot.base.command_lines import RERUN_STATUS, STATUS, TAKEOVER, call_line
+from clusterboot.base.wording import count_of, duration, inflect, it_or_them, join_some, join_words, with_verb
 from clusterboot.errors import Lasting, Problem, Remedy, Urgency, refusal
-from clusterboot.nodes.borrowed import DELAY
+from clusterboot.nodes.borrowed import SYNC_DELAY
 from clusterboot.nodes.history import bytes_ahead, was_promoted
-from clusterboot.nodes.lost_primaries import heir_of, silent_seconds
-from clusterboot.nodes.views import Difference, View, Views, number
+from clusterboot.nodes.lost_primaries import link_down_seconds, successor_of
+from clusterboot.nodes.views import KeyDifference, View, Views, to_int
 from clusterboot.nodes.waiting_replicas import (
-    SYNC,
-    contained,
-    is_held,
+    DISKLESS_SYNC,
+    has_outlived,
+    has_syncs_on_hold,
+    is_contained_in,
+    is_unchanged_since_load,
     loses_nothing,
-    newest,
-    outlived,
-    unwritten,
+    newest_replica,
     waiting_replicas,
 )
 from clusterboot.safety.held_copies import (
-    KEYS_COME_BACK,
-    detach,
-    hold_first,
+    OLD_KEYS_CAUTION,
+    detach_remedy,
     hold_lines,
-    not_held,
-    old_settings,
+    hold_remedy,
+    old_settings_note,
+    unheld_nodes,
 )
 
-danger = partial(refusal, urgency=Urgency.KEYS_IN_DANGER, replaces=frozenset())
+urgent_problem = partial(refusal, urgency=Urgency.KEYS_IN_DANGER, hides=frozenset())
 # With these problems, keys are lost if the operator just waits.
-costs_keys = partial(danger, lasting=Lasting.COSTS_KEYS)
+key_loss_problem = partial(urgent_problem, lasting=Lasting.RISKS_KEYS)
 
 
 class _Shard(NamedTuple):
@@ -53,7 +53,7 @@ class _Shard(NamedTuple):
     @property
     def best(self) -> View:
         """The replica that most likely has the newest data."""
-        return newest(self.at_risk)
+        return newest_replica(self.at_risk)
 
     @property
     def promotable(self) -> bool:
@@ -61,143 +61,163 @@ class _Shard(NamedTuple):
         source, best = self.source, self.best
         if best.me.primary != source.id:
             return True  # the server at that address is not a member; its keys are merged when it joins
-        if not all(replica.difference is None or replica.difference.in_newest for replica in self.at_risk):
+        if not all(
+            replica.difference is None or replica.difference.covered_by_newest for replica in self.at_risk
+        ):
             return False
-        difference = best.difference or Difference()
-        superset = difference.complete and not (difference.changed or difference.others)
-        return not source.keys or superset or outlived(best, source)
+        difference = best.difference or KeyDifference()
+        superset = difference.complete and not (difference.changed or difference.source_only)
+        return not source.keys or superset or has_outlived(best, source)
 
     @property
     def may_undo_deletions(self) -> bool:
         """Whether the source may lack the best replica's keys because clients have deleted them."""
-        started_empty = unwritten(self.source) and not self.source.keys
-        return not (started_empty or outlived(self.best, self.source))
+        started_empty = is_unchanged_since_load(self.source) and not self.source.keys
+        return not (started_empty or has_outlived(self.best, self.source))
 
 
-def replicas_in_danger(views: Views) -> Iterator[Problem]:
+def newer_replica_problems(views: Views) -> Iterator[Problem]:
     """Yield the problems of replicas that would lose keys in their next full sync, most urgent first."""
     shards = []
     for name, waiting in waiting_replicas(views).items():
-        if at_risk := [replica for replica in waiting if _at_risk(replica, views[name])]:
-            followers = [view for view in views.values() if view.me.primary == views[name].id]
-            members = {view.name: view for view in (views[name], *waiting, *followers)}
+        if at_risk := [replica for replica in waiting if _is_at_risk(replica, views[name])]:
+            replicas = [view for view in views.values() if view.me.primary == views[name].id]
+            members = {view.name: view for view in (views[name], *waiting, *replicas)}
             shards.append(_Shard(views[name], [*members.values()], at_risk))
     emptied = [shard for shard in shards if not shard.source.keys and shard.promotable]
-    unheld = [shard for shard in shards if not_held(shard.members)]
+    unheld = [shard for shard in shards if unheld_nodes(shard.members)]
     if any(shard not in emptied for shard in unheld):
         # One command covers all shards, because the syncs start within seconds.
-        yield _newer(unheld, hold_first(_unheld(unheld), "put full syncs on hold immediately"))
+        yield _newer_data_problem(
+            unheld, hold_remedy(_unheld_members(unheld), "put full syncs on hold immediately")
+        )
     elif emptied:
-        yield _emptied(emptied, views)
+        yield _emptied_problem(emptied, views)
     elif promotable := [shard for shard in shards if shard.promotable]:
-        yield _newer(promotable, _promote_best(promotable))
-    elif unfinished := [shard for shard in shards if all(map(_unfinished, shard.at_risk))]:
+        yield _newer_data_problem(promotable, _promote_best_remedy(promotable))
+    elif unfinished := [shard for shard in shards if all(map(_comparison_timed_out, shard.at_risk))]:
         longer = f"{STATUS} --timeout 3000"
-        yield _newer(unfinished, {"hint": "allow more time to compare all keys:", "commands": (longer,)})
+        yield _newer_data_problem(
+            unfinished, {"hint": "allow more time to compare all keys:", "commands": (longer,)}
+        )
     elif shards:
-        yield _newer(shards, detach([replica.name for shard in shards for replica in shard.at_risk], views))
+        yield _newer_data_problem(
+            shards, detach_remedy([replica.name for shard in shards for replica in shard.at_risk], views)
+        )
 
 
-def _at_risk(replica: View, source: View) -> bool:
+def _is_at_risk(replica: View, source: View) -> bool:
     difference = replica.difference
     # If the source has all of the replica's writes, the replica's extra keys have been deleted since.
-    if loses_nothing(replica, source) or (source.keys and contained(replica, source)):
+    if loses_nothing(replica, source) or (source.keys and is_contained_in(replica, source)):
         return False
-    down = difference.down if difference else not (source.state_ok and replica.state_ok)
-    if down and source.keys and is_held(source) and replica.me.primary == source.id:
+    down = difference.cluster_down if difference else not (source.state_ok and replica.state_ok)
+    if down and source.keys and has_syncs_on_hold(source) and replica.me.primary == source.id:
         # Values cannot be read until the cluster is back up, and the hold leaves time for `up` to do that.
-        return difference is not None and outlived(replica, source)
+        return difference is not None and has_outlived(replica, source)
     if difference is None or not source.keys:
-        return bool(replica.shard_keys or replica.given_away)
-    if difference.down and replica.me.primary != source.id and source.info.get("aof_enabled") == "1":
-        return bool(replica.shard_keys or replica.given_away)
+        return bool(replica.shard_keys or replica.reassigned_keys)
+    if difference.cluster_down and replica.me.primary != source.id and source.info.get("aof_enabled") == "1":
+        return bool(replica.shard_keys or replica.reassigned_keys)
     return True
 
 
-def _unfinished(replica: View) -> bool:
+def _comparison_timed_out(replica: View) -> bool:
     """Whether a replica's key comparison ran out of time without finding anything that a sync would lose."""
     difference = replica.difference
-    return difference is not None and not (difference.missing or difference.changed or difference.refused)
+    return difference is not None and not (difference.missing or difference.changed or difference.error)
 
 
-def _unheld(shards: Sequence[_Shard]) -> list[View]:
-    return not_held(view for shard in shards for view in shard.members)
+def _unheld_members(shards: Sequence[_Shard]) -> list[View]:
+    return unheld_nodes(view for shard in shards for view in shard.members)
 
 
-def promote(names: Sequence[str], unheld: Sequence[View], what: str, *, older: bool = False) -> Remedy:
-    """Return advice to promote the replicas `names`; the hint starts with the text `what`.
+def promote_remedy(
+    names: Sequence[str], unheld: Sequence[View], advice: str, *, older: bool = False
+) -> Remedy:
+    """Return advice to promote the replicas `names`; the hint starts with the text `advice`.
 
     The commands first put the full syncs of the nodes in `unheld` on hold. `older` means that a replica may
     have keys that clients have deleted.
     """
-    commands = (*hold_lines(unheld), *(call([name], TAKEOVER) for name in names))
-    risk = f" {KEYS_COME_BACK}." if older else ""
-    return {"hint": f"{what}{old_settings(unheld)}.{risk} Run this, then {LOOK_AGAIN}:", "commands": commands}
+    commands = (*hold_lines(unheld), *(call_line([name], TAKEOVER) for name in names))
+    risk = f" {OLD_KEYS_CAUTION}." if older else ""
+    return {
+        "hint": f"{advice}{old_settings_note(unheld)}.{risk} Run this, then {RERUN_STATUS}:",
+        "commands": commands,
+    }
 
 
-def _promote_best(shards: Sequence[_Shard]) -> Remedy:
+def _promote_best_remedy(shards: Sequence[_Shard]) -> Remedy:
     names, older = [shard.best.name for shard in shards], any(shard.may_undo_deletions for shard in shards)
-    why = f"no other node has a {'key or value' if older else 'write'} that {agree('it lacks', names)}"
-    if any(silent_seconds(shard.best) is None for shard in shards):
-        why += " (you may have to merge keys later, because restarted servers lose their shared history)"
-    return promote(names, [], f"promote {join_words(names)}, because {why}", older=older)
+    reason = f"no other node has a {'key or value' if older else 'write'} that {inflect('it lacks', names)}"
+    if any(link_down_seconds(shard.best) is None for shard in shards):
+        reason += " (you may have to merge keys later, because restarted servers lose their shared history)"
+    return promote_remedy(names, [], f"promote {join_words(names)}, because {reason}", older=older)
 
 
-def _when(source: View) -> str:
+def _sync_time_phrase(source: View) -> str:
     """Return a phrase for when a server will start a full sync. Only diskless syncs have a delay."""
-    if is_held(source):
+    if has_syncs_on_hold(source):
         return "once the hold is released"
-    delay = number(source.config.get(DELAY, ""))
-    return f"within {duration(delay)}" if source.config.get(SYNC) == "yes" else "now"
+    delay = to_int(source.config.get(SYNC_DELAY, ""))
+    return f"within {duration(delay)}" if source.config.get(DISKLESS_SYNC) == "yes" else "now"
 
 
-def _emptied(shards: Sequence[_Shard], views: Views) -> Problem:
+def _emptied_problem(shards: Sequence[_Shard], views: Views) -> Problem:
     """Return the problem of primaries that restarted empty, or of empty servers at a primary's address."""
-    heirs = [heir_of(shard.best.me.primary or "", views) or shard.best for shard in shards]
-    heirs = [shard.best if shard.best.difference else heir for shard, heir in zip(shards, heirs, strict=True)]
-    emptied, replicas = [shard.source.name for shard in shards], [heir.name for heir in heirs]
-    keys = count(sum(heir.shard_keys or heir.given_away for heir in heirs), "key")
-    unheld = _unheld(shards)
-    what = f"{'put full syncs on hold and ' if unheld else ''}promote {join_words(replicas)} immediately"
-    how = "taken over" if all(was_promoted(shard.source) for shard in shards) else "started"
-    return costs_keys(
+    successors = [successor_of(shard.best.me.primary or "", views) or shard.best for shard in shards]
+    successors = [
+        shard.best if shard.best.difference else successor
+        for shard, successor in zip(shards, successors, strict=True)
+    ]
+    emptied, replicas = [shard.source.name for shard in shards], [successor.name for successor in successors]
+    keys = count_of(sum(successor.shard_keys or successor.reassigned_keys for successor in successors), "key")
+    unheld = _unheld_members(shards)
+    advice = f"{'put full syncs on hold and ' if unheld else ''}promote {join_words(replicas)} immediately"
+    verb = "taken over" if all(was_promoted(shard.source) for shard in shards) else "started"
+    return key_loss_problem(
         "primary-emptied",
-        f"{clause(emptied, f'has {how} without its')} data. {shortened(replicas)}, which still "
-        f"{agree('has', replicas)} {keys}, will sync from {it_or_them(emptied)} {_when(shards[0].source)}.",
+        f"{with_verb(emptied, f'has {verb} without its')} data. {join_some(replicas)}, which still "
+        f"{inflect('has', replicas)} {keys}, will sync from {it_or_them(emptied)} {_sync_time_phrase(shards[0].source)}.",
         emptied[0],
         replicas[0],
-        **promote(replicas, unheld, what, older=any(shard.may_undo_deletions for shard in shards)),
+        **promote_remedy(replicas, unheld, advice, older=any(shard.may_undo_deletions for shard in shards)),
     )
 
 
-def _newer(shards: Sequence[_Shard], remedy: Remedy) -> Problem:
+def _newer_data_problem(shards: Sequence[_Shard], remedy: Remedy) -> Problem:
     """Return the problem of replicas that have data that their sync sources lack.
 
     One cause is `redis-cli --cluster fix --cluster-fix-with-unreachable-masters`, which reassigns slots
     without their keys (`keys-given-away`).
     """
     replicas = [replica for shard in shards for replica in shard.at_risk]
-    facts = [_facts(replica, shard.source) for shard in shards for replica in shard.at_risk]
+    facts = [_describe_difference(replica, shard.source) for shard in shards for replica in shard.at_risk]
     source = shards[0].source
-    given_away = replicas[0].given_away and bytes_ahead(replicas[0], source) == inf
-    more = count(len(facts) - 3, "more replica")
+    given_away = replicas[0].reassigned_keys and bytes_ahead(replicas[0], source) == inf
+    more = count_of(len(facts) - 3, "more replica")
     message = f"{'; '.join(facts[:3])}{f'; and {more}' if facts[3:] else ''}"
     whose = "the replica's" if len(replicas) == 1 else "the replicas'"
-    message += f". A full sync will overwrite {whose} data {_when(source)}."
+    message += f". A full sync will overwrite {whose} data {_sync_time_phrase(source)}."
     if given_away:
-        return costs_keys("keys-given-away", message, replicas[0].name, source.name, **remedy)
-    return costs_keys("replica-newer", message, replicas[0].name, source.name, **remedy)
+        return key_loss_problem("keys-given-away", message, replicas[0].name, source.name, **remedy)
+    return key_loss_problem("replica-newer", message, replicas[0].name, source.name, **remedy)
 
 
-def _facts(replica: View, source: View) -> str:
-    difference = replica.difference or Difference()
-    missing = max(difference.missing, 0 if difference.complete else replica.shard_keys + replica.given_away)
-    facts = [f"{count(missing, 'key')} that {source.name} lacks"] if missing else []
+def _describe_difference(replica: View, source: View) -> str:
+    difference = replica.difference or KeyDifference()
+    missing = max(
+        difference.missing, 0 if difference.complete else replica.shard_keys + replica.reassigned_keys
+    )
+    facts = [f"{count_of(missing, 'key')} that {source.name} lacks"] if missing else []
     if difference.changed:
-        facts.append(f"different values from {source.name} for {count(difference.changed, 'key')}")
+        facts.append(f"different values from {source.name} for {count_of(difference.changed, 'key')}")
     if difference.harmless:
-        facts.append(f"deleted {count(difference.others, 'key')} that {source.name} still has")
+        facts.append(f"deleted {count_of(difference.source_only, 'key')} that {source.name} still has")
     if facts:
         return f"{replica.name} has {' and '.join(facts)}"
-    why = difference.refused.removesuffix(".") or f"only {count(difference.compared, 'key')} compared in time"
-    return f"{replica.name} may have newer data than {source.name} ({why})"
+    reason = (
+        difference.error.removesuffix(".") or f"only {count_of(difference.compared, 'key')} compared in time"
+    )
+    return f"{replica.name} may have newer data than {source.name} ({reason})"

@@ -14,34 +14,39 @@ from functools import partial
 from clusterboot.base.addresses import BUS_OFFSET, is_loopback_address
 from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.slots import Slots
-from clusterboot.base.wording import clause, join_words, shortened
+from clusterboot.base.wording import join_some, join_words, with_verb
 from clusterboot.errors import Exit, Kind, Problem, Urgency, refusal, warning
-from clusterboot.nodes.addressing import contradictions, listed_at, meeting_point, unusable_announcements
-from clusterboot.nodes.masterauth import locked_out, locked_out_after_failover
-from clusterboot.nodes.versions import cannot_follow, cannot_meet
-from clusterboot.nodes.views import Peer, View, Views, grouped, number
+from clusterboot.nodes.addressing import (
+    address_contradictions,
+    meet_address,
+    possible_addresses,
+    unusable_announcements,
+)
+from clusterboot.nodes.masterauth import masterauth_refusals, masterauth_warnings
+from clusterboot.nodes.versions import bus_version_problems, replica_version_refusals
+from clusterboot.nodes.views import Peer, View, Views, group_pairs, to_int
 from clusterboot.plan.steps import Meet
-from clusterboot.safety.held_copies import KEYS_COME_BACK, copies_held
-from clusterboot.safety.unlisted_nodes import Unlisted, start_empty, strangers
+from clusterboot.safety.held_copies import OLD_KEYS_CAUTION, hold_warnings
+from clusterboot.safety.unlisted_nodes import UnknownId, start_empty_step, unlisted_refusals
 from clusterboot.topology import Node, Topology
 
 
 def node_refusals(topology: Topology, views: Views, away: Iterable[str] = ()) -> tuple[Problem, ...]:
     """Return every problem with the nodes themselves; `away` has the IDs of nodes that did not answer."""
     return (
-        *_one_server_twice(views),
-        *_one_id_twice(views),
-        *(strangers(views, away, retiring=bool(topology.retire)) if views.outside else ()),
-        *_old(topology, views),
-        *(cannot_meet(views) if views.mixed else ()),
-        *contradictions(topology, views),
+        *_duplicate_servers(views),
+        *_duplicate_ids(views),
+        *(unlisted_refusals(views, away, has_retire=bool(topology.retire)) if views.outside_lines else ()),
+        *_unsupported_bus_ports(topology, views),
+        *(bus_version_problems(views) if views.mixed_versions else ()),
+        *address_contradictions(topology, views),
         *unusable_announcements(topology, views),
     )
 
 
-def _databases(views: Views) -> dict[str, int]:
+def _database_counts(views: Views) -> dict[str, int]:
     """Return how many databases each node has; only Valkey 9 and later may have more than one."""
-    databases = {name: number(view.config.get("cluster-databases", "")) for name, view in views.items()}
+    databases = {name: to_int(view.config.get("cluster-databases", "")) for name, view in views.items()}
     return {name: count for name, count in databases.items() if count}
 
 
@@ -52,57 +57,59 @@ def databases_needed(views: Iterable[View]) -> int:
     For a node that rejects CONFIG, the highest database that has keys determines the value.
     """
     settings = (
-        max(number(view.config.get("cluster-databases", "")), view.last_database + 1) for view in views
+        max(to_int(view.config.get("cluster-databases", "")), view.last_database + 1) for view in views
     )
     return max(settings, default=1)
 
 
-def too_few_databases(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
+def database_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
     """Refuse replicas that lack a database in which other nodes have keys.
 
     Such a replica writes those keys over keys of the same name in another database, and still reports its
     link as up. `primary_of` has the current and planned replicas. If a planned replica lacks the database,
     all primaries without slots that lack it are named too, because they may receive such keys later.
     """
-    last, holder = max(((view.last_database, name) for name, view in views.items()), default=(0, ""))
-    short = [name for name, databases in _databases(views).items() if databases <= last]
-    replicas = [name for name in short if views[name].me.replica]
-    free = [name for name in short if not (views[name].me.replica or views[name].me.slots)]
-    if not any(name in primary_of for name in free):
-        free = []
+    last, owner = max(((view.last_database, name) for name, view in views.items()), default=(0, ""))
+    lacking = [name for name, databases in _database_counts(views).items() if databases <= last]
+    replicas = [name for name in lacking if views[name].me.is_replica]
+    slotless = [name for name in lacking if not (views[name].me.is_replica or views[name].me.slots)]
+    if not any(name in primary_of for name in slotless):
+        slotless = []
     emptying = "run 'SHUTDOWN NOSAVE', delete dump.rdb and appendonlydir, "
-    for names, first in ((free, ""), (replicas, emptying)):
+    for names, extra_step in ((slotless, ""), (replicas, emptying)):
         if names:
             yield refusal(
                 "too-few-databases",
-                f"{clause(names, 'lacks')} database {last}, in which {holder} has keys. A replica without "
+                f"{with_verb(names, 'lacks')} database {last}, in which {owner} has keys. A replica without "
                 "that database mixes those keys into another one.",
                 names[0],
-                holder,
-                unless=f"on {join_words(names)}, set 'cluster-databases {databases_needed(views.values())}' "
-                f"in the config file, {first}and start the server again",
+                owner,
+                server_steps=f"on {join_words(names)}, set 'cluster-databases {databases_needed(views.values())}' "
+                f"in the config file, {extra_step}and start the server again",
             )
 
 
-def warnings(views: Views, primary_of: Mapping[str, str], nodes: Iterable[Node] = ()) -> Iterator[Problem]:
+def node_warnings(
+    views: Views, primary_of: Mapping[str, str], nodes: Iterable[Node] = ()
+) -> Iterator[Problem]:
     """Yield the warnings about nodes; none of them forbids a change.
 
     `primary_of` maps each current or planned replica to its primary. `nodes` tell hints where to find the
     passwords.
     """
-    yield from locked_out_after_failover(primary_of, views, nodes) if _ask_for_passwords(views) else ()
-    yield from () if views.fresh else copies_held(views)
-    yield from _mixed_majors(views)
-    yield from cannot_meet(views, members=True) if views.mixed else ()
+    yield from masterauth_warnings(primary_of, views, nodes) if _has_requirepass(views) else ()
+    yield from () if views.fresh else hold_warnings(views)
+    yield from _mixed_major_versions(views)
+    yield from bus_version_problems(views, members=True) if views.mixed_versions else ()
     yield from _info_refused(views)
     yield from _modules_differ(views)
     yield from _databases_differ(views)
     yield from _keys_unchecked(views)
-    yield from _not_saved(views)
-    yield from _slots_open(views)
+    yield from _failed_saves(views)
+    yield from _open_slot_warnings(views)
 
 
-def _mixed_majors(views: Views) -> Iterator[Problem]:
+def _mixed_major_versions(views: Views) -> Iterator[Problem]:
     majors = {(view.kind, view.version.major): name for name, view in views.items() if view.version.major}
     if len(majors) > 1:
         versions = ", ".join(f"{kind} {major} on {name}" for (kind, major), name in sorted(majors.items()))
@@ -113,7 +120,7 @@ def _mixed_majors(views: Views) -> Iterator[Problem]:
 def _info_refused(views: Views) -> Iterator[Problem]:
     if names := [name for name, view in views.items() if view.hides_info]:
         message = (
-            f"{clause(names, 'rejects')} INFO, so clusterboot cannot check the version, memory or keys "
+            f"{with_verb(names, 'rejects')} INFO, so clusterboot cannot check the version, memory or keys "
             "outside database 0, or tell a server that is listed twice from a copied nodes.conf."
         )
         yield warning("info-refused", message, names[0], hint="if possible, allow the user to run INFO")
@@ -126,69 +133,69 @@ def _modules_differ(views: Views) -> Iterator[Problem]:
         newest = max(versions.values())
         if older := [name for name, version in versions.items() if version < newest]:
             message = (
-                f"{clause(older, 'has')} an older version of the module {module} than other nodes. A replica "
+                f"{with_verb(older, 'has')} an older version of the module {module} than other nodes. A replica "
                 "exits when it receives data that its module cannot read."
             )
             upgrade = "finish upgrading the module soon, replicas first"
-            yield warning("modules-differ", message, older[0], unless=upgrade)
+            yield warning("modules-differ", message, older[0], server_steps=upgrade)
         if without := [name for name in modules_of if name not in versions]:
             message = (
-                f"{clause(without, 'lacks')} the module {module}, which other nodes have. Without it, a node "
+                f"{with_verb(without, 'lacks')} the module {module}, which other nodes have. Without it, a node "
                 "cannot accept the module's keys, and a replica exits when it receives them."
             )
             load = "load the module on all nodes (loadmodule in their config files), and restart them"
-            yield warning("modules-differ", message, without[0], unless=load)
+            yield warning("modules-differ", message, without[0], server_steps=load)
 
 
 def _databases_differ(views: Views) -> Iterator[Problem]:
-    databases = _databases(views)
-    most = max(databases.values(), default=0)
-    if names := [name for name, count in databases.items() if count < most]:
+    databases = _database_counts(views)
+    highest = max(databases.values(), default=0)
+    if names := [name for name, count in databases.items() if count < highest]:
         message = (
-            f"{clause(names, 'has')} fewer databases than other nodes. Once clients use the extra databases, "
+            f"{with_verb(names, 'has')} fewer databases than other nodes. Once clients use the extra databases, "
             "a replica without them mixes up keys."
         )
-        hint = f"set 'cluster-databases {most}' in every node's config file"
+        hint = f"set 'cluster-databases {highest}' in every node's config file"
         yield warning("databases-differ", message, names[0], hint=hint)
 
 
 def _keys_unchecked(views: Views) -> Iterator[Problem]:
-    if unchecked := {name: view.unchecked for name, view in views.items() if view.unchecked}:
+    if unchecked := {name: view.compare_error for name, view in views.items() if view.compare_error}:
         names = list(unchecked)
         message = (
-            f"{shortened(names)} may have keys that the primary lacks, which a full sync would delete: "
+            f"{join_some(names)} may have keys that the primary lacks, which a full sync would delete: "
             f"{unchecked[names[0]]}"
         )
         hint = "allow clusterboot's user to run CLUSTER COUNTKEYSINSLOT and CLUSTER GETKEYSINSLOT"
         yield warning("keys-unchecked", message, names[0], hint=hint)
 
 
-def _not_saved(views: Views) -> Iterator[Problem]:
+def _failed_saves(views: Views) -> Iterator[Problem]:
     # A node that also rejects writes makes the cluster not Ready, so `diagnosis.reasons` reports it instead.
     if names := [name for name, view in views.items() if view.cannot_save and view.writable]:
         message = (
-            f"the last save failed on {shortened(names)} (INFO persistence), so the newest data may exist "
+            f"the last save failed on {join_some(names)} (INFO persistence), so the newest data may exist "
             "only in memory."
         )
         hint = "check the server log; the usual cause is a full disk or missing permissions"
         yield warning("not-saved", message, names[0], hint=hint)
 
 
-def _slots_open(views: Views) -> Iterator[Problem]:
+def _open_slot_warnings(views: Views) -> Iterator[Problem]:
     # Valkey replicas also list their primary's open slots.
-    if names := [view.name for view in views.primaries if view.me.moving]:
+    if names := [view.name for view in views.primaries if view.me.has_open_slots]:
         message = (
-            f"{clause(names, 'has')} slots in migrating or importing state: "
-            f"{shortened(_open_slots(views))}. A move is in progress or was interrupted."
+            f"{with_verb(names, 'has')} slots in migrating or importing state: "
+            f"{join_some(_describe_open_slots(views))}. A move is in progress or was interrupted."
         )
         hint = f"wait for the move to finish; if it was interrupted, '{REBALANCE}' completes it"
         if not any(view.me.migrating for view in views.primaries):
             # A node that starts with keys of other nodes' slots marks them as importing, before Redis 8.4.
-            hint += f". {KEYS_COME_BACK} if a node has restarted from an older file"
-        yield warning("slots-open", message, names[0], hint=hint, kind=Kind.FOR_REBALANCE)
+            hint += f". {OLD_KEYS_CAUTION} if a node has restarted from an older file"
+        yield warning("slots-open", message, names[0], hint=hint, kind=Kind.NEEDS_REBALANCE)
 
 
-def _open_slots(views: Views) -> list[str]:
+def _describe_open_slots(views: Views) -> list[str]:
     """Return the open slots as "slots 12-14 from a to b", based on the state of both source and target."""
     moves: dict[tuple[str, str], set[int]] = defaultdict(set)
     for view in views.primaries:
@@ -197,40 +204,40 @@ def _open_slots(views: Views) -> list[str]:
         for slot, other in view.me.importing:
             moves[views.names.get(other, other), view.name].add(slot)
     return [
-        f"{Slots.from_numbers(slots).named} from {source} to {target}"
+        f"{Slots.from_numbers(slots).phrase} from {source} to {target}"
         for (source, target), slots in moves.items()
     ]
 
 
-def stale_marks_left(marks: Mapping[str, Slots]) -> Iterator[Problem]:
-    """Warn about replicas that list open slots that their primaries do not (`open_slots.stale_marks`)."""
-    if marks:
-        which = shortened([f"{slots.named} on {name}" for name, slots in marks.items()])
+def stale_slot_warnings(stale: Mapping[str, Slots]) -> Iterator[Problem]:
+    """Warn about replicas that list open slots that their primaries do not (`open_slots.stale_open_slots`)."""
+    if stale:
+        details = join_some([f"{slots.phrase} on {name}" for name, slots in stale.items()])
         message = (
-            f"replicas still list slots as open, although their primaries do not: {which}. If such a "
+            f"replicas still list slots as open, although their primaries do not: {details}. If such a "
             "replica takes over, it can redirect clients to the wrong node."
         )
         hint = f"run '{REBALANCE}' to clear this state"
-        yield warning("slots-open", message, next(iter(marks)), hint=hint, kind=Kind.FOR_REBALANCE)
+        yield warning("slots-open", message, next(iter(stale)), hint=hint, kind=Kind.NEEDS_REBALANCE)
 
 
 # A node that is listed twice also makes the cluster look not Ready. Only the cause is reported.
-_listed_twice = partial(refusal, urgency=Urgency.CLONE, replaces=frozenset({Exit.NOT_READY}))
+_clone_refusal = partial(refusal, urgency=Urgency.CLONE, hides=frozenset({Exit.NOT_READY}))
 
 
-def _one_server_twice(views: Views) -> Iterator[Problem]:
+def _duplicate_servers(views: Views) -> Iterator[Problem]:
     """Refuse one process listed at two addresses; a server gets a new random run_id at every start."""
-    for run_id, names in grouped((view.run_id, name) for name, view in views.items()).items():
+    for run_id, names in group_pairs((view.run_id, name) for name, view in views.items()).items():
         if run_id and len(names) > 1:
             message = (
-                f"{shortened(names)} are the same server: one process answers at all of these addresses."
+                f"{join_some(names)} are the same server: one process answers at all of these addresses."
             )
             hint = "list each server only once; if there is a load balancer, use the servers' own addresses"
-            yield _listed_twice("same-server", message, names[0], names[1], hint)
+            yield _clone_refusal("same-server", message, names[0], names[1], hint)
 
 
-def _one_id_twice(views: Views) -> Iterator[Problem]:
-    for node_id, names in grouped((view.id, name) for name, view in views.items()).items():
+def _duplicate_ids(views: Views) -> Iterator[Problem]:
+    for node_id, names in group_pairs((view.id, name) for name, view in views.items()).items():
         # Keep one name per process, if its run_id is known: `same-server` covers a process listed twice.
         processes = list({views[name].run_id or name: name for name in reversed(names)}.values())[::-1]
         if len(processes) > 1:
@@ -238,18 +245,25 @@ def _one_id_twice(views: Views) -> Iterator[Problem]:
             # other nodes list proves nothing, because they use the latest address that they saw for an ID.
             original = max(processes, key=lambda name: (views[name].uptime, views[name].keys))
             copies = [name for name in processes if name != original]
-            loaded = any(views[name].keys for name in copies)
-            renew = start_empty(copies) if loaded else f"run CLUSTER RESET HARD on {join_words(copies)}"
+            has_keys = any(views[name].keys for name in copies)
+            reset_step = (
+                start_empty_step(copies) if has_keys else f"run CLUSTER RESET HARD on {join_words(copies)}"
+            )
             message = (
-                f"{shortened(processes)} have the same node ID {node_id}. This can happen when nodes.conf "
+                f"{join_some(processes)} have the same node ID {node_id}. This can happen when nodes.conf "
                 "or a whole data directory is copied."
             )
-            yield _listed_twice(
-                "same-id", message, processes[0], processes[1], "rerun the same command", unless=renew
+            yield _clone_refusal(
+                "same-id",
+                message,
+                processes[0],
+                processes[1],
+                "rerun the same command",
+                server_steps=reset_step,
             )
 
 
-def _old(topology: Topology, views: Views) -> Iterator[Problem]:
+def _unsupported_bus_ports(topology: Topology, views: Views) -> Iterator[Problem]:
     """Refuse a non-default bus port before Redis 4.0, whose CLUSTER MEET does not accept a bus port."""
     for node in topology.nodes:
         view = views.get(node.name)
@@ -265,22 +279,22 @@ def replication_refusals(
 ) -> tuple[Problem, ...]:
     """Return the problems that prevent replication: missing masterauth, versions or too few databases."""
     return (
-        *(locked_out(primary_of, views, nodes) if _ask_for_passwords(views) else ()),
-        *(cannot_follow(primary_of, views) if views.mixed else ()),
-        *too_few_databases(primary_of, views),
+        *(masterauth_refusals(primary_of, views, nodes) if _has_requirepass(views) else ()),
+        *(replica_version_refusals(primary_of, views) if views.mixed_versions else ()),
+        *database_refusals(primary_of, views),
     )
 
 
-def _ask_for_passwords(views: Views) -> bool:
+def _has_requirepass(views: Views) -> bool:
     return any(view.config.get("requirepass") == "set" for view in views.values())
 
 
-def met_at_loopback(topology: Topology, meets: Iterable[Meet], views: Views) -> tuple[Problem, ...]:
+def loopback_refusals(topology: Topology, meets: Iterable[Meet], views: Views) -> tuple[Problem, ...]:
     """Return a problem for each node that would be met at a loopback address in a multi-host cluster.
 
     A node that learns of 127.0.0.1 through gossip assumes that this means its own host.
     """
-    hosts = {node.name: meeting_point(node, views[node.name])[0] for node in topology.nodes}
+    hosts = {node.name: meet_address(node, views[node.name])[0] for node in topology.nodes}
     remote = next((name for name, host in hosts.items() if not is_loopback_address(host)), None)
     if remote is None:
         return ()
@@ -299,39 +313,39 @@ def met_at_loopback(topology: Topology, meets: Iterable[Meet], views: Views) -> 
     )
 
 
-def ids_of_away(
-    topology: Topology, views: Views, away: Container[str], ip: Callable[[str], str]
+def away_node_ids(
+    topology: Topology, views: Views, away: Container[str], ip_of: Callable[[str], str]
 ) -> dict[str, str]:
     """Return the IDs of the nodes in `away`, found by their addresses in the other nodes' lists.
 
-    `ip` returns a node's address, if its name resolves. Other nodes may still list a node at a former
+    `ip_of` returns a node's address, if its name resolves. Other nodes may still list a node at a former
     address. So if exactly one node and exactly one disconnected ID remain unmatched, they are paired up.
     """
-    lines = _outsiders(views)
+    lines = _outside_lines(views)
     id_at = {(peer.ip, peer.port): peer.id for peer in lines if peer.ip}
     ids: dict[str, str] = {}
     for node in topology.nodes:
         if node.name in away:
-            node_id = next(filter(None, map(id_at.get, listed_at(node, ip(node.name)))), None)
-            ids[node.name] = node_id or Unlisted(f"?{node.name}")  # no real ID looks like this
-    free = {peer.id for peer in lines} - set(ids.values())
-    unknown = [name for name, node_id in ids.items() if isinstance(node_id, Unlisted)]
-    linked = any(peer.connected for peer in lines if peer.id in free)
-    if len(free) == len(unknown) == 1 and not (linked or topology.retire):
-        ids[unknown[0]] = free.pop()
+            node_id = next(filter(None, map(id_at.get, possible_addresses(node, ip_of(node.name)))), None)
+            ids[node.name] = node_id or UnknownId(f"?{node.name}")  # no real ID looks like this
+    unmatched = {peer.id for peer in lines} - set(ids.values())
+    unknown = [name for name, node_id in ids.items() if isinstance(node_id, UnknownId)]
+    linked = any(peer.connected for peer in lines if peer.id in unmatched)
+    if len(unmatched) == len(unknown) == 1 and not (linked or topology.retire):
+        ids[unknown[0]] = unmatched.pop()
     return ids
 
 
 def know_only_members(views: Views, ids: Mapping[str, str]) -> bool:
     """Return whether the nodes in `views` list only each other and the nodes that are away.
 
-    `ids` has the IDs of the nodes that are away, as returned by `ids_of_away`.
+    `ids` has the IDs of the nodes that are away, as returned by `away_node_ids`.
     """
-    others = [peer for peer in _outsiders(views) if peer.id not in ids.values()]
-    unknown = sum(isinstance(node_id, Unlisted) for node_id in ids.values())
+    others = [peer for peer in _outside_lines(views) if peer.id not in ids.values()]
+    unknown = sum(isinstance(node_id, UnknownId) for node_id in ids.values())
     return len({peer.id for peer in others}) <= unknown and not any(peer.connected for peer in others)
 
 
-def _outsiders(views: Views) -> list[Peer]:
+def _outside_lines(views: Views) -> list[Peer]:
     """Return all lines about nodes that are not in `views`."""
-    return [line for lines in views.outside.values() for line in lines.values()]
+    return [line for lines in views.outside_lines.values() for line in lines.values()]

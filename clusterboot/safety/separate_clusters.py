@@ -11,19 +11,19 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from clusterboot.base.command_lines import DOWN, REBALANCE, call, restore
-from clusterboot.base.slots import COUNT, NONE, Slots, union
-from clusterboot.base.wording import agree, clause, count, it_or_them, join_words, shortened
+from clusterboot.base.command_lines import DOWN, REBALANCE, call_line, restore_line
+from clusterboot.base.slots import NO_SLOTS, SLOT_COUNT, Slots, union
+from clusterboot.base.wording import count_of, inflect, it_or_them, join_some, join_words, with_verb
 from clusterboot.errors import Problem, Remedy, refusal
-from clusterboot.nodes.versions import format_of, reads
+from clusterboot.nodes.versions import is_readable, rdb_format_of
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.placement import Placement
 from clusterboot.plan.steps import DropSlots, connected_groups
-from clusterboot.safety.held_copies import KEYS_COME_BACK
-from clusterboot.safety.unlisted_nodes import backups
+from clusterboot.safety.held_copies import OLD_KEYS_CAUTION
+from clusterboot.safety.unlisted_nodes import nodes_from_backups
 from clusterboot.topology import Topology
 
-_ONE_EACH = "give each cluster its own topology"
+_OWN_TOPOLOGY_HINT = "give each cluster its own topology"
 
 
 class _Group(NamedTuple):
@@ -36,18 +36,18 @@ class _Group(NamedTuple):
 
     @property
     def size(self) -> tuple[bool, int]:
-        return len(self.slots) == COUNT, len(self.names)
+        return len(self.slots) == SLOT_COUNT, len(self.names)
 
 
 def _owning_groups(views: Views) -> list[_Group]:
     return [
-        _Group(names, owners, union(views[name].me.slots for name in owners), _keys(views, names))
+        _Group(names, owners, union(views[name].me.slots for name in owners), _key_count(views, names))
         for names in connected_groups(views, connected=False)
         if (owners := [name for name in names if views[name].me.slots])
     ]
 
 
-def split_refusals(
+def join_refusals(
     topology: Topology, views: Views, fresh: Placement, *, rebalance: bool
 ) -> Iterator[Problem]:
     """Refuse to join separate groups of nodes that own slots.
@@ -55,60 +55,64 @@ def split_refusals(
     The groups of a half-built cluster may be joined. With `rebalance`, so may any groups that share no slot.
     """
     groups = _owning_groups(views)
-    if len(groups) < 2 or (rebalance and not any(_overlapping(groups))):
+    if len(groups) < 2 or (rebalance and not any(_overlapping_pairs(groups))):
         return
     with_keys = [cluster for cluster in groups if cluster.keys]
     # If a lost node is not under `retire` yet, `strangers` reports it and the node restored from its backup.
-    heirs = {backup.name for lost, backup in backups(views).items() if lost not in topology.gone}
+    from_backup = {
+        backup.name for lost, backup in nodes_from_backups(views).items() if lost not in topology.gone
+    }
     # If no group has keys, the largest group that serves all slots is the cluster.
     largest, second = sorted(groups, key=lambda cluster: cluster.size, reverse=True)[:2]
-    serves = len(largest.slots) == COUNT and largest.size > second.size
+    serves = len(largest.slots) == SLOT_COUNT and largest.size > second.size
     main = with_keys[0] if with_keys else largest if serves else None
     if main is None:
-        yield from _left_over(topology, views, fresh, groups)
+        yield from _leftover_refusals(topology, views, fresh, groups)
         return
-    if strays := [stray for stray in groups if not stray.keys and stray is not main]:
-        yield _strays(main, strays, views)
-    if pairs := [*_overlapping(with_keys)]:
+    if empty := [group for group in groups if not group.keys and group is not main]:
+        yield _empty_groups_refusal(main, empty, views)
+    if pairs := [*_overlapping_pairs(with_keys)]:
         # `up --rebalance` joins a node that has a copy of another's keys only if no other groups overlap.
         distinct = [pair for pair in pairs if not any(views[group.names[0]].copy_of for group in pair)]
-        merge = _merge(topology, with_keys, views)
-        yield (None if distinct else _copies(views)) or _both_have_keys(distinct or pairs, views, merge)
-    elif len(parts := [part for part in with_keys if part.names[0] not in heirs]) > 1:
-        yield _served_outside(parts, views) or _parts(parts, views)
+        merge = _merge_remedy(topology, with_keys, views)
+        yield (None if distinct else _copied_keys_refusal(views)) or _both_have_keys_refusal(
+            distinct or pairs, views, merge
+        )
+    elif len(parts := [part for part in with_keys if part.names[0] not in from_backup]) > 1:
+        yield _outside_owner_refusal(parts, views) or _disjoint_parts_refusal(parts, views)
 
 
-def announcing_merge(problem: Problem, views: Views) -> Problem:
+def with_merge_caution(problem: Problem, views: Views) -> Problem:
     """Return the problem with a caution if its `up --rebalance` would also bring in a node's own keys.
 
     The problem may be about something else entirely, such as an old ID to retire.
     """
     joining = (view for view in views.primaries if len(view.peers) == 1 or not view.me.slots)
     merges = REBALANCE in problem.commands and any(view.keys for view in joining)
-    if not merges or KEYS_COME_BACK in problem.advice:
+    if not merges or OLD_KEYS_CAUTION in problem.advice:
         return problem
-    if problem.commands_below:  # a remark would come between the hint and its commands
-        return problem._replace(message=f"{problem.message} {KEYS_COME_BACK} when the nodes rejoin.")
-    return problem._replace(remarks=(KEYS_COME_BACK.lower(), *problem.remarks))
+    if problem.unmentioned_commands:  # a remark would come between the hint and its commands
+        return problem._replace(message=f"{problem.message} {OLD_KEYS_CAUTION} when the nodes rejoin.")
+    return problem._replace(remarks=(OLD_KEYS_CAUTION.lower(), *problem.remarks))
 
 
-def without_copies(views: Views) -> tuple[Views, tuple[DropSlots, ...]]:
+def plan_slot_drops(views: Views) -> tuple[Views, tuple[DropSlots, ...]]:
     """Plan for every node that has a copy of another node's keys (`copy_of`) to drop its slots.
 
     Returns the views as they will be afterward, and the steps. Such a node joins with keys but no slots. Any
     keys that the slots' owner lacks are then moved to the owner.
     """
     copies = {name: view for name, view in views.items() if view.copy_of}
-    freed = {name: replace(view, peers=(view.me._replace(slots=NONE),)) for name, view in copies.items()}
+    freed = {name: replace(view, peers=(view.me._replace(slots=NO_SLOTS),)) for name, view in copies.items()}
     steps = tuple(DropSlots(name, view.copy_of, view.me.slots) for name, view in copies.items())
-    return views.updated(freed), steps
+    return views.with_views(freed), steps
 
 
-def _keys(views: Views, names: Sequence[str]) -> int:
+def _key_count(views: Views, names: Sequence[str]) -> int:
     return sum(views[name].keys for name in names)
 
 
-def _overlapping(groups: Sequence[_Group]) -> Iterator[tuple[_Group, _Group]]:
+def _overlapping_pairs(groups: Sequence[_Group]) -> Iterator[tuple[_Group, _Group]]:
     """Yield (earlier, later) for every group that shares a slot with an earlier one, using the first match.
 
     Yielding every pair would be too slow: 100 nodes started from one dump make 4,950 pairs, each with
@@ -122,95 +126,97 @@ def _overlapping(groups: Sequence[_Group]) -> Iterator[tuple[_Group, _Group]]:
             yield earlier, later
 
 
-def outranked_owners(views: Views) -> Iterator[Problem]:
+def outranked_owner_refusals(views: Views) -> Iterator[Problem]:
     """Refuse to join parts of a cluster if a node would lose slots to a former owner with a higher epoch.
 
     A lone node with epoch 0 is safe, because it is given a higher epoch before it joins (`plan.steps`).
     """
     groups = _owning_groups(views)
-    if len(groups) < 2 or any(_overlapping(groups)):
+    if len(groups) < 2 or any(_overlapping_pairs(groups)):
         return
     served = {view.id: view.me.slots for view in views.values()}
-    outdated = [line for line in views.lines if line.slots - served.get(line.id, NONE)]
+    outdated = [line for line in views.lines if line.slots - served.get(line.id, NO_SLOTS)]
     for name, view in views.items() if outdated else ():
         for line in outdated:
-            taken = (line.slots - served.get(line.id, NONE)) & view.me.slots
-            if taken and view.me.epoch and view.me.epoch <= line.epoch and view.knows(line.id) is None:
-                listers = list(views.lines_about(line.id))
+            taken = (line.slots - served.get(line.id, NO_SLOTS)) & view.me.slots
+            if taken and view.me.epoch and view.me.epoch <= line.epoch and view.line_for(line.id) is None:
+                reporters = list(views.lines_about(line.id))
                 yield refusal(
                     "slots-held",
-                    f"{clause(listers, 'lists')} node {line.id} as the owner of {taken.named}, which {name} "
+                    f"{with_verb(reporters, 'lists')} node {line.id} as the owner of {taken.phrase}, which {name} "
                     f"owns. {name} would lose these slots and their keys.",
-                    listers[0],
+                    reporters[0],
                     name,
                     "make the cluster forget that node:",
-                    commands=(call(listers, f"CLUSTER FORGET {line.id}"), REBALANCE),
+                    commands=(call_line(reporters, f"CLUSTER FORGET {line.id}"), REBALANCE),
                 )
 
 
-def _left_over(topology: Topology, views: Views, fresh: Placement, groups: list[_Group]) -> Iterator[Problem]:
+def _leftover_refusals(
+    topology: Topology, views: Views, fresh: Placement, groups: list[_Group]
+) -> Iterator[Problem]:
     """Refuse groups without keys whose slots overlap, or differ from the layout for fresh nodes."""
-    hint = (
-        f"{_ONE_EACH}. If this is left over from an earlier attempt, '{DOWN} --reset --yes' empties the nodes"
-    )
+    hint = f"{_OWN_TOPOLOGY_HINT}. If this is left over from an earlier attempt, '{DOWN} --reset --yes' empties the nodes"
     for cluster in groups if topology.slots == "auto" else ():
         for name in cluster.owners:
             # A retiring node gets no slots.
-            if extra := views[name].me.slots - (fresh.spots[name].slots if name in fresh.spots else NONE):
+            if extra := views[name].me.slots - (
+                fresh.places[name].slots if name in fresh.places else NO_SLOTS
+            ):
                 others = [other.owners[0] for other in groups if other is not cluster]
                 message = (
-                    f"{name} does not know {shortened(others)} and already owns {extra.named}, which this "
+                    f"{name} does not know {join_some(others)} and already owns {extra.phrase}, which this "
                     "topology does not assign to it. Two clusters would be merged."
                 )
                 yield refusal("two-clusters", message, name, hint=hint)
-    for pair in _overlapping(groups):
-        owner, peer, shared = _owners(*pair, views)
+    for pair in _overlapping_pairs(groups):
+        owner, peer, shared = _rival_owners(*pair, views)
         message = (
-            f"{owner} and {peer} do not know each other, and both own {shared.named}. Two clusters would "
+            f"{owner} and {peer} do not know each other, and both own {shared.phrase}. Two clusters would "
             "be merged."
         )
         yield refusal("slots-overlap", message, owner, peer, hint)
 
 
-def _strays(main: _Group, strays: Sequence[_Group], views: Views) -> Problem:
-    names = [name for stray in strays for name in stray.names]
-    holder = next((name for name in main.names if views[name].keys), main.owners[0])
+def _empty_groups_refusal(main: _Group, empty: Sequence[_Group], views: Views) -> Problem:
+    names = [name for group in empty for name in group.names]
+    owner = next((name for name in main.names if views[name].keys), main.owners[0])
     hint = f"remove {it_or_them(names)} from 'nodes'"
     # Nodes that know nodes outside the topology may belong to a live cluster.
     if all(peer.id in views.names for name in names for peer in views[name].peers):
-        reset = f"run CLUSTER RESET HARD on {join_words(names)}, which {agree('has', names)} no keys"
+        reset = f"run CLUSTER RESET HARD on {join_words(names)}, which {inflect('has', names)} no keys"
         hint = f"{reset}, then rerun the same command; or {hint}"
     return refusal(
         "two-clusters-with-keys" if main.keys else "two-clusters",
-        f"{clause(names, 'owns')} {union(stray.slots for stray in strays).named} but {agree('has', names)} "
-        f"no keys, and {agree('does', names)} not know the cluster of {holder}, which "
+        f"{with_verb(names, 'owns')} {union(group.slots for group in empty).phrase} but {inflect('has', names)} "
+        f"no keys, and {inflect('does', names)} not know the cluster of {owner}, which "
         f"{'has keys' if main.keys else 'serves all slots'}.",
-        holder,
+        owner,
         hint=hint,
     )
 
 
-def _copies(views: Views) -> Problem | None:
+def _copied_keys_refusal(views: Views) -> Problem | None:
     """Return the problem of lone nodes that have a copy of another node's keys, or None."""
     copies = {name: view.copy_of for name, view in views.items() if view.copy_of}
     if not copies:
         return None
-    keys = {name: count(view.keys, "key") for name, view in views.items()}
+    keys = {name: count_of(view.keys, "key") for name, view in views.items()}
     pairs = [f"{name} ({keys[name]}) has keys from {owner} ({keys[owner]})" for name, owner in copies.items()]
     first, originals = next(iter(copies)), list(dict.fromkeys(copies.values()))
     return refusal(
         "slots-overlap",
-        f"some keys exist on two separate nodes, as happens when nodes.conf is lost: {shortened(pairs)}.",
+        f"some keys exist on two separate nodes, as happens when nodes.conf is lost: {join_some(pairs)}.",
         first,
         copies[first],
-        f"join the nodes. {join_words(originals)} {agree('keeps its', originals)} keys and "
-        f"{agree('receives', originals)} those that only the other nodes have. If two values differ, the "
-        f"other node's value is saved to a file. {KEYS_COME_BACK}:",
+        f"join the nodes. {join_words(originals)} {inflect('keeps its', originals)} keys and "
+        f"{inflect('receives', originals)} those that only the other nodes have. If two values differ, the "
+        f"other node's value is saved to a file. {OLD_KEYS_CAUTION}:",
         commands=(REBALANCE,),
     )
 
 
-def _owners(first: _Group, second: _Group, views: Views) -> tuple[str, str, Slots]:
+def _rival_owners(first: _Group, second: _Group, views: Views) -> tuple[str, str, Slots]:
     """Return one node from each group that owns a shared slot, and all slots that both groups own."""
     shared = first.slots & second.slots
     owner, peer = (
@@ -219,82 +225,88 @@ def _owners(first: _Group, second: _Group, views: Views) -> tuple[str, str, Slot
     return owner, peer, shared
 
 
-def _both_have_keys(pairs: Sequence[tuple[_Group, _Group]], views: Views, merge: Remedy | None) -> Problem:
+def _both_have_keys_refusal(
+    pairs: Sequence[tuple[_Group, _Group]], views: Views, merge: Remedy | None
+) -> Problem:
     smaller = [first if len(first.names) < len(second.names) else second for first, second in pairs]
-    owner, peer, shared = _owners(*pairs[0], views)
+    owner, peer, shared = _rival_owners(*pairs[0], views)
     if len(views[smaller[0].names[0]].peers) > 1:
-        return _one_loses(owner, peer, shared, merge or _take_out(smaller[0].names))
+        return _overlap_refusal(owner, peer, shared, merge or _remove_remedy(smaller[0].names))
     lone = {
         group.names[0]: views[group.names[0]] for group in smaller if len(views[group.names[0]].peers) == 1
     }
     # Only the operator knows which cluster these keys belong to.
-    names, keys = [*lone], count(sum(view.keys for view in lone.values()), "key")
+    names, keys = [*lone], count_of(sum(view.keys for view in lone.values()), "key")
     nodes = join_words(names)
     remedy: Remedy = {
-        "unless": f"if the data on {nodes} ({keys}) belongs to another cluster, remove {nodes} "
+        "server_steps": f"if the data on {nodes} ({keys}) belongs to another cluster, remove {nodes} "
         "from 'nodes' and stop here",
-        "hint": f"make {nodes} give up {agree('its', names)} slots and join the cluster. Every key is kept. "
+        "hint": f"make {nodes} give up {inflect('its', names)} slots and join the cluster. Every key is kept. "
         "If two values differ, the cluster keeps its own, and the other is saved to a file. "
-        f"{KEYS_COME_BACK}:",
-        "commands": (*(call([name], _give_up_slots(view)) for name, view in lone.items()), REBALANCE),
+        f"{OLD_KEYS_CAUTION}:",
+        "commands": (*(call_line([name], _delslots_command(view)) for name, view in lone.items()), REBALANCE),
     }
-    return _one_loses(owner, peer, shared, remedy)
+    return _overlap_refusal(owner, peer, shared, remedy)
 
 
-def _give_up_slots(view: View) -> str:
+def _delslots_command(view: View) -> str:
     if view.kind == "redis" and view.version.major < 7:
         return f"CLUSTER DELSLOTS {' '.join(map(str, view.me.slots))}"
     return f"CLUSTER DELSLOTSRANGE {' '.join(f'{low} {high}' for low, high in view.me.slots.ranges)}"
 
 
-def _one_loses(owner: str, peer: str, shared: Slots, remedy: Remedy) -> Problem:
+def _overlap_refusal(owner: str, peer: str, shared: Slots, remedy: Remedy) -> Problem:
     message = (
-        f"{owner} and {peer} do not know each other, but both own {shared.named} and have keys. One of "
+        f"{owner} and {peer} do not know each other, but both own {shared.phrase} and have keys. One of "
         "them would lose its keys."
     )
     return refusal("slots-overlap", message, owner, peer, **remedy)
 
 
-def _take_out(names: Sequence[str]) -> Remedy:
+def _remove_remedy(names: Sequence[str]) -> Remedy:
     return {"hint": f"remove {join_words(names)} from 'nodes', because each cluster needs its own topology"}
 
 
-def _merge(topology: Topology, clusters: Sequence[_Group], views: Views) -> Remedy | None:
+def _merge_remedy(topology: Topology, clusters: Sequence[_Group], views: Views) -> Remedy | None:
     """Return advice to `restore` all other clusters into the largest cluster that can read their keys.
 
     Returns None unless every cluster serves all slots, because `restore` requires that. The restore is not
     among the `commands`, which scripts may run, because only the operator knows whether a merge is intended.
     """
-    if any(len(union(peer.slots for peer in views[group.owners[0]].peers)) < COUNT for group in clusters):
+    if any(
+        len(union(peer.slots for peer in views[group.owners[0]].peers)) < SLOT_COUNT for group in clusters
+    ):
         return None
     by_size = sorted(clusters, key=lambda group: group.size, reverse=True)
-    target = next((group for group in by_size if _reads_all(group, clusters, views)), None)
+    target = next((group for group in by_size if _can_read_all(group, clusters, views)), None)
     if target is None:
         return None
     sources = [group for group in clusters if group is not target]
     nodes = {node.name: node for node in topology.nodes}
     members = [name for group in sources for name in group.names]
-    hint = f"{_take_out(members)['hint']}. To merge the clusters, do that first, then "
+    hint = f"{_remove_remedy(members)['hint']}. To merge the clusters, do that first, then "
     arguments = [nodes[group.owners[0]].address for group in sources]
     # A source given as a plain address has neither a login nor TLS.
     if topology.tls or any(nodes[name].auth or views[name].config.get("requirepass") for name in members):
-        arguments = [f"source-{number}.yaml" for number, _ in enumerate(sources, 1)]
+        arguments = [f"source-{index}.yaml" for index, _ in enumerate(sources, 1)]
         files = [
             f"{join_words(group.names)} in a new file {file}"
             for group, file in zip(sources, arguments, strict=True)
         ]
         hint += f"list {'; '.join(files)}, with the 'auth' and 'tls' that they need, and "
     hint += f"copy the keys into the cluster of {target.owners[0]} (its existing keys are not overwritten):"
-    return {"hint": hint, "extra_lines": tuple(map(restore, arguments))}
+    return {"hint": hint, "extra_lines": tuple(map(restore_line, arguments))}
 
 
-def _reads_all(target: _Group, clusters: Sequence[_Group], views: Views) -> bool:
+def _can_read_all(target: _Group, clusters: Sequence[_Group], views: Views) -> bool:
     """Return whether every node in `target` can read the keys of all other clusters."""
-    written = {format_of(views[name]) for group in clusters if group is not target for name in group.owners}
-    return all(reads(sent, format_of(views[name])) for sent in written for name in target.names)
+    written = {
+        rdb_format_of(views[name]) for group in clusters if group is not target for name in group.owners
+    }
+    return all(is_readable(sent, rdb_format_of(views[name])) for sent in written for name in target.names)
 
 
-def _served_outside(parts: Sequence[_Group], views: Views) -> Problem | None:
+def _outside_owner_refusal(parts: Sequence[_Group], views: Views) -> Problem | None:
     """Return the problem that a live node outside the topology owns slots of one of the `parts`, or None.
 
     This happens when a node is started from the backup of a node that has since come back.
@@ -303,20 +315,20 @@ def _served_outside(parts: Sequence[_Group], views: Views) -> Problem | None:
     for peer in peers.values():
         for part in parts if peer.id not in views.names else ():
             if shared := peer.slots & part.slots:
-                return _one_loses(peer.address, part.owners[0], shared, _take_out(part.names))
+                return _overlap_refusal(peer.address, part.owners[0], shared, _remove_remedy(part.names))
     return None
 
 
-def _parts(parts: Sequence[_Group], views: Views) -> Problem:
-    holder = next(name for name in parts[0].names if views[name].keys)
+def _disjoint_parts_refusal(parts: Sequence[_Group], views: Views) -> Problem:
+    owner = next(name for name in parts[0].names if views[name].keys)
     others = [part.owners[0] for part in parts[1:]]
     return refusal(
         "two-clusters-with-keys",
-        f"{holder} has {count(views[holder].keys, 'key')} and does not know {shortened(others)}, which "
-        f"{agree('has', others)} keys in other slots.",
-        holder,
+        f"{owner} has {count_of(views[owner].keys, 'key')} and does not know {join_some(others)}, which "
+        f"{inflect('has', others)} keys in other slots.",
+        owner,
         hint=f"run '{REBALANCE}'. No slot has two owners, so all keys are kept",
-        unless="make sure that these nodes belong to one cluster (for example, restored from its backups). "
-        f"If they do not, {_ONE_EACH} and stop here",
+        server_steps="make sure that these nodes belong to one cluster (for example, restored from its backups). "
+        f"If they do not, {_OWN_TOPOLOGY_HINT} and stop here",
         commands=(REBALANCE,),
     )

@@ -24,13 +24,21 @@ from typing import TYPE_CHECKING
 
 from clusterboot.base.addresses import BUS_OFFSET
 from clusterboot.base.deadline import Deadline
-from clusterboot.base.passwords import LOGIN_SETTINGS, masked
-from clusterboot.base.wording import count
+from clusterboot.base.passwords import LOGIN_SETTINGS, mask_password
+from clusterboot.base.wording import count_of
 from clusterboot.errors import Kind, NodeFailed, Problem, UsageError, usage_error
-from clusterboot.local.guardian_client import Keeper
-from clusterboot.local.launch import exited, read_log, wait_for_servers, with_open_bus
-from clusterboot.local.server import LOG, Server, answers, bind_error, check_able, folder_name, prepare
-from clusterboot.topology import MAX_NODES, OWN_SETTINGS, Node, Topology
+from clusterboot.local.guardian_client import GuardianClient
+from clusterboot.local.launch import exited_problem, read_log, wait_for_servers, with_unprotected_bus
+from clusterboot.local.server import (
+    LOG,
+    Server,
+    bind_error,
+    check_supported,
+    directory_name,
+    is_answering,
+    write_config,
+)
+from clusterboot.topology import MAX_NODES, RESERVED_SETTINGS, Node, Topology
 
 if TYPE_CHECKING:
     from clusterboot.local.binary import Binary
@@ -43,7 +51,7 @@ HOST = "127.0.0.1"
 PORTS = range(10000, 22001)
 # These settings are not allowed, because every client would need the password. The servers listen only on
 # loopback anyway.
-_NEED_LOGIN = (*LOGIN_SETTINGS, "masteruser", "user", "aclfile")
+_AUTH_SETTINGS = (*LOGIN_SETTINGS, "masteruser", "user", "aclfile")
 # Retries per server, because a port can be taken between our check and the server's bind.
 _MAX_RETRIES = 5
 
@@ -52,30 +60,30 @@ def new_topology(primaries: int, replicas: int) -> Topology:
     """Return a topology on placeholder ports with `replicas` per primary. Raises UsageError if invalid."""
     total = primaries * (1 + replicas)
     if primaries < 1 or replicas < 0 or total > MAX_NODES:
-        shape = f"{count(primaries, 'primary', 'primaries')} with {count(replicas, 'replica')} each"
+        shape = f"{count_of(primaries, 'primary', 'primaries')} with {count_of(replicas, 'replica')} each"
         hint = "use at least one primary, and zero or more replicas"
         raise usage_error(f"cannot form a cluster of 1 to {MAX_NODES} nodes from {shape}.", hint)
     nodes = (Node(f"{HOST}:{port}", HOST, port) for port in PORTS[:total])
     return Topology(tuple(nodes), replicas=replicas)
 
 
-def on_ports(topology: Topology, ports: Sequence[int]) -> Topology:
+def topology_on_ports(topology: Topology, ports: Sequence[int]) -> Topology:
     """Return the topology with roles and slots assigned, and with its nodes on `ports`, in order.
 
     A node that is named after its address gets its new address as its name.
     """
-    from clusterboot.plan.placement import place
+    from clusterboot.plan.placement import place_nodes
 
     pairs = list(zip(topology.nodes, ports, strict=True))
     names = {node.name: f"{HOST}:{port}" if node.name == node.address else node.name for node, port in pairs}
-    spots = place(topology).spots if topology.slots != "none" else {}
+    spots = place_nodes(topology).places if topology.slots != "none" else {}
     nodes = []
     for node, port in pairs:
-        fresh = Node(names[node.name], HOST, port, zone=node.zone, weight=node.weight)
+        moved = Node(names[node.name], HOST, port, zone=node.zone, weight=node.weight)
         if spot := spots.get(node.name):
             slots = spot.slots if spot.role == "primary" else None
-            fresh = fresh._replace(role=spot.role, replica_of=names.get(spot.primary or ""), slots=slots)
-        nodes.append(fresh)
+            moved = moved._replace(role=spot.role, replica_of=names.get(spot.primary or ""), slots=slots)
+        nodes.append(moved)
     hub = names.get(topology.hub or "")
     return topology._replace(nodes=tuple(nodes), hub=hub, tls=None, retire=(), warnings=())
 
@@ -98,34 +106,34 @@ def free_ports(count: int, taken: Collection[int] = ()) -> list[int]:
     raise NodeFailed.of("no-free-ports", message, hint="free up ports in that range, or run fewer nodes")
 
 
-def server_settings(topology: Topology, given: Sequence[str]) -> tuple[tuple[str, str], ...]:
-    """Return the topology's settings, overridden by "name=value" in `given`. Raises UsageError if invalid."""
-    chosen = dict(topology.servers.config)
+def server_settings(topology: Topology, overrides: Sequence[str]) -> tuple[tuple[str, str], ...]:
+    """Return the topology's settings, overridden by "name=value" in `overrides`. Raises UsageError if invalid."""
+    settings = dict(topology.servers.config)
     problems: list[Problem] = []
 
     def refuse(message: str, hint: str = "remove this setting") -> None:
         problems.extend(usage_error(message, hint).problems)
 
-    for text in given:
-        name, equals, value = text.partition("=")
+    for override in overrides:
+        name, equals, value = override.partition("=")
         name = name.strip().lower()
         if equals and name:
-            chosen[name] = value.strip()
+            settings[name] = value.strip()
         else:
             hint = "use a form such as --set maxmemory=64mb"
-            refuse(f"--set expects NAME=VALUE, not {masked(text)!r}.", hint)
-    for name in chosen:
-        if name in OWN_SETTINGS:
-            refuse(f"{name} is set by clusterboot, because {OWN_SETTINGS[name]}.")
-        elif name in _NEED_LOGIN:
+            refuse(f"--set expects NAME=VALUE, not {mask_password(override)!r}.", hint)
+    for name in settings:
+        if name in RESERVED_SETTINGS:
+            refuse(f"{name} is set by clusterboot, because {RESERVED_SETTINGS[name]}.")
+        elif name in _AUTH_SETTINGS:
             refuse(f"{name} cannot be set, because the servers in a throwaway cluster have no password.")
     if problems:
         raise UsageError(*problems)
-    return tuple(chosen.items())
+    return tuple(settings.items())
 
 
 @dataclass(eq=False, repr=False)  # the settings may contain a passphrase
-class Throwaway:
+class ThrowawayCluster:
     """A context manager that starts a throwaway cluster's servers, and removes everything on exit.
 
     Entering it raises UsageError for unusable settings, and NodeFailed if there are no free ports.
@@ -135,25 +143,25 @@ class Throwaway:
     binary: Binary
     settings: tuple[tuple[str, str], ...] = ()  # for all servers
     _: KW_ONLY
-    command: bool = False  # whether a user's command will run against it
+    runs_command: bool = False  # whether a user's command will run against it
     result: UpResult | None = None
     _servers: list[Server] = field(default_factory=list)
 
-    def __enter__(self) -> Throwaway:
+    def __enter__(self) -> ThrowawayCluster:
         self._deadline = Deadline()
-        self.keeper = Keeper(self.binary.path, command=self.command)
+        self.guardian = GuardianClient(self.binary.path, runs_command=self.runs_command)
         try:
-            self._servers = [self._server(port) for port in free_ports(len(self.topology.nodes))]
-            check_able(self.binary, self._servers)
+            self._servers = [self._new_server(port) for port in free_ports(len(self.topology.nodes))]
+            check_supported(self.binary, self._servers)
             for index, server in enumerate(self._servers):
                 self._start(index, server)
         except BaseException:
-            self.keeper.close()
+            self.guardian.close()
             raise
         return self
 
     def __exit__(self, *exc: object) -> None:
-        self.keeper.close()
+        self.guardian.close()
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -187,14 +195,14 @@ class Throwaway:
 
         def check(server: Server) -> Server | None:
             nonlocal retries
-            self.keeper.listen()
+            self.guardian.poll()
             index = self._servers.index(server)
             try:
-                if self._answers(index):
+                if self._is_answering(index):
                     return None
-            except NodeFailed as failed:
+            except NodeFailed as error:
                 retries -= 1
-                if failed.problems[0].kind is not Kind.PORT_TAKEN or retries < 0:
+                if error.problems[0].kind is not Kind.PORT_TAKEN or retries < 0:
                     raise
                 self._start_on_another_port(index)
             return self._servers[index]
@@ -202,15 +210,15 @@ class Throwaway:
         self._deadline.seconds = timeout
         wait_for_servers(self._servers, check, self._deadline)
 
-    def _answers(self, index: int) -> bool:
-        """Return whether a server answers. If it exited because it needs `BUS_MODE`, restart it with that."""
+    def _is_answering(self, index: int) -> bool:
+        """Return whether a server answers. If it exited because it needs `BUS_PROTECTED_MODE`, restart it with that."""
         server = self._servers[index]
-        if server.port not in self.keeper.ended:
-            return answers(server)
-        if changed := with_open_bus(server):
+        if server.port not in self.guardian.server_exits:
+            return is_answering(server)
+        if changed := with_unprotected_bus(server):
             self._start(index, changed)
             return False
-        raise NodeFailed(exited(server, self.keeper.ended[server.port]))
+        raise NodeFailed(exited_problem(server, self.guardian.server_exits[server.port]))
 
     async def form(self, timeout: float, tap: OnExchange | None = None) -> UpResult:
         """Form the cluster and return once it is Ready. Call `wait` first.
@@ -218,40 +226,42 @@ class Throwaway:
         `timeout` counts from when the servers started. `tap` is called for each command sent to a node.
         Raises the same errors as `operations/up`.
         """
-        from clusterboot.operations.up import Request, up
+        from clusterboot.operations.up import UpRequest, up
         from clusterboot.wire.client import Fleet
 
-        topology = on_ports(self.topology, [server.port for server in self._servers])
-        fleet = Fleet(topology, lambda node: (None, None), tap=tap)
+        topology = topology_on_ports(self.topology, [server.port for server in self._servers])
+        fleet = Fleet(topology, lambda node: (None, None), on_exchange=tap)
         try:
             # `up` needs no helper process to restore lowered settings. If this process is killed, the
             # guardian stops the servers anyway.
             self._deadline.seconds = timeout
-            asked = Request(topology, fleet, lambda _: None, self._deadline, boost=topology.boost)
-            self.result = await up(asked)
+            request = UpRequest(topology, fleet, lambda _: None, self._deadline, boost=topology.boost)
+            self.result = await up(request)
         finally:
             await fleet.close()
         return self.result
 
-    def keep_logs(self, folder: Path) -> None:
-        """Copy the servers' logs to `folder`, one file per node and without passwords. Raises OSError."""
-        folder.mkdir(parents=True, exist_ok=True)
+    def copy_logs(self, directory: Path) -> None:
+        """Copy the servers' logs to `directory`, one file per node and without passwords. Raises OSError."""
+        directory.mkdir(parents=True, exist_ok=True)
         for node, server in zip(self.topology.nodes, self._servers, strict=True):
             named = node.name != node.address
             # CI artifact names cannot contain ":". Using "+" is safe, because no node name contains it.
-            name = node.name.replace(":", "+") if named else folder_name(server.host, server.port)
-            if (server.folder / LOG).exists():
-                (folder / f"{name}.log").write_text(read_log(server, 0), encoding="utf-8")
+            name = node.name.replace(":", "+") if named else directory_name(server.host, server.port)
+            if (server.directory / LOG).exists():
+                (directory / f"{name}.log").write_text(read_log(server, 0), encoding="utf-8")
 
-    def _server(self, port: int) -> Server:
-        return Server(f"{HOST}:{port}", HOST, port, self.keeper.folder / str(port), settings=self.settings)
+    def _new_server(self, port: int) -> Server:
+        return Server(
+            f"{HOST}:{port}", HOST, port, self.guardian.directory / str(port), settings=self.settings
+        )
 
     def _start(self, index: int, server: Server) -> None:
         self._servers[index] = server
-        prepare(server)
-        self.keeper.tell("start", server.port)
+        write_config(server)
+        self.guardian.send("start", server.port)
 
     def _start_on_another_port(self, index: int) -> None:
-        self.keeper.tell("stop", self._servers[index].port)
+        self.guardian.send("stop", self._servers[index].port)
         taken = [server.port for server in self._servers]
-        self._start(index, self._server(free_ports(1, taken)[0]))
+        self._start(index, self._new_server(free_ports(1, taken)[0]))

@@ -18,8 +18,8 @@ from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from clusterboot.base.background import within
-from clusterboot.errors import from_problems, not_ready, usage_error
+from clusterboot.base.background import call_with_timeout
+from clusterboot.errors import error_from, not_ready, usage_error
 
 if TYPE_CHECKING:
     from ssl import SSLContext
@@ -28,17 +28,17 @@ if TYPE_CHECKING:
     from clusterboot.topology import Credential, Tls, Topology
 
 T = TypeVar("T")
-# The addresses of all nodes, the URL of one primary, extra options for a redis-py client, and the `Turns` for
+# The addresses of all nodes, the URL of one primary, extra options for a redis-py client, and the `FixtureLock` for
 # a running cluster.
-ClusterAddress = tuple[tuple[str, ...], str, Mapping[str, Any], "Turns | None"]
+ClusterAddress = tuple[tuple[str, ...], str, Mapping[str, Any], "FixtureLock | None"]
 
 _LOOK_SECONDS = 20.0
 # Seconds before a waiting test tells the user why. The wait can be long if another test is in a debugger.
-_PATIENCE = 3.0
+_NOTICE_SECONDS = 3.0
 
 
 @contextmanager
-def cluster(
+def ready_cluster(
     primaries: str | None, replicas: str | None, server: str | None, topology: str | None
 ) -> Iterator[ClusterAddress]:
     """Yield a Ready cluster: the running cluster in the `topology` file, or else a new throwaway cluster.
@@ -49,29 +49,31 @@ def cluster(
         if primaries or replicas or server:
             hint = "remove the primaries, replicas and server options"
             raise usage_error("with a topology, the fixture does not start any servers.", hint)
-        running = _running(Path(topology))
+        running = _running_cluster(Path(topology))
         with running[-1]:
             yield running
         return
     from clusterboot.local.binary import find_server
-    from clusterboot.throwaway.cluster import Throwaway, new_topology
+    from clusterboot.throwaway.cluster import ThrowawayCluster, new_topology
 
-    shape = new_topology(_number("primaries", primaries or "3"), _number("replicas", replicas or "1"))
-    with Throwaway(shape, find_server(server, option="--redis-cluster-server PATH")) as throwaway:
+    shape = new_topology(
+        _parse_count("primaries", primaries or "3"), _parse_count("replicas", replicas or "1")
+    )
+    with ThrowawayCluster(shape, find_server(server, option="--redis-cluster-server PATH")) as throwaway:
         timeout = max(60.0, len(shape.nodes))
         throwaway.wait(timeout)
-        _in_a_thread(throwaway.form(timeout))
+        _run_in_thread(throwaway.form(timeout))
         yield throwaway.addresses, throwaway.url, {}, None
 
 
-def _running(file: Path) -> tuple[tuple[str, ...], str, Mapping[str, Any], Turns]:
+def _running_cluster(file: Path) -> tuple[tuple[str, ...], str, Mapping[str, Any], FixtureLock]:
     """Return a topology's running cluster. If it is not Ready, raise ClusterbootError with every reason."""
     from clusterboot.disk.topology_file import read, read_passwords
 
     topology = read(file)
     credentials = read_passwords(topology)
     try:
-        result, context = _in_a_thread(_look(topology, credentials))
+        result, context = _run_in_thread(_read_status(topology, credentials))
     except TimeoutError:
         message = f"the cluster did not answer within {_LOOK_SECONDS:g} s."
         raise usage_error(message, f"run 'clusterboot status {file}'") from None
@@ -79,19 +81,19 @@ def _running(file: Path) -> tuple[tuple[str, ...], str, Mapping[str, Any], Turns
         hint = f"run 'clusterboot status {shlex.quote(str(file))}' for the next step"
         head = not_ready("not-ready", "the topology's cluster is not Ready.", hint=hint)
         # Drop the reasons' hints. They include commands to paste, which only the command line shows.
-        raise from_problems((head, *(reason.with_hint() for reason in result.verdict.reasons)))
+        raise error_from((head, *(reason.with_hint() for reason in result.verdict.reasons)))
     first = next(row.address for row in result.nodes if row.role == "primary")
     username, password = credentials[topology.nodes[0].name]
     options: dict[str, Any] = {"username": username, "password": password} if password else {}
     if topology.tls is not None:
-        options |= _tls(topology.tls, context)
+        options |= _tls_options(topology.tls, context)
     scheme = "redis" if topology.tls is None else "rediss"
     # Identify the cluster by node ID, because other files and runs may use other names for the same nodes.
-    turns = Turns(min(row.id for row in result.nodes if row.id))
-    return tuple(node.address for node in topology.nodes), f"{scheme}://{first}", options, turns
+    lock = FixtureLock(min(row.id for row in result.nodes if row.id))
+    return tuple(node.address for node in topology.nodes), f"{scheme}://{first}", options, lock
 
 
-async def _look(
+async def _read_status(
     topology: Topology, credentials: Mapping[str, Credential]
 ) -> tuple[StatusResult, SSLContext | None]:
     from clusterboot.operations.status import status
@@ -105,7 +107,7 @@ async def _look(
         await fleet.close()
 
 
-def _tls(tls: Tls, context: SSLContext | None) -> dict[str, Any]:
+def _tls_options(tls: Tls, context: SSLContext | None) -> dict[str, Any]:
     # Pass our own SSL context, because redis-py's options fall short. It verifies certificates only against
     # the address, and its cluster client ignores the TLS version. Since Python 3.13, its context also rejects
     # certificates that `up` accepts, such as a CA without keyUsage.
@@ -123,12 +125,12 @@ def _tls(tls: Tls, context: SSLContext | None) -> dict[str, Any]:
     return options
 
 
-def _in_a_thread(work: Coroutine[Any, Any, T]) -> T:
+def _run_in_thread(work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine in a new thread, because the current thread may already be running an event loop."""
-    return within(inf, partial(asyncio.run, work))
+    return call_with_timeout(inf, partial(asyncio.run, work))
 
 
-def _number(name: str, text: str) -> int:
+def _parse_count(name: str, text: str) -> int:
     try:
         return int(text)
     except ValueError:
@@ -136,7 +138,7 @@ def _number(name: str, text: str) -> int:
         raise usage_error(message, "use a number such as 3") from None
 
 
-class Turns:
+class FixtureLock:
     """A lock that lets test processes take turns on a cluster. The system releases it if the process dies."""
 
     def __init__(self, cluster_id: str) -> None:
@@ -144,48 +146,48 @@ class Turns:
         flags = os.O_CREAT | os.O_RDWR | os.O_NOFOLLOW
         try:
             path = f"{tempfile.gettempdir()}/clusterboot-pytest-{os.getuid()}-{cluster_id}"
-            self._cluster, self._queue = (os.open(path + end, flags, 0o600) for end in ("", "-next"))
+            self._cluster_fd, self._queue_fd = (os.open(path + end, flags, 0o600) for end in ("", "-next"))
         except OSError as error:
             hint = "set TMPDIR to a directory that you own, the same for all tests that use this cluster"
             raise usage_error(f"tests cannot take turns on the running cluster: {error}.", hint) from None
-        self._lock: int | None = None
+        self._mode: int | None = None
 
-    def begin(self, *, alone: bool, tell: Callable[[str], None] | None = None) -> None:
-        """Wait until this process may use the cluster. With `alone`, wait for exclusive access.
+    def acquire(self, *, exclusive: bool, notify: Callable[[str], None] | None = None) -> None:
+        """Wait until this process may use the cluster. With `exclusive`, wait for exclusive access.
 
-        If the wait is long, `tell` is called with a note for the user.
+        If the wait is long, `notify` is called with a note for the user.
         """
-        lock = fcntl.LOCK_EX if alone else fcntl.LOCK_SH
-        if self._lock in (lock, fcntl.LOCK_EX):
+        mode = fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH
+        if self._mode in (mode, fcntl.LOCK_EX):
             return
-        self.end()  # avoid a deadlock, since the first process in the queue may be waiting for our lock
-        with _after_a_while(tell) if tell else nullcontext():
+        self.release()  # avoid a deadlock, since the first process in the queue may be waiting for our lock
+        with _notify_if_slow(notify) if notify else nullcontext():
             # Without a queue, a steady stream of shared locks could starve a request for an exclusive lock.
-            fcntl.flock(self._queue, fcntl.LOCK_EX)
+            fcntl.flock(self._queue_fd, fcntl.LOCK_EX)
             try:
-                fcntl.flock(self._cluster, lock)
-                self._lock = lock
+                fcntl.flock(self._cluster_fd, mode)
+                self._mode = mode
             finally:
-                fcntl.flock(self._queue, fcntl.LOCK_UN)
+                fcntl.flock(self._queue_fd, fcntl.LOCK_UN)
 
-    def end(self) -> None:
+    def release(self) -> None:
         """Let other processes use the cluster."""
-        fcntl.flock(self._cluster, fcntl.LOCK_UN)
-        self._lock = None
+        fcntl.flock(self._cluster_fd, fcntl.LOCK_UN)
+        self._mode = None
 
-    def __enter__(self) -> Turns:
+    def __enter__(self) -> FixtureLock:
         return self
 
     def __exit__(self, *exc: object) -> None:
         """Close the files, which also ends the current turn."""
-        os.close(self._cluster)
-        os.close(self._queue)
+        os.close(self._cluster_fd)
+        os.close(self._queue_fd)
 
 
 @contextmanager
-def _after_a_while(tell: Callable[[str], None]) -> Iterator[None]:
+def _notify_if_slow(notify: Callable[[str], None]) -> Iterator[None]:
     line = "waiting for a test in another pytest run that uses the same cluster"
-    notice = threading.Timer(_PATIENCE, tell, [line])
+    notice = threading.Timer(_NOTICE_SECONDS, notify, [line])
     notice.daemon = True
     notice.start()
     try:

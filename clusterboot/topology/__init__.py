@@ -9,12 +9,12 @@ being validated. `writer` generates the text of new files.
 from __future__ import annotations
 
 from clusterboot.topology.model import MAX_NODES as MAX_NODES
-from clusterboot.topology.model import OWN_SETTINGS as OWN_SETTINGS
+from clusterboot.topology.model import RESERVED_SETTINGS as RESERVED_SETTINGS
 from clusterboot.topology.model import Announce as Announce
 from clusterboot.topology.model import Auth as Auth
 from clusterboot.topology.model import Credential as Credential
 from clusterboot.topology.model import Node as Node
-from clusterboot.topology.model import Retire as Retire
+from clusterboot.topology.model import RetireEntry as RetireEntry
 from clusterboot.topology.model import Role as Role
 from clusterboot.topology.model import Secret as Secret
 from clusterboot.topology.model import Servers as Servers

@@ -17,7 +17,7 @@ from math import prod
 from typing import TYPE_CHECKING
 
 from clusterboot.base.addresses import Endpoint
-from clusterboot.topology.excerpts import may_hold_secret, quoted
+from clusterboot.topology.excerpts import excerpt, may_have_login
 
 if TYPE_CHECKING:
     from ipaddress import IPv6Address
@@ -30,16 +30,16 @@ HOSTNAME = r"(?![0-9-]{1,11}(?![\w.-]))[\w.-]+"
 """Matches the hostname that a node announces, but not a port or a port range, as in a:1@2,7002."""
 
 MAX_LENGTH = 1000
-_AUTH = "put the username and password under 'auth'"
+_AUTH_HINT = "put the username and password under 'auth'"
 _PORTS = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?")
 # A range of ports or bus ports in shell notation, such as {7001..7006}.
 _BRACED_PORTS = re.compile(r"(?<=[:@])\{([0-9]+)\.\.([0-9]+)\}(?=@|$)")
 _BRACES = re.compile(r"\{([^{}]*)\}")
-_NUMBERS = re.compile(r"([0-9]{1,9})\.\.([0-9]{1,9})")
-_LABEL = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)")
-_DOTTED = re.compile(r"[0-9.]+")
+_NUMBER_RANGE = re.compile(r"([0-9]{1,9})\.\.([0-9]{1,9})")
+_DNS_LABEL = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)")
+_DIGITS_AND_DOTS = re.compile(r"[0-9.]+")
 # The CLUSTER NODES address column, alone or in a comma-separated list: ip:port@bus[,[hostname][,aux=value…]]
-_COLUMN = re.compile(
+_ADDRESS_COLUMN = re.compile(
     rf"(?<![^,\s])([^,\s@/]*):([0-9]+@[0-9]+)(?:,(?:{HOSTNAME})?(?:,[\w-]+=[^,\s@]*)*)?(?=\s*(?:,|\Z))"
 )
 _HOST_RANGE = re.compile(r"((?:[0-9]+\.){3})([0-9]+)-(?:[0-9]+\.){0,3}([0-9]+)")
@@ -58,63 +58,63 @@ class AddressError(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Pattern:
+class AddressPattern:
     """A parsed short form: every host combined with every port, and each port paired with its bus port.
 
-    `host` has a {} placeholder for each entry in `numbers`. Each entry is a range of numbers and the width to
+    `host` has a {} placeholder for each entry in `host_ranges`. Each entry is a range of numbers and the width to
     zero-pad them to, or 0 for no padding.
     """
 
     host: str
-    numbers: tuple[tuple[range, int], ...]
+    host_ranges: tuple[tuple[range, int], ...]
     ports: range
     bus_ports: range | None
 
     @property
     def count(self) -> int:
         """The number of addresses, computed without generating them."""
-        return prod(len(numbers) for numbers, _ in self.numbers) * len(self.ports)
+        return prod(len(numbers) for numbers, _ in self.host_ranges) * len(self.ports)
 
     def addresses(self) -> Iterator[tuple[str, int, int | None]]:
         """Yield host, port and bus port (or None), host by host. Raises AddressError at an invalid host."""
-        spelled = [[str(number).zfill(digits) for number in numbers] for numbers, digits in self.numbers]
+        padded = [[str(number).zfill(digits) for number in numbers] for numbers, digits in self.host_ranges]
         bus_ports = self.bus_ports or [None] * len(self.ports)
-        for numbers in product(*spelled):
+        for numbers in product(*padded):
             host = check_host(self.host.format(*numbers))
             for port, bus_port in zip(self.ports, bus_ports, strict=True):
                 yield host, port, bus_port
 
 
-def parse(text: str) -> Pattern:
+def parse(text: str) -> AddressPattern:
     """Parse an address in short form. Raises AddressError."""
     if len(text) > MAX_LENGTH:
         raise AddressError(f"an address must not be longer than {MAX_LENGTH} characters")
     text = _without_hostnames(text)
     _refuse_list(text)
     if "://" in text:
-        if may_hold_secret(text):
-            raise AddressError(f"an address must be host:port, without a scheme or credentials; {_AUTH}")
+        if may_have_login(text):
+            raise AddressError(f"an address must be host:port, without a scheme or credentials; {_AUTH_HINT}")
         raise AddressError(
-            f"an address must be host:port, without {quoted(text.partition('://')[0] + '://')}"
+            f"an address must be host:port, without {excerpt(text.partition('://')[0] + '://')}"
         )
-    front, at, bus = _BRACED_PORTS.sub(r"\1-\2", text).rpartition("@")
+    address, at, bus = _BRACED_PORTS.sub(r"\1-\2", text).rpartition("@")
     if not at:
-        front = bus
-    elif may_hold_secret(front) or ":" not in front or not _PORTS.fullmatch(bus):
+        address = bus
+    elif may_have_login(address) or ":" not in address or not _PORTS.fullmatch(bus):
         # Do not quote the text before the @, because it may be a password.
-        raise AddressError(f"only a bus port may follow '@', as in 10.0.0.1:7001@17001; {_AUTH}")
-    host, port = _split(front)
-    ports = _ports(port, "port")
-    bus_ports = _ports(bus, "bus port") if at else None
+        raise AddressError(f"only a bus port may follow '@', as in 10.0.0.1:7001@17001; {_AUTH_HINT}")
+    host, port = _split_host_port(address)
+    ports = _parse_ports(port, "port")
+    bus_ports = _parse_ports(bus, "bus port") if at else None
     if bus_ports is not None and len(bus_ports) != len(ports):
-        raise AddressError(_different_lengths(ports, bus_ports))
+        raise AddressError(_port_count_message(ports, bus_ports))
     pieces = _BRACES.split(host)  # alternates between text and ranges
     if any("{" in text or "}" in text for text in pieces[::2]):
-        raise AddressError(f"{quoted(host)} has an unmatched brace; a range looks like {{0..5}}")
-    template, numbers = "{}".join(pieces[::2]), tuple(map(_numbers, pieces[1::2]))
+        raise AddressError(f"{excerpt(host)} has an unmatched brace; a range looks like {{0..5}}")
+    template, numbers = "{}".join(pieces[::2]), tuple(map(_parse_range, pieces[1::2]))
     for end in (0, -1):  # an invalid host is usually at one end of a range
         check_host(template.format(*(str(values[end]).zfill(digits) for values, digits in numbers)))
-    return Pattern(template, numbers, ports, bus_ports)
+    return AddressPattern(template, numbers, ports, bus_ports)
 
 
 def _refuse_list(text: str) -> None:
@@ -134,12 +134,12 @@ def split_list(text: str) -> list[str]:
     entries = [entry.strip() for entry in _without_hostnames(text).split(",") if entry.strip()]
     # A comma in a password (user:pass,word@host:port) splits it. Drop the first piece, because the error for
     # that piece would print it.
-    return [entry for entry in entries if may_hold_secret(entry.rpartition(":")[0])] or entries
+    return [entry for entry in entries if may_have_login(entry.rpartition(":")[0])] or entries
 
 
 def client_address(text: str) -> str:
     """Return host:port if `text` is an address with a bus port. Other text, such as an ID, is unchanged."""
-    return _without_hostnames(text).partition("@")[0] if _COLUMN.fullmatch(text) else text
+    return _without_hostnames(text).partition("@")[0] if _ADDRESS_COLUMN.fullmatch(text) else text
 
 
 def _without_hostnames(text: str) -> str:
@@ -151,63 +151,69 @@ def _without_hostnames(text: str) -> str:
 
     def short_form(column: re.Match[str]) -> str:
         host, ports = column.groups()
-        return f"[{host}]:{ports}" if ":" in host and _ipv6(host) else f"{host}:{ports}"
+        return f"[{host}]:{ports}" if ":" in host and _parse_ipv6(host) else f"{host}:{ports}"
 
-    return _COLUMN.sub(short_form, text)
+    return _ADDRESS_COLUMN.sub(short_form, text)
 
 
-def endpoint(host: str, port: int) -> Endpoint:
+def canonical_endpoint(host: str, port: int) -> Endpoint:
     """Return the canonical form of an address, so that all its spellings compare equal."""
     return Endpoint(host.lower(), port)
 
 
-def endpoint_in(text: str) -> Endpoint | None:
+def parse_endpoint(text: str) -> Endpoint | None:
     """Return the canonical form of the address in `text`, or None unless it is exactly one address."""
     with suppress(AddressError):
         pattern = parse(text)
-        return endpoint(*next(pattern.addresses())[:2]) if pattern.count == 1 else None
+        return canonical_endpoint(*next(pattern.addresses())[:2]) if pattern.count == 1 else None
     return None
 
 
-def _split(front: str) -> tuple[str, str]:
+def _split_host_port(address: str) -> tuple[str, str]:
     """Split host:port or [host]:port into host and port, dropping the brackets."""
-    if front.startswith("["):
-        host, closed, rest = front[1:].partition("]")
+    if address.startswith("["):
+        host, closed, rest = address[1:].partition("]")
         if not closed or not rest.startswith(":"):
-            raise AddressError(f"{quoted(front)} has no port; an IPv6 address looks like [::1]:7001")
+            raise AddressError(f"{excerpt(address)} has no port; an IPv6 address looks like [::1]:7001")
         if ":" not in host:
-            raise AddressError(f"only an IPv6 address goes in brackets, as in [::1]:7001, not {quoted(host)}")
+            raise AddressError(
+                f"only an IPv6 address goes in brackets, as in [::1]:7001, not {excerpt(host)}"
+            )
         return host, rest[1:]
-    host, colon, port = front.rpartition(":")
+    host, colon, port = address.rpartition(":")
     if not colon:
-        example = f"{front}:6379" if re.fullmatch(r"(\d+\.){3}\d+|[A-Za-z][\w.-]{,60}", front) else EXAMPLES
-        raise AddressError(f"{quoted(front)} has no port; use host:port, as in {example}")
+        example = (
+            f"{address}:6379" if re.fullmatch(r"(\d+\.){3}\d+|[A-Za-z][\w.-]{,60}", address) else EXAMPLES
+        )
+        raise AddressError(f"{excerpt(address)} has no port; use host:port, as in {example}")
     if ":" in host:
-        if _ipv6(front) or _ipv6(host):
-            raise AddressError(f"{quoted(front)} needs brackets around the IPv6 address, as in [::1]:7001")
-        raise AddressError(f"{quoted(front)} has more than one ':'; use host:port, as in {EXAMPLES}")
+        if _parse_ipv6(address) or _parse_ipv6(host):
+            raise AddressError(f"{excerpt(address)} needs brackets around the IPv6 address, as in [::1]:7001")
+        raise AddressError(f"{excerpt(address)} has more than one ':'; use host:port, as in {EXAMPLES}")
     return host, port
 
 
-def _ports(text: str, what: str) -> range:
+def _parse_ports(text: str, noun: str) -> range:
     match = _PORTS.fullmatch(text)
     if match is None:
         if _BRACES.search(text):
-            raise AddressError(f"a port range must look like 7001-7006 or {{7001..7006}}, not {quoted(text)}")
+            raise AddressError(
+                f"a port range must look like 7001-7006 or {{7001..7006}}, not {excerpt(text)}"
+            )
         wanted = f"a number from 1 to {MAX_PORT} or a range such as 7001-7006"
-        raise AddressError(f"the {what} must be {wanted}, not {quoted(text)}")
+        raise AddressError(f"the {noun} must be {wanted}, not {excerpt(text)}")
     low, high = int(match[1]), int(match[2] or match[1])
-    for spelled in filter(None, match.groups()):
-        if spelled.startswith("0") and spelled != "0":
-            raise AddressError(f"the {what} {quoted(spelled)} has a leading zero; use {int(spelled)}")
-        if not 1 <= int(spelled) <= MAX_PORT:
-            raise AddressError(f"the {what} must be from 1 to {MAX_PORT}, not {spelled}")
+    for digits in filter(None, match.groups()):
+        if digits.startswith("0") and digits != "0":
+            raise AddressError(f"the {noun} {excerpt(digits)} has a leading zero; use {int(digits)}")
+        if not 1 <= int(digits) <= MAX_PORT:
+            raise AddressError(f"the {noun} must be from 1 to {MAX_PORT}, not {digits}")
     if low > high:
-        raise AddressError(f"the {what} range {text} is reversed")
+        raise AddressError(f"the {noun} range {text} is reversed")
     return range(low, high + 1)
 
 
-def _different_lengths(ports: range, bus_ports: range) -> str:
+def _port_count_message(ports: range, bus_ports: range) -> str:
     if len(ports) == 1:
         return f"one port needs one bus port, not {len(bus_ports)}"
     last = bus_ports[0] + len(ports) - 1
@@ -215,11 +221,11 @@ def _different_lengths(ports: range, bus_ports: range) -> str:
     return f"{len(ports)} ports need the same number of bus ports{example}, not {len(bus_ports)}"
 
 
-def _numbers(piece: str) -> tuple[range, int]:
-    match = _NUMBERS.fullmatch(piece)
+def _parse_range(piece: str) -> tuple[range, int]:
+    match = _NUMBER_RANGE.fullmatch(piece)
     if match is None:
         wanted = "a range of numbers such as {0..5} or {00..11}"
-        raise AddressError(f"braces must contain {wanted}, not {quoted(piece)}")
+        raise AddressError(f"braces must contain {wanted}, not {excerpt(piece)}")
     low, high = int(match[1]), int(match[2])
     if low > high:
         raise AddressError(f"the range {{{piece}}} is reversed; use {{{match[2]}..{match[1]}}}")
@@ -233,60 +239,60 @@ def check_host(host: str) -> str:
 
     Raises AddressError unless it is a hostname (RFC 1123, underscores allowed) or a single node's IP address.
     """
-    if _DOTTED.fullmatch(host):
+    if _DIGITS_AND_DOTS.fullmatch(host):
         return _check_ipv4(host)
-    hosts, labels = _HOST_RANGE.fullmatch(host), host.removesuffix(".").split(".")
-    if not hosts and len(host) <= 253 and all(map(_LABEL.fullmatch, labels)):
+    host_range, labels = _HOST_RANGE.fullmatch(host), host.removesuffix(".").split(".")
+    if not host_range and len(host) <= 253 and all(map(_DNS_LABEL.fullmatch, labels)):
         return host
     for pattern, message in _NOT_IN_A_HOST.items():
         if re.search(pattern, host):
-            raise AddressError(message.format(quoted(host)))
+            raise AddressError(message.format(excerpt(host)))
     if ":" in host:
         return _check_ipv6(host)
-    if hosts:
-        written = f"{hosts[1]}{{{hosts[2]}..{hosts[3]}}}"
-        raise AddressError(f"{quoted(host)} is not a valid host; for a range of hosts, use {written}")
+    if host_range:
+        suggestion = f"{host_range[1]}{{{host_range[2]}..{host_range[3]}}}"
+        raise AddressError(f"{excerpt(host)} is not a valid host; for a range of hosts, use {suggestion}")
     if not host.isascii():
-        raise AddressError(f"the host {quoted(host)} must be in its ASCII form, which starts with xn--")
+        raise AddressError(f"the host {excerpt(host)} must be in its ASCII form, which starts with xn--")
     rule = "each part between dots must be 1 to 63 letters, digits, '-' or '_' and not start or end with '-'"
-    raise AddressError(f"{quoted(host)} is not a valid hostname (253 characters at most); {rule}")
+    raise AddressError(f"{excerpt(host)} is not a valid hostname (253 characters at most); {rule}")
 
 
 def _check_ipv4(host: str) -> str:
     if host.isdecimal():
         example = f"127.0.0.1:{host}" if len(host) < 6 else EXAMPLES
-        raise AddressError(f"{quoted(host)} is not a valid host; use host:port, as in {example}")
+        raise AddressError(f"{excerpt(host)} is not a valid host; use host:port, as in {example}")
     octets = host.split(".")
     if len(octets) != 4 or not all(octets):
-        raise AddressError(f"{quoted(host)} is not a valid IPv4 address; it needs exactly four numbers")
+        raise AddressError(f"{excerpt(host)} is not a valid IPv4 address; it needs exactly four numbers")
     for octet in octets:
         if len(octet) > 1 and octet.startswith("0"):
             # inet_aton reads such numbers as octal, other parsers as decimal.
-            wrong = f"has a leading zero in {quoted(octet)}, which different programs interpret differently"
-            raise AddressError(f"{quoted(host)} {wrong}")
+            wrong = f"has a leading zero in {excerpt(octet)}, which different programs interpret differently"
+            raise AddressError(f"{excerpt(host)} {wrong}")
         if len(octet) > 3 or int(octet) > 255:
-            raise AddressError(f"{quoted(host)} is not a valid IPv4 address: {quoted(octet)} is above 255")
+            raise AddressError(f"{excerpt(host)} is not a valid IPv4 address: {excerpt(octet)} is above 255")
     if {*octets} in ({"0"}, {"255"}) or 224 <= int(octets[0]) < 240:  # any address, broadcast, multicast
-        raise AddressError(f"{quoted(host)} is not the address of a single node")
+        raise AddressError(f"{excerpt(host)} is not the address of a single node")
     return host
 
 
 def _check_ipv6(host: str) -> str:
-    front, _, back = host.rpartition(":")
-    if back.isdecimal() and ":" not in front and front.isprintable():
-        raise AddressError(f"the host {quoted(host)} must not include a port")
+    head, _, tail = host.rpartition(":")
+    if tail.isdecimal() and ":" not in head and head.isprintable():
+        raise AddressError(f"the host {excerpt(host)} must not include a port")
     if "%" in host:
         message = "has a scope after '%', which CLUSTER MEET rejects; use an address without one"
-        raise AddressError(f"{quoted(host)} {message}")
-    address = _ipv6(host)
+        raise AddressError(f"{excerpt(host)} {message}")
+    address = _parse_ipv6(host)
     if address is None:
-        raise AddressError(f"{quoted(host)} is not a valid IPv6 address")
+        raise AddressError(f"{excerpt(host)} is not a valid IPv6 address")
     if address.is_unspecified or address.is_multicast:
-        raise AddressError(f"{quoted(host)} is not the address of a single node")
+        raise AddressError(f"{excerpt(host)} is not the address of a single node")
     return address.compressed
 
 
-def _ipv6(text: str) -> IPv6Address | None:
+def _parse_ipv6(text: str) -> IPv6Address | None:
     from ipaddress import AddressValueError, IPv6Address
 
     with suppress(AddressValueError):

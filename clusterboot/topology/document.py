@@ -13,22 +13,22 @@ from typing import Any, Final
 
 import yaml
 
-from clusterboot.topology.excerpts import Span, span_at, span_of
+from clusterboot.topology.excerpts import Span, span_of_index, span_of_mark
 from clusterboot.topology.file_problems import Problems
 
 MAX_BYTES = 1024 * 1024
 MAX_DEPTH = 32
 MAX_VALUES = 100_000
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
-_STANDARD = "tag:yaml.org,2002:"
+_TAG_PREFIX = "tag:yaml.org,2002:"
 
 EMPTY: Final = object()
 """A key or an entry without a value (YAML's null)."""
-BROKEN: Final = object()
+INVALID: Final = object()
 """A value whose problem has already been reported."""
 
 # Everything outside the printable set of YAML 1.1 and 1.2 (c-printable).
-_FORBIDDEN = re.compile("[^\t\n\r\x20-\x7e\x85\xa0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
+_CONTROL_CHARACTER = re.compile("[^\t\n\r\x20-\x7e\x85\xa0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 # Encodings by byte-order mark. UTF-32 comes first, because its mark starts with the UTF-16 mark.
 _ENCODINGS = {
     **dict.fromkeys((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
@@ -38,7 +38,7 @@ _ENCODINGS = {
 # two versions read differently (octal, 7_001, 12:30) remain text, so that a port is never misread.
 _INT = re.compile(r"[-+]?(?:0|[1-9][0-9]{0,17})")
 _FLOAT = re.compile(r"[-+]?(?:\.[0-9]+|(?:0|[1-9][0-9]*)(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]{1,4})?")
-_WORDS: dict[str, object] = {
+_YAML_KEYWORDS: dict[str, object] = {
     **dict.fromkeys(("", "~", "null", "Null", "NULL"), EMPTY),
     **{spelled: True for word in ("true", "yes", "on") for spelled in (word, word.title(), word.upper())},
     **{spelled: False for word in ("false", "no", "off") for spelled in (word, word.title(), word.upper())},
@@ -52,7 +52,7 @@ def decode(data: bytes, problems: Problems) -> str:
     """Decode a file as UTF-8, or according to its byte-order mark. Raises TopologyError if that fails."""
     if len(data) > MAX_BYTES:
         problems.fail("topology-too-large", "the topology file is larger than the limit of 1 MiB", None)
-    encoding = next((name for mark, name in _ENCODINGS.items() if data.startswith(mark)), "utf-8")
+    encoding = next((name for bom, name in _ENCODINGS.items() if data.startswith(bom)), "utf-8")
     hint = "save the file as UTF-8"
     if encoding == "utf-8" and data[:2].count(0) == 1:
         message = "this file is UTF-16 or UTF-32 without a byte-order mark"
@@ -67,7 +67,7 @@ def decode(data: bytes, problems: Problems) -> str:
         message = (
             f"the file has a byte (0x{data[error.start]:02x}) that is not valid {encoding.upper()}, {why}"
         )
-        problems.fail("topology-encoding", message, span_of(valid, len(valid)), hint)
+        problems.fail("topology-encoding", message, span_of_index(valid, len(valid)), hint)
 
 
 def read_yaml(text: str, problems: Problems) -> _Value:
@@ -75,12 +75,12 @@ def read_yaml(text: str, problems: Problems) -> _Value:
 
     An unreadable part becomes BROKEN and is reported as a problem. Raises TopologyError if the parser fails.
     """
-    if match := _FORBIDDEN.search(text):
+    if match := _CONTROL_CHARACTER.search(text):
         message = f"the control character U+{ord(match[0]):04X} is not allowed in a topology file"
         hint = "delete it, or use an escape such as \\x1b inside double quotes"
-        problems.fail("topology-control-character", message, span_of(text, match.start()), hint)
+        problems.fail("topology-control-character", message, span_of_index(text, match.start()), hint)
     try:
-        document = _Parser(text, problems).document()
+        document = _Parser(text, problems).read_document()
     except (yaml.YAMLError, ValueError) as error:
         from clusterboot.topology.syntax import explain_error
 
@@ -99,94 +99,94 @@ class _Parser:
         self._problems = problems
         # By anchor name: the value, and how many values it contains (0 while it is still being read).
         self._anchors: dict[str, tuple[_Value, int]] = {}
-        self._count = 0
+        self._value_count = 0
 
-    def document(self) -> _Value | None:
+    def read_document(self) -> _Value | None:
         document = None
         for event in self._events:
             if isinstance(event, yaml.NodeEvent):
-                document = self._value(event, 0)
+                document = self._read_value(event, 0)
             elif isinstance(event, yaml.DocumentStartEvent) and document is not None:
                 message = "a second YAML document starts here, but a topology file can have only one"
-                place, hint = span_at(event.start_mark), "use one file per cluster"
-                self._problems.fail("topology-documents", message, place, hint)
+                span, hint = span_of_mark(event.start_mark), "use one file per cluster"
+                self._problems.fail("topology-documents", message, span, hint)
         return document
 
-    def _value(self, event: Any, depth: int) -> _Value:
-        span, before = span_at(event.start_mark), self._count
-        value: Any = BROKEN
+    def _read_value(self, event: Any, depth: int) -> _Value:
+        span, before = span_of_mark(event.start_mark), self._value_count
+        value: Any = INVALID
         if isinstance(event, yaml.AliasEvent):
-            return self._alias(event.anchor or "", span)
+            return self._resolve_alias(event.anchor or "", span)
         if event.anchor:
-            self._anchors[event.anchor] = ((BROKEN, span), 0)
+            self._anchors[event.anchor] = ((INVALID, span), 0)
         span.source = self._text[event.start_mark.index : event.end_mark.index]
         if isinstance(event, yaml.ScalarEvent):
-            span.text, span.plain = event.value, event.implicit[0]
-            if event.tag in (None, "!", _STANDARD + "str"):
-                value = plain_value(event.value) if span.plain else event.value
+            span.text, span.unquoted = event.value, event.implicit[0]
+            if event.tag in (None, "!", _TAG_PREFIX + "str"):
+                value = plain_value(event.value) if span.unquoted else event.value
             else:
-                self._tag(span)
+                self._report_tag(span)
         elif depth >= MAX_DEPTH:
             message = f"this is nested more than {MAX_DEPTH} levels deep; a topology file needs only 4"
             self._problems.fail("topology-nesting", message, span)
         else:
-            if event.tag not in (None, "!", _STANDARD + "map", _STANDARD + "seq"):
-                self._tag(span)
+            if event.tag not in (None, "!", _TAG_PREFIX + "map", _TAG_PREFIX + "seq"):
+                self._report_tag(span)
             sequence = isinstance(event, yaml.SequenceStartEvent)
-            value = self._list(span, depth + 1) if sequence else self._mapping(span, depth + 1)
+            value = self._read_list(span, depth + 1) if sequence else self._read_mapping(span, depth + 1)
         self._add_to_count(1, span)
         if event.anchor:
-            self._anchors[event.anchor] = ((value, span), self._count - before)
+            self._anchors[event.anchor] = ((value, span), self._value_count - before)
         return value, span
 
-    def _list(self, span: Span, depth: int) -> list[Any]:
+    def _read_list(self, span: Span, depth: int) -> list[Any]:
         values: list[Any] = []
         while not isinstance(event := next(self._events), yaml.SequenceEndEvent):
-            value, span.items[len(values)] = self._value(event, depth)
+            value, span.items[len(values)] = self._read_value(event, depth)
             values.append(value)
         return values
 
-    def _mapping(self, span: Span, depth: int) -> dict[str, Any]:
+    def _read_mapping(self, span: Span, depth: int) -> dict[str, Any]:
         values: dict[str, Any] = {}
         merged: list[_Value] = []
         while not isinstance(event := next(self._events), yaml.MappingEndEvent):
-            _, key_spot = self._value(event, depth)
-            key = key_spot.text
-            value, value_spot = self._value(next(self._events), depth)
+            _, key_span = self._read_value(event, depth)
+            key = key_span.text
+            value, value_span = self._read_value(next(self._events), depth)
             if key is None:
                 message = "a key must be a word, not a list or a mapping"
                 hint = "if a value starts with '{' or '[', put it in quotes"
-                self._problems.add("topology-key", message, key_spot, hint=hint)
-            elif key == "<<" and key_spot.plain:
-                merged += self._merged(value, value_spot)
+                self._problems.add("topology-key", message, key_span, hint=hint)
+            elif key == "<<" and key_span.unquoted:
+                merged += self._merge_sources(value, value_span)
             elif key in values:
                 # Do not show the key. Under auth it may be a password, as in {hunter2, hunter2}.
                 message = f"this key appears twice, first on line {span.keys[key].line}"
                 hint = "remove one of them"
-                self._problems.add("topology-duplicate-key", message, key_spot, hint=hint, secret=True)
+                self._problems.add("topology-duplicate-key", message, key_span, hint=hint, secret=True)
             else:
-                values[key], span.keys[key], span.items[key] = value, key_spot, value_spot
-        for source, source_spot in merged:
+                values[key], span.keys[key], span.items[key] = value, key_span, value_span
+        for source, source_span in merged:
             self._add_to_count(len(source), span)
             for key, value in source.items():
                 if key not in values:
                     values[key] = value
-                    span.keys[key], span.items[key] = source_spot.keys[key], source_spot.items[key]
+                    span.keys[key], span.items[key] = source_span.keys[key], source_span.items[key]
         return values
 
-    def _merged(self, value: Any, span: Span) -> list[_Value]:
+    def _merge_sources(self, value: Any, span: Span) -> list[_Value]:
         """Return the mappings that '<<' copies keys from."""
         if isinstance(value, dict):
             return [(value, span)]
         if isinstance(value, list) and all(isinstance(part, dict) for part in value):
             return [(part, span.items[index]) for index, part in enumerate(value)]
-        if value is not BROKEN:
+        if value is not INVALID:
             message = "'<<' needs a mapping, or a list of mappings, to copy keys from"
             self._problems.add("topology-merge", message, span)
         return []
 
-    def _alias(self, name: str, span: Span) -> _Value:
-        anchored, size = self._anchors.get(name, ((BROKEN, span), 0))
+    def _resolve_alias(self, name: str, span: Span) -> _Value:
+        anchored, size = self._anchors.get(name, ((INVALID, span), 0))
         self._add_to_count(size + 1, span)
         if size:
             return anchored
@@ -196,25 +196,25 @@ class _Parser:
             message = "this alias refers to a value that contains the alias itself"
         hint = "if the '*' is part of the value, put the value in quotes"
         self._problems.add("topology-alias", message, span, hint=hint)
-        return BROKEN, span
+        return INVALID, span
 
-    def _tag(self, span: Span) -> None:
+    def _report_tag(self, span: Span) -> None:
         # Do not show the tag, because it may be a password that starts with !.
         message = "'!' starts a YAML tag, and topology files do not support tags"
         hint = "if the '!' is part of the value, put the value in quotes"
         self._problems.add("topology-tag", message, span, hint=hint, secret=True)
 
     def _add_to_count(self, size: int, span: Span) -> None:
-        self._count += size
-        if self._count > MAX_VALUES:
+        self._value_count += size
+        if self._value_count > MAX_VALUES:
             message = f"the file has more than {MAX_VALUES:,} values once all aliases are expanded"
             self._problems.fail("topology-too-many-values", message, span)
 
 
 def plain_value(text: str) -> object:
     """Return the value of an unquoted scalar: a boolean, a number, text, or EMPTY for null."""
-    if text in _WORDS:
-        return _WORDS[text]
+    if text in _YAML_KEYWORDS:
+        return _YAML_KEYWORDS[text]
     if _INT.fullmatch(text):
         return int(text)
     return float(text) if _FLOAT.fullmatch(text) else text

@@ -1,6 +1,6 @@
 """Helpers for messages about a file: positions in it, and safely quoted values.
 
-A value can contain a password or control characters, so messages quote it only through `quoted` or `but_not`.
+A value can contain a password or control characters, so messages quote it only through `excerpt` or `rejected_suffix`.
 """
 
 from __future__ import annotations
@@ -8,16 +8,16 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from clusterboot.base.passwords import AFTER_KEYWORD
+from clusterboot.base.passwords import PASSWORD_AFTER_KEYWORD
 
-_MAX_QUOTED = 40
+_MAX_QUOTED_LENGTH = 40
 
 
 @dataclass(slots=True)
 class Span:
     """A position in the text, counted from 1 (columns in characters), and how the value there is written.
 
-    `text` is the raw scalar (None for lists and mappings), and `plain` is True if it is unquoted. `source` is
+    `text` is the raw scalar (None for lists and mappings), and `unquoted` is True if it is unquoted. `source` is
     the value as it appears in the file (only the opening bracket for a list or a mapping). `keys` has the
     spans of a mapping's keys, and `items` has the spans of the values in a mapping or a list.
     """
@@ -25,7 +25,7 @@ class Span:
     line: int
     column: int
     text: str | None = None
-    plain: bool = False
+    unquoted: bool = False
     source: str = ""
     keys: dict[str, Span] = field(default_factory=dict)
     items: dict[str | int, Span] = field(default_factory=dict)
@@ -40,12 +40,12 @@ class Span:
         return span
 
 
-def span_at(mark: Any) -> Span:
+def span_of_mark(mark: Any) -> Span:
     """Return the position of a YAML parser mark."""
     return Span(mark.line + 1, mark.column + 1)
 
 
-def span_of(text: str, index: int, start: Span | None = None) -> Span:
+def span_of_index(text: str, index: int, start: Span | None = None) -> Span:
     """Return the position of `text[index]`. `text` begins at `start`, by default the start of the file."""
     # YAML has the same line breaks as splitlines, except for control characters, which YAML rejects.
     lines = f"{text[:index]}^".splitlines()
@@ -54,30 +54,30 @@ def span_of(text: str, index: int, start: Span | None = None) -> Span:
     return Span(before.line + line - 1, column if line > 1 else before.column + column - 1)
 
 
-def may_hold_secret(text: str) -> bool:
+def may_have_login(text: str) -> bool:
     """Return whether `text` may contain a password before an @, as in user:password@host."""
     return any(char in text for char in "@＠﹫")
 
 
-def may_be_shown(text: str) -> bool:
+def is_safe_to_show(text: str) -> bool:
     """Return whether `text` is safe to print as is, with no password and no unprintable characters."""
-    return text.isprintable() and not may_hold_secret(text) and not AFTER_KEYWORD.search(text)
+    return text.isprintable() and not may_have_login(text) and not PASSWORD_AFTER_KEYWORD.search(text)
 
 
-def quoted(text: str) -> str:
+def excerpt(text: str) -> str:
     """Return at most 40 characters of `text` in single quotes, with unprintable characters escaped.
 
     Anything after a password keyword, as in 'requirepass x' or 'h:1 -a x', is masked.
     """
-    shown = cut(AFTER_KEYWORD.sub(r"\1*****", text), _MAX_QUOTED)
+    shown = truncate(PASSWORD_AFTER_KEYWORD.sub(r"\1*****", text), _MAX_QUOTED_LENGTH)
     return f"'{''.join(char if char.isprintable() else repr(char)[1:-1] for char in shown)}'"
 
 
-def but_not(text: str) -> str:
+def rejected_suffix(text: str) -> str:
     """Return ", not 'text'", or an empty string if `text` may contain a password."""
-    return "" if may_hold_secret(text) else f", not {quoted(text)}"
+    return "" if may_have_login(text) else f", not {excerpt(text)}"
 
 
-def cut(text: str, limit: int = 300) -> str:
+def truncate(text: str, limit: int = 300) -> str:
     """Return `text`, truncated to `limit` characters."""
     return text if len(text) <= limit else text[: limit - 1] + "…"

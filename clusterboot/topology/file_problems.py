@@ -22,7 +22,7 @@ class Problems:
         self._problems: dict[tuple[tuple[()] | tuple[int, int], str], Problem] = {}
         self.warnings: tuple[Problem, ...] = ()
         self.is_yaml = True
-        self._more = False
+        self._overflowed = False
 
     def __bool__(self) -> bool:
         return bool(self._problems)
@@ -31,47 +31,47 @@ class Problems:
         self,
         code: str,
         message: str,
-        at: Span | None,
+        span: Span | None,
         *,
         hint: str | None = None,
         node: str | None = None,
         peer: str | None = None,
         secret: bool = False,
     ) -> None:
-        """Add a problem at a position in the file, or for the whole file if `at` is None.
+        """Add a problem at a position in the file, or for the whole file if `span` is None.
 
         If there is a typo at that position, the typo is reported instead. `secret` means that the text at
         that position may be a password.
         """
-        if at and (typo := typo_in_value(at, message, secret)):
-            message, at, hint = typo
-        place = (at.line, at.column) if at else ()
-        if (place, message) not in self._problems and not self.full():
-            problem = Problem(code, message, node, peer, hint, Exit.USAGE, Location(self._file, *place))
-            self._problems[place, message] = problem
+        if span and (typo := typo_in_value(span, message, secret)):
+            message, span, hint = typo
+        position = (span.line, span.column) if span else ()
+        if (position, message) not in self._problems and not self.is_full():
+            problem = Problem(code, message, node, peer, hint, Exit.USAGE, Location(self._file, *position))
+            self._problems[position, message] = problem
 
-    def warn(self, code: str, message: str, at: Span, node: str | None, hint: str) -> None:
+    def warn(self, code: str, message: str, span: Span, node: str | None, hint: str) -> None:
         """Add a warning about something that is valid, but probably a mistake."""
-        location = Location(self._file, at.line, at.column)
+        location = Location(self._file, span.line, span.column)
         self.warnings += (Problem(code, message, node, None, hint, Exit.DONE, location),)
 
-    def fail(self, code: str, message: str, at: Span | None, hint: str | None = None) -> NoReturn:
+    def fail(self, code: str, message: str, span: Span | None, hint: str | None = None) -> NoReturn:
         """Add a problem that prevents further checks, and raise TopologyError with all problems."""
-        self.add(code, message, at, hint=hint)
-        self.finish()
+        self.add(code, message, span, hint=hint)
+        self.raise_if_any()
         raise AssertionError("a problem was added")
 
-    def full(self) -> bool:
-        """Return whether the limit has been reached. If so, `finish` reports that there are more problems."""
-        self._more = len(self._problems) >= MAX_PROBLEMS
-        return self._more
+    def is_full(self) -> bool:
+        """Return whether the limit has been reached. If so, `raise_if_any` reports that there are more problems."""
+        self._overflowed = len(self._problems) >= MAX_PROBLEMS
+        return self._overflowed
 
-    def finish(self) -> None:
+    def raise_if_any(self) -> None:
         """Raise TopologyError with all problems in file order, or return if there are none."""
         if not self._problems:
             return
         problems = [self._problems[key] for key in sorted(self._problems)]
-        if self._more:
+        if self._overflowed:
             more = f"there are more problems; only the first {MAX_PROBLEMS} found are listed"
             code, hint = "topology-more-problems", "fix the problems above first"
             problems.append(Problem(code, more, hint=hint, exit=Exit.USAGE, location=Location(self._file)))

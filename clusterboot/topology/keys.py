@@ -15,45 +15,45 @@ from typing import Any, NamedTuple
 
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.slots import Slots
-from clusterboot.topology.address import EXAMPLES, Pattern, check_host, parse
-from clusterboot.topology.excerpts import Span, may_hold_secret, quoted
+from clusterboot.topology.address import EXAMPLES, AddressPattern, check_host, parse
+from clusterboot.topology.excerpts import Span, excerpt, may_have_login
 from clusterboot.topology.model import Announce, Auth, Role, Secret, Servers, Tls
 
 Schema = dict[str, Any]
 
 
-class Must(NamedTuple):
+class Spec(NamedTuple):
     """The requirement on a value.
 
-    `says` describes it for messages, where it follows "must be". `schema` is its JSON Schema. `make` checks
-    anything that the schema cannot express, and returns the value to store. For an invalid value, `make`
-    raises ValueError, with a message if `says` is not enough.
+    `expected` describes it for messages, where it follows "must be". `schema` is its JSON Schema. `convert` checks
+    anything that the schema cannot express, and returns the value to store. For an invalid value, `convert`
+    raises ValueError, with a message if `expected` is not enough.
 
     If the value can be a mapping with fixed keys, `section` names its entry in `SECTIONS`. If it can be a
     list or a mapping with free-form keys, `entry` is the requirement on each value in it.
     """
 
-    says: str
+    expected: str
     schema: Schema
-    make: Callable[[Any], Any] | None = None
+    convert: Callable[[Any], Any] | None = None
     section: str | None = None
-    entry: Must | None = None
+    entry: Spec | None = None
 
 
 class Key(NamedTuple):
     """A key's requirement and description. `default` only appears in the schema, and must match model.py."""
 
-    must: Must
+    spec: Spec
     description: str = ""
     default: str | bool | None = None
 
 
 class Section(NamedTuple):
-    """A mapping with a fixed set of keys. `make` builds an object from their values."""
+    """A mapping with a fixed set of keys. `build` builds an object from their values."""
 
     title: str
     description: str
-    make: Callable[..., Any]
+    build: Callable[..., Any]
     keys: dict[str, Key]
     required: tuple[str, ...] = ()
 
@@ -62,7 +62,7 @@ class Section(NamedTuple):
 class Draft:
     """A node or a retiring member while the file is being validated. `span` is its entry in the file.
 
-    The fields are those of `Node` and `Retire`. `host` is empty if the file gives only a member's `id`.
+    The fields are those of `Node` and `RetireEntry`. `host` is empty if the file gives only a member's `id`.
     `node_list.expand` sets `endpoint`, the canonical form of the address.
     """
 
@@ -82,37 +82,37 @@ class Draft:
     endpoint: Endpoint = field(init=False)
 
 
-def _line(text: str) -> str:
+def _check_line(text: str) -> str:
     if not text.isprintable() or text != text.strip():
         raise ValueError
     return text
 
 
-def _path(text: str) -> Path:
+def _parse_path(text: str) -> Path:
     if text.startswith("~"):
         raise ValueError("'~' is not expanded; use an absolute path, or one relative to this file")
-    return Path(_line(text))
+    return Path(_check_line(text))
 
 
-def _setting(value: str | float | bool) -> str:
+def _format_setting(value: str | float | bool) -> str:
     if not (value.isprintable() if isinstance(value, str) else isfinite(value)):
         raise ValueError
     return ("yes" if value else "no") if isinstance(value, bool) else str(value)
 
 
-def _member(text: str) -> Pattern | str:
+def _parse_member(text: str) -> AddressPattern | str:
     """Return an address pattern or a node ID. IDs become lower case, which is how nodes report them."""
     if re.fullmatch("[0-9a-fA-F]{40}", text):
         return text.lower()
     if re.fullmatch("[0-9a-fA-F]{20,}", text):
-        raise ValueError(f"a node ID has 40 hex digits, but {quoted(text)} has {len(text)}")
-    if ":" not in text and not may_hold_secret(text):
-        unknown = f"{quoted(text)} is neither an address (host:port)"
+        raise ValueError(f"a node ID has 40 hex digits, but {excerpt(text)} has {len(text)}")
+    if ":" not in text and not may_have_login(text):
+        unknown = f"{excerpt(text)} is neither an address (host:port)"
         raise ValueError(f"{unknown} nor a node ID (40 hex digits)")
     return parse(text)
 
 
-def _slots(given: str | int | list[str | int]) -> Slots:
+def _parse_slots(given: str | int | list[str | int]) -> Slots:
     """Return a node's slots, or the empty set for `none`."""
     parts = given if isinstance(given, list) else [given]
     if "none" not in parts:
@@ -125,72 +125,82 @@ def _slots(given: str | int | list[str | int]) -> Slots:
     return Slots()
 
 
-def _some_slots(given: str | int) -> str | int:
-    _slots(given)
+def _check_slot_range(given: str | int) -> str | int:
+    _parse_slots(given)
     return given
 
 
-def _typed(kind: str, **limits: Any) -> Schema:
+def _type_schema(kind: str, **limits: Any) -> Schema:
     """Return the schema for a value of this type. `limits` are JSON Schema keywords."""
     return dict(sorted({"type": kind, **limits}.items()))
 
 
 _STRING, _INTEGER, _BOOLEAN = {"type": "string"}, {"type": "integer"}, {"type": "boolean"}
-_SOME_SLOTS = {"anyOf": [_STRING, _INTEGER]}
-_SLOTS = {"oneOf": [_SOME_SLOTS, {"items": _SOME_SLOTS, "minItems": 1, "type": "array"}]}
+_SLOT_RANGE = {"anyOf": [_STRING, _INTEGER]}
+_SLOTS = {"oneOf": [_SLOT_RANGE, {"items": _SLOT_RANGE, "minItems": 1, "type": "array"}]}
 _SETTING = {"anyOf": [_STRING, _INTEGER, {"type": "number"}, _BOOLEAN]}
-_LINE = _typed("string", maxLength=1000, minLength=1)
-_HOST = _typed("string", maxLength=1000)
+_LINE = _type_schema("string", maxLength=1000, minLength=1)
+_HOST = _type_schema("string", maxLength=1000)
 _NODE = {"oneOf": [_STRING, {"$ref": "#/$defs/NodeForm"}]}
 _MEMBER = {"oneOf": [_STRING, {"$ref": "#/$defs/RetireForm"}]}
 _AUTH = {"$ref": "#/$defs/AuthForm"}
 _TLS = {"oneOf": [_BOOLEAN, {"$ref": "#/$defs/TlsForm"}]}
-_NAME = _typed("string", maxLength=128, pattern=r"^[A-Za-z0-9_\[][A-Za-z0-9_.:\[\]-]*$")
-_VARIABLE = _typed("string", maxLength=1000, pattern="^[A-Za-z_][A-Za-z0-9_]*$")
-_SETTINGS = _typed("object", additionalProperties=_SETTING, propertyNames={"pattern": "^[a-z0-9-]+$"})
+_NAME = _type_schema("string", maxLength=128, pattern=r"^[A-Za-z0-9_\[][A-Za-z0-9_.:\[\]-]*$")
+_VARIABLE = _type_schema("string", maxLength=1000, pattern="^[A-Za-z_][A-Za-z0-9_]*$")
+_SETTINGS = _type_schema("object", additionalProperties=_SETTING, propertyNames={"pattern": "^[a-z0-9-]+$"})
 
-NAME = Must("1 to 128 letters, digits or any of . _ - : [ ]", _NAME)
-HOST = Must("a single hostname or IP address", _HOST, check_host)
-ANNOUNCED = Must("a hostname or an IP address", _HOST, check_host)
-SERVER_NAME = Must("a hostname", _HOST, check_host)
-PORT = Must("a whole number from 1 to 65535", _typed("integer", maximum=65535, minimum=1))
-ID = Must("a node ID of 40 hex digits, in quotes", _typed("string", pattern="^[0-9a-fA-F]{40}$"), str.lower)
-TEXT = Must("a single line of text without leading or trailing spaces", _LINE, _line)
-PRIMARY = Must("the name or address of a primary in this file", _LINE, _line)
-HUB = Must("the name or address of a node in this file", _LINE, _line)
-COMMAND = Must("the name or path of a server binary", _LINE, _line)
-FILE = Must("a file path, relative to this file", _typed("string", maxLength=4096, minLength=1), _path)
-VARIABLE = Must("the name of an environment variable", _VARIABLE)
-PASSWORD = Must("non-empty text in quotes", _typed("string", minLength=1), Secret)
-SWITCH = Must("true or false", _BOOLEAN)
-ROLE = Must("primary or replica", _typed("string", enum=["primary", "replica"]))
-STRATEGY = Must("star or chain", _typed("string", enum=["star", "chain"]))
-ALL_SLOTS = Must("auto or none", _typed("string", enum=["auto", "none"]))
-BALANCE = Must("slots, keys, memory or load", _typed("string", enum=["slots", "keys", "memory", "load"]))
-TLS_VERSION = Must('"1.2" or "1.3", in quotes', _typed("string", enum=["1.2", "1.3"]))
-VERSION = Must("1", _typed("integer", const=1, maximum=1, minimum=1))
-PRIMARIES = Must("a whole number from 1 to 2000", _typed("integer", maximum=2000, minimum=1))
-REPLICAS = Must("a whole number from 0 to 1999", _typed("integer", maximum=1999, minimum=0))
-WEIGHT = Must("a number above 0 and up to 1000", _typed("number", exclusiveMinimum=0, maximum=1000), float)
-SOME_SLOTS = Must("a slot or a range such as 0-5460", _SOME_SLOTS, _some_slots)
-SLOTS = Must('slots such as 0-5460 or "0-100,200", a list of them, or none', _SLOTS, _slots, entry=SOME_SLOTS)
-SETTING = Must("a single line of text, a number, true or false", _SETTING, _setting)
-SETTINGS = Must("a mapping of server settings", _SETTINGS, lambda given: tuple(given.items()), entry=SETTING)
-ANNOUNCE = Must("a mapping with 'host'", {"$ref": "#/$defs/AnnounceForm"}, section="announce")
-AUTH = Must("a mapping with password_env, password_file or password", _AUTH, section="auth")
-PLAN = Must("a mapping", {"$ref": "#/$defs/PlanForm"}, section="plan")
-SERVERS = Must("a mapping", {"$ref": "#/$defs/ServersForm"}, section="servers")
-TLS = Must("true, false or a mapping", _TLS, lambda on: Tls() if on else None, section="tls")
+NAME = Spec("1 to 128 letters, digits or any of . _ - : [ ]", _NAME)
+HOST = Spec("a single hostname or IP address", _HOST, check_host)
+ANNOUNCED_HOST = Spec("a hostname or an IP address", _HOST, check_host)
+SERVER_NAME = Spec("a hostname", _HOST, check_host)
+PORT = Spec("a whole number from 1 to 65535", _type_schema("integer", maximum=65535, minimum=1))
+ID = Spec(
+    "a node ID of 40 hex digits, in quotes", _type_schema("string", pattern="^[0-9a-fA-F]{40}$"), str.lower
+)
+TEXT = Spec("a single line of text without leading or trailing spaces", _LINE, _check_line)
+PRIMARY = Spec("the name or address of a primary in this file", _LINE, _check_line)
+HUB = Spec("the name or address of a node in this file", _LINE, _check_line)
+COMMAND = Spec("the name or path of a server binary", _LINE, _check_line)
+FILE = Spec(
+    "a file path, relative to this file", _type_schema("string", maxLength=4096, minLength=1), _parse_path
+)
+VARIABLE = Spec("the name of an environment variable", _VARIABLE)
+PASSWORD = Spec("non-empty text in quotes", _type_schema("string", minLength=1), Secret)
+BOOLEAN = Spec("true or false", _BOOLEAN)
+ROLE = Spec("primary or replica", _type_schema("string", enum=["primary", "replica"]))
+STRATEGY = Spec("star or chain", _type_schema("string", enum=["star", "chain"]))
+SLOTS_MODE = Spec("auto or none", _type_schema("string", enum=["auto", "none"]))
+BALANCE = Spec(
+    "slots, keys, memory or load", _type_schema("string", enum=["slots", "keys", "memory", "load"])
+)
+TLS_VERSION = Spec('"1.2" or "1.3", in quotes', _type_schema("string", enum=["1.2", "1.3"]))
+VERSION = Spec("1", _type_schema("integer", const=1, maximum=1, minimum=1))
+PRIMARIES = Spec("a whole number from 1 to 2000", _type_schema("integer", maximum=2000, minimum=1))
+REPLICAS = Spec("a whole number from 0 to 1999", _type_schema("integer", maximum=1999, minimum=0))
+WEIGHT = Spec(
+    "a number above 0 and up to 1000", _type_schema("number", exclusiveMinimum=0, maximum=1000), float
+)
+SLOT_RANGE = Spec("a slot or a range such as 0-5460", _SLOT_RANGE, _check_slot_range)
+SLOTS = Spec(
+    'slots such as 0-5460 or "0-100,200", a list of them, or none', _SLOTS, _parse_slots, entry=SLOT_RANGE
+)
+SETTING = Spec("a single line of text, a number, true or false", _SETTING, _format_setting)
+SETTINGS = Spec("a mapping of server settings", _SETTINGS, lambda given: tuple(given.items()), entry=SETTING)
+ANNOUNCE = Spec("a mapping with 'host'", {"$ref": "#/$defs/AnnounceForm"}, section="announce")
+AUTH = Spec("a mapping with password_env, password_file or password", _AUTH, section="auth")
+PLAN = Spec("a mapping", {"$ref": "#/$defs/PlanForm"}, section="plan")
+SERVERS = Spec("a mapping", {"$ref": "#/$defs/ServersForm"}, section="servers")
+TLS = Spec("true, false or a mapping", _TLS, lambda on: Tls() if on else None, section="tls")
 _ADDRESS = f"an address such as {EXAMPLES}"
-NODE = Must(f"{_ADDRESS}, or a mapping with 'host' and 'port'", _NODE, parse, "nodes")
-NODES = Must("a list of at least one node", {"items": _NODE, "minItems": 1, "type": "array"}, entry=NODE)
+NODE = Spec(f"{_ADDRESS}, or a mapping with 'host' and 'port'", _NODE, parse, "nodes")
+NODES = Spec("a list of at least one node", {"items": _NODE, "minItems": 1, "type": "array"}, entry=NODE)
 _ADDRESS_OR_ID = f"{_ADDRESS}, a node ID of 40 hex digits, or a mapping with 'host' and 'port' or with 'id'"
-MEMBER = Must(_ADDRESS_OR_ID, _MEMBER, _member, "retire")
-MEMBERS = Must("a list of members to remove", {"items": _MEMBER, "type": "array"}, entry=MEMBER)
-TOPOLOGY = Must("a mapping with the keys 'version' and 'nodes'", {"type": "object"}, section="")
+MEMBER = Spec(_ADDRESS_OR_ID, _MEMBER, _parse_member, "retire")
+MEMBERS = Spec("a list of members to remove", {"items": _MEMBER, "type": "array"}, entry=MEMBER)
+TOPOLOGY = Spec("a mapping with the keys 'version' and 'nodes'", {"type": "object"}, section="")
 
 _BUS_PORT = Key(PORT, "Cluster bus port. Default: the one that the node reports, otherwise port + 10000.")
-_OWN_AUTH = Key(AUTH, "Overrides the top-level auth for this node.")
+_NODE_AUTH = Key(AUTH, "Overrides the top-level auth for this node.")
 _FILE_KEYS = {
     "version": Key(VERSION, "Version of the file format."),
     "name": Key(NAME, "Name of the cluster."),
@@ -202,7 +212,7 @@ _FILE_KEYS = {
         PRIMARIES, "Number of primaries with slots. --rebalance changes that number only if this key is set."
     ),
     "replicas": Key(REPLICAS, "Replicas per primary, unless every node's role is set. Default: 0."),
-    "slots": Key(ALL_SLOTS, "auto: assign all 16384 slots. none: only join the nodes.", "auto"),
+    "slots": Key(SLOTS_MODE, "auto: assign all 16384 slots. none: only join the nodes.", "auto"),
     "balance": Key(BALANCE, "What --rebalance balances across the primaries.", "slots"),
     "plan": Key(PLAN),
     "auth": Key(AUTH, "How to authenticate with every node."),
@@ -222,7 +232,7 @@ _NODE_KEYS = {
         WEIGHT, "Share of the automatically assigned slots, relative to other primaries. Default: 1."
     ),
     "announce": Key(ANNOUNCE, "How other nodes reach this node (NAT). Must match what the node announces."),
-    "auth": _OWN_AUTH,
+    "auth": _NODE_AUTH,
 }
 _MEMBER_KEYS = {
     "name": Key(NAME, "Name of the member. Default: host:port, otherwise the node ID."),
@@ -230,10 +240,10 @@ _MEMBER_KEYS = {
     "port": Key(PORT, "Client port. Requires host."),
     "bus_port": _BUS_PORT,
     "id": Key(ID, "Node ID, as shown by CLUSTER NODES. A permanently lost member needs only this key."),
-    "auth": _OWN_AUTH,
+    "auth": _NODE_AUTH,
 }
 _ANNOUNCE_KEYS = {
-    "host": Key(ANNOUNCED, "Host that other nodes use to reach this node."),
+    "host": Key(ANNOUNCED_HOST, "Host that other nodes use to reach this node."),
     "port": Key(PORT, "Client port. Default: the node's port."),
     "bus_port": Key(PORT, "Cluster bus port. Default: the one the node reports, otherwise its port + 10000."),
 }
@@ -248,16 +258,16 @@ _PLAN_KEYS = {
         STRATEGY, "star: one hub meets every other node. chain: each node meets the next.", "star"
     ),
     "hub": Key(HUB, "Name or address of the node at the center of the star. Default: chosen automatically."),
-    "boost": Key(SWITCH, "Lower the timers on fresh nodes while they meet, then restore them.", True),
+    "boost": Key(BOOLEAN, "Lower the timers on fresh nodes while they meet, then restore them.", True),
     "extra_meets": Key(
-        SWITCH, "Send extra MEETs, so that a live cluster learns about new or moved nodes sooner.", True
+        BOOLEAN, "Send extra MEETs, so that a live cluster learns about new or moved nodes sooner.", True
     ),
 }
 _TLS_KEYS = {
     "ca": Key(FILE, "CA certificates. Default: the system's CA certificates."),
     "cert": Key(FILE, "Client certificate. Requires key."),
     "key": Key(FILE, "Client key. Requires cert."),
-    "verify": Key(SWITCH, "Verify the server's certificate.", True),
+    "verify": Key(BOOLEAN, "Verify the server's certificate.", True),
     "server_name": Key(
         SERVER_NAME, "Name to expect in certificates, if it differs from the host. Also sent as SNI."
     ),
@@ -303,23 +313,23 @@ def json_schema() -> Schema:
     file, *sections = SECTIONS.values()
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
-        "$defs": {section.title: _schema(section) for section in sorted(sections)},
-        **_schema(file),
+        "$defs": {section.title: _section_schema(section) for section in sorted(sections)},
+        **_section_schema(file),
     }
 
 
-def _schema(section: Section) -> Schema:
+def _section_schema(section: Section) -> Schema:
     required = {"required": list(section.required)} if section.required else {}
     return {
         "additionalProperties": False,
         "description": section.description,
-        "properties": {name: _property(key) for name, key in section.keys.items()},
+        "properties": {name: _key_schema(key) for name, key in section.keys.items()},
         **required,
         "title": section.title,
         "type": "object",
     }
 
 
-def _property(key: Key) -> Schema:
-    says = {"default": key.default, "description": key.description}
-    return dict(sorted({**key.must.schema, **{word: text for word, text in says.items() if text}}.items()))
+def _key_schema(key: Key) -> Schema:
+    notes = {"default": key.default, "description": key.description}
+    return dict(sorted({**key.spec.schema, **{word: text for word, text in notes.items() if text}}.items()))

@@ -8,7 +8,7 @@ from clusterboot.errors import TopologyError
 from clusterboot.topology.document import decode, read_yaml
 from clusterboot.topology.file_problems import Problems
 from clusterboot.topology.keys import Draft
-from clusterboot.topology.model import Auth, Node, Retire, Topology
+from clusterboot.topology.model import Auth, Node, RetireEntry, Topology
 from clusterboot.topology.node_list import check_addresses, expand, expand_retired
 from clusterboot.topology.reader import read_values
 from clusterboot.topology.rules import check_nodes, check_sections
@@ -29,45 +29,47 @@ def load(data: bytes | str, file: str) -> Topology:
         from clusterboot.topology import syntax
 
         lines = [at.line for problem in error.problems if (at := problem.location) and at.line]
-        if foreign := syntax.find_foreign(text, lines, parsed=problems.is_yaml):
+        if foreign := syntax.find_foreign_format(text, lines, parsed=problems.is_yaml):
             # Report only the line from another format, not all the problems that it caused.
             Problems(file).fail("topology-syntax", *foreign)
-        if not problems.is_yaml and (clearer := syntax.with_keys(text)) != text:
-            return load(clearer, file)
+        if not problems.is_yaml and (repaired := syntax.add_missing_colons(text)) != text:
+            return load(repaired, file)
         raise
 
 
-def _load(text: str, folder: Path, problems: Problems) -> Topology:
+def _load(text: str, directory: Path, problems: Problems) -> Topology:
     values, span = read_yaml(text, problems)
-    given, refusals = read_values(values, span, folder)
-    if refusals:
-        from clusterboot.topology.wrong_values import explain_refusals
+    given, violations = read_values(values, span, directory)
+    if violations:
+        from clusterboot.topology.wrong_values import explain_violations
 
-        explain_refusals(refusals, values, span, problems)
-    problems.finish()
-    plain = ("name", "primaries", "replicas", "slots", "balance", "tls", "servers")
-    own = {key: given[key] for key in plain if key in given}
-    topology = Topology((), **own, **given.get("plan", {}))
+        explain_violations(violations, values, span, problems)
+    problems.raise_if_any()
+    simple_keys = ("name", "primaries", "replicas", "slots", "balance", "tls", "servers")
+    fields = {key: given[key] for key in simple_keys if key in given}
+    topology = Topology((), **fields, **given.get("plan", {}))
     drafts = expand("nodes", given["nodes"], span, problems)
-    problems.finish()
-    leavers = expand_retired(given.get("retire", []), topology, span, problems)
-    hub = check_nodes(topology, drafts, leavers, span, problems)
-    check_addresses(drafts, leavers, problems)
-    check_sections(span, (*drafts, *leavers), problems)
-    problems.finish()
+    problems.raise_if_any()
+    retiring = expand_retired(given.get("retire", []), topology, span, problems)
+    hub = check_nodes(topology, drafts, retiring, span, problems)
+    check_addresses(drafts, retiring, problems)
+    check_sections(span, (*drafts, *retiring), problems)
+    problems.raise_if_any()
     auth = given.get("auth")
     return topology._replace(
-        nodes=tuple(_finished(draft, auth) for draft in drafts),
+        nodes=tuple(_build_node(draft, auth) for draft in drafts),
         hub=hub.name if hub else None,
         retire=tuple(
-            Retire(leaver.name, leaver.id, _finished(leaver, auth) if leaver.host else None, leaver.span.line)
-            for leaver in leavers
+            RetireEntry(
+                member.name, member.id, _build_node(member, auth) if member.host else None, member.span.line
+            )
+            for member in retiring
         ),
         warnings=problems.warnings,
     )
 
 
-def _finished(draft: Draft, auth: Auth | None) -> Node:
+def _build_node(draft: Draft, auth: Auth | None) -> Node:
     """Return the node with its own auth, or with the top-level auth if it has none."""
-    own = {field: getattr(draft, field) for field in Node._fields}
-    return Node(**{**own, "auth": draft.auth or auth})
+    fields = {field: getattr(draft, field) for field in Node._fields}
+    return Node(**{**fields, "auth": draft.auth or auth})

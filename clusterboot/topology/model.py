@@ -20,7 +20,7 @@ Strategy = Literal["star", "chain"]
 Credential = tuple[str | None, str | None]  # username and password
 
 MAX_NODES = 2000
-OWN_SETTINGS = {
+RESERVED_SETTINGS = {
     "port": "it comes from the node's address",
     "cluster-port": "it comes from the node's bus port",
     "cluster-enabled": "every server here is a cluster node",
@@ -97,7 +97,7 @@ class Node(NamedTuple):
         return str(Endpoint(self.host, self.port))
 
 
-class Retire(NamedTuple):
+class RetireEntry(NamedTuple):
     """A member listed under `retire`, identified by an address (in `node`), an `id`, or both.
 
     `name` defaults to the address, or to the ID if there is no address. `node` has no role, slots or zone.
@@ -142,7 +142,7 @@ class Topology(NamedTuple):
     extra_meets: bool = True
     tls: Tls | None = None
     servers: Servers = Servers()
-    retire: tuple[Retire, ...] = ()
+    retire: tuple[RetireEntry, ...] = ()
     leaving: frozenset[str] = frozenset()
     gone: frozenset[str] = frozenset()
     warnings: tuple[Problem, ...] = ()
@@ -153,7 +153,7 @@ class Topology(NamedTuple):
         return tuple(node.name for node in self.nodes)
 
     @property
-    def staying(self) -> Topology:
+    def without_leaving(self) -> Topology:
         """The same topology without the retiring nodes."""
         if not self.leaving:
             return self
@@ -161,7 +161,7 @@ class Topology(NamedTuple):
         return self._replace(nodes=nodes, leaving=frozenset())
 
     @property
-    def reached(self) -> tuple[Node, ...]:
+    def all_nodes(self) -> tuple[Node, ...]:
         """All nodes that clusterboot connects to: `nodes`, then the retiring members that have an address."""
         return (*self.nodes, *(member.node for member in self.retire if member.node is not None))
 

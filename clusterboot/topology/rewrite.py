@@ -12,16 +12,16 @@ from typing import Any
 
 from clusterboot.topology.address import MAX_LENGTH, AddressError, parse
 from clusterboot.topology.document import EMPTY, read_yaml
-from clusterboot.topology.excerpts import Span, may_be_shown
+from clusterboot.topology.excerpts import Span, is_safe_to_show
 from clusterboot.topology.file_problems import Problems
 from clusterboot.topology.keys import SECTIONS
-from clusterboot.topology.reader import Steps, read_values
-from clusterboot.topology.writer import flow, scalar
+from clusterboot.topology.reader import KeyPath, read_values
+from clusterboot.topology.writer import format_mapping, format_value
 
 _MAX_LINES = 100
 _NODE_KEYS = SECTIONS["nodes"].keys
 # For each of our node keys, the names that other tools use.
-_OTHER_KEYS = {
+_FOREIGN_KEYS = {
     "host": "hosts hostname ip address addr url node server servers endpoint ansible_host",
     "port": "ports tls-port tls_port",
     "bus_port": "cport cluster-port cluster_port",
@@ -29,18 +29,18 @@ _OTHER_KEYS = {
     "role": "type kind",
     "replica_of": "replicaof slaveof slave_of master master_host primary",
 }
-_KEYS = {other: key for key, others in _OTHER_KEYS.items() for other in others.split()}
+_KEY_BY_FOREIGN_KEY = {other: key for key, others in _FOREIGN_KEYS.items() for other in others.split()}
 _ROLES = {
     **dict.fromkeys(("primary", "primaries", "master", "masters"), "primary"),
     **dict.fromkeys(("replica", "replicas", "slave", "slaves"), "replica"),
 }
 
-_OPENED, _TO, _CLOSED = r"[\[{(]", r"(?:-|:|\.{2,3})", r"[\])}]"
+_OPEN_BRACKET, _RANGE_SEPARATOR, _CLOSE_BRACKET = r"[\[{(]", r"(?:-|:|\.{2,3})", r"[\])}]"
 # Patterns in other tools' addresses, and our equivalents. The order matters.
-_FORMS = (
+_ADDRESS_REWRITES = (
     (r"^\w+://|/\d*$", ""),
     # Ansible uses redis[01:06]. Other tools use redis-[1-6] or redis-{1-6}.
-    (rf"{_OPENED}(\d+){_TO}(\d+){_CLOSED}", r"{\1..\2}"),
+    (rf"{_OPEN_BRACKET}(\d+){_RANGE_SEPARATOR}(\d+){_CLOSE_BRACKET}", r"{\1..\2}"),
     (r"^((?:\d+\.){3})(\d+)-(?:[\d.]+\.)?(\d+)(?=:)", r"\1{\2..\3}"),
     (r":(\d*)\{(\d+)\.\.(\d+)\}$", r":\1\2-\1\3"),
     (r":(\d+)\.{2,3}(\d+)$", r":\1-\2"),
@@ -50,13 +50,13 @@ _FORMS = (
     (r"^([\da-fA-F]*:[\da-fA-F:]*:[\da-fA-F]*):(\d+)$", r"[\1]:\2"),
 )
 # redis-{1,2,3}:6379 and 10.0.0.1:{7001,7002}
-_LIST = rf"(?<![^\s,])([^\s,]*){_OPENED}(\d+(?:,\d+)+){_CLOSED}(\S*)"
+_NUMBER_LIST = rf"(?<![^\s,])([^\s,]*){_OPEN_BRACKET}(\d+(?:,\d+)+){_CLOSE_BRACKET}(\S*)"
 
 Entry = tuple[str, dict[str, Any]]
 """An address, which may be a range, and the other keys."""
 
 
-def rewrite(path: Steps, values: Any, span: Span) -> str | None:
+def rewrite_hint(path: KeyPath, values: Any, span: Span) -> str | None:
     """Return a hint that shows a node, the node list or the whole file in our syntax.
 
     `path` leads to the part to translate. `values` and `span` are those of the whole file. Returns None if it
@@ -73,11 +73,11 @@ def rewrite(path: Steps, values: Any, span: Span) -> str | None:
         if len(path) == 1 and isinstance(value, list):
             return None  # it is empty, or too long
     try:
-        nodes = list(islice(_written(value), _MAX_LINES + 1))
+        nodes = list(islice(_format_nodes(value), _MAX_LINES + 1))
     except AddressError:
         return None
     one_line = ", ".join(nodes)
-    if not 0 < len(nodes) <= _MAX_LINES or not _are_nodes(one_line):
+    if not 0 < len(nodes) <= _MAX_LINES or not _is_node_list(one_line):
         return None
     if len(path) < 2:
         head = f"use this instead:\n{path[0]}:" if path else "use this instead:\nversion: 1\nnodes:"
@@ -87,35 +87,35 @@ def rewrite(path: Steps, values: Any, span: Span) -> str | None:
     return "\n- ".join(("use this instead:", *nodes))
 
 
-def _are_nodes(entries: str) -> bool:
+def _is_node_list(entries: str) -> bool:
     """Return whether `entries`, placed between brackets, is a structurally valid node list."""
     problems = Problems("")
-    _, refusals = read_values(*read_yaml(f"version: 1\nnodes: [{entries}]", problems))
-    return not (problems or refusals)
+    _, violations = read_values(*read_yaml(f"version: 1\nnodes: [{entries}]", problems))
+    return not (problems or violations)
 
 
-def _written(value: Any) -> Iterator[str]:
+def _format_nodes(value: Any) -> Iterator[str]:
     """Yield the text of each node that `value` was meant to describe. Raises AddressError if unclear."""
-    for address, keys in _nodes(value):
+    for address, keys in _nodes_in(value):
         if not keys:
-            yield scalar(address)
+            yield format_value(address)
             continue
         pattern = parse(address)
         if not keys.keys() <= _NODE_KEYS.keys() or ("name" in keys and pattern.count > 1):
             raise AddressError
         for host, port, bus_port in pattern.addresses():
-            text = flow({"name": None, "host": host, "port": port, "bus_port": bus_port, **keys})
-            if "auth" in keys or not may_be_shown(text):
+            text = format_mapping({"name": None, "host": host, "port": port, "bus_port": bus_port, **keys})
+            if "auth" in keys or not is_safe_to_show(text):
                 raise AddressError
             yield text
 
 
-def node_key(key: str, value: Any) -> tuple[str, Any]:
+def translate_node_key(key: str, value: Any) -> tuple[str, Any]:
     """Translate a node's key and value into topology syntax. Unknown keys are returned unchanged."""
     role = _ROLES.get(key.lower())
     if role and isinstance(value, bool):
         return "role", "primary" if value is (role == "primary") else "replica"
-    key = _KEYS.get(key.lower(), key)
+    key = _KEY_BY_FOREIGN_KEY.get(key.lower(), key)
     if key == "role":
         return key, _ROLES.get(str(value).lower(), value)
     if key == "replica_of" and (address := re.fullmatch(r"(\S+) +(\d+)", str(value))):
@@ -123,62 +123,62 @@ def node_key(key: str, value: Any) -> tuple[str, Any]:
     return key, value
 
 
-def _nodes(value: Any) -> Iterator[Entry]:
+def _nodes_in(value: Any) -> Iterator[Entry]:
     if isinstance(value, list):
         for entry in value:
-            yield from _nodes(entry)
+            yield from _nodes_in(entry)
     elif isinstance(value, dict):
-        yield from _mapping(value)
+        yield from _nodes_in_mapping(value)
     else:
-        for address in _addresses(str(value)):
+        for address in _addresses_in(str(value)):
             yield address, {}
 
 
-def _mapping(values: Mapping[str, Any]) -> Iterator[Entry]:
+def _nodes_in_mapping(values: Mapping[str, Any]) -> Iterator[Entry]:
     """Yield the nodes in a mapping that describes one node, one shard, or nodes by name or address."""
-    keys = dict(node_key(key, value) for key, value in values.items())
+    keys = dict(translate_node_key(key, value) for key, value in values.items())
     if len(keys) < len(values):
         raise AddressError  # two keys mean the same, such as 'hostname' and 'ip'
     if "host" in keys:
         host, port = keys.pop("host"), keys.pop("port", "")
         hosts = host if isinstance(host, list) else [host]
-        addresses = [address for host in hosts for address in _addresses(_joined(str(host), port))]
+        addresses = [address for host in hosts for address in _addresses_in(_short_form(str(host), port))]
         if "name" in keys and addresses[1:]:
             raise AddressError
         for address in addresses:
             yield address, keys
         return
     if all(key in _ROLES for key in values):
-        roles = [(_ROLES[key], node) for key, nodes in values.items() for node in _nodes(nodes)]
+        roles = [(_ROLES[key], node) for key, nodes in values.items() for node in _nodes_in(nodes)]
         primaries = [address for role, (address, _) in roles if role == "primary"]
         for role, (address, more) in roles:
             of = {"replica_of": primaries[0]} if role == "replica" and len(primaries) == 1 else {"role": role}
             yield address, {**of, **more}
         return
-    own = {key: value for key, value in keys.items() if key in _NODE_KEYS}
+    node_keys = {key: value for key, value in keys.items() if key in _NODE_KEYS}
     others = {key: value for key, value in keys.items() if key not in _NODE_KEYS}
-    if own and not (len(others) == 1 and re.search("[.:]", next(iter(others)))):
+    if node_keys and not (len(others) == 1 and re.search("[.:]", next(iter(others)))):
         raise AddressError  # only an address may appear alongside node keys
     for key, value in others.items():
-        yield from _item(key, value, own)
+        yield from _nodes_in_item(key, value, node_keys)
 
 
-def _item(key: str, value: Any, keys: dict[str, Any]) -> Iterator[Entry]:
+def _nodes_in_item(key: str, value: Any, keys: dict[str, Any]) -> Iterator[Entry]:
     """Yield the nodes of `key: value`, where the key is an address, a host or a name."""
     if isinstance(value, dict):
-        has_host = any(node_key(name, "")[0] == "host" for name in value)
-        yield from _mapping({"name" if has_host else "host": key, **value, **keys})
-    elif behind := re.fullmatch(r"(\S+?),?\s+(\w+)", key):  # - 10.0.0.1:7001 role: primary
-        yield from _mapping({"host": behind[1], behind[2]: value, **keys})
+        has_host = any(translate_node_key(name, "")[0] == "host" for name in value)
+        yield from _nodes_in_mapping({"name" if has_host else "host": key, **value, **keys})
+    elif words := re.fullmatch(r"(\S+?),?\s+(\w+)", key):  # - 10.0.0.1:7001 role: primary
+        yield from _nodes_in_mapping({"host": words[1], words[2]: value, **keys})
     elif value is EMPTY:
-        yield from _mapping({"host": key, **keys})
+        yield from _nodes_in_mapping({"host": key, **keys})
     elif isinstance(value, list) or re.fullmatch(r"[\d\s,-]+", str(value)):
-        yield from _mapping({"host": key, "port": value, **keys})
+        yield from _nodes_in_mapping({"host": key, "port": value, **keys})
     else:
-        yield from _mapping({"name": key, "host": value, **keys})
+        yield from _nodes_in_mapping({"name": key, "host": value, **keys})
 
 
-def _joined(host: str, port: Any) -> str:
+def _short_form(host: str, port: Any) -> str:
     """Return host and port in short form. YAML may have read an unquoted port as a list or a mapping."""
     if isinstance(port, list | dict):
         port = ",".join(map(str, port))
@@ -187,15 +187,15 @@ def _joined(host: str, port: Any) -> str:
     return f"{host}:{port}" if port and not host.endswith(f":{port}") else host
 
 
-def _addresses(text: str) -> Iterator[str]:
+def _addresses_in(text: str) -> Iterator[str]:
     """Yield the addresses in `text`, with ranges converted to our notation."""
     if not 0 < len(text) <= MAX_LENGTH:
         raise AddressError
     text = re.sub(r"(?<=\d) +(?:-|to) +(?=\d)", "-", text)  # 7001 - 7006
     text = re.sub(r"(?<!\S)([\w-]*[A-Za-z.][\w.-]*) +(?=\d+(?!\S))", r"\1:", text)  # as in redis.conf
     host = ""
-    for piece in re.findall(r"[^\s,;\\]+", re.sub(_LIST, _expanded, text)):
-        for pattern, form in _FORMS:
+    for piece in re.findall(r"[^\s,;\\]+", re.sub(_NUMBER_LIST, _expand_list, text)):
+        for pattern, form in _ADDRESS_REWRITES:
             piece = re.sub(pattern, form, piece)
         if re.fullmatch(r"[\d-]+", piece):  # another port, as in a:7001,7002
             piece = f"{host}:{piece}"
@@ -203,7 +203,7 @@ def _addresses(text: str) -> Iterator[str]:
         yield piece
 
 
-def _expanded(address: re.Match[str]) -> str:
+def _expand_list(address: re.Match[str]) -> str:
     """Expand a list of numbers in braces or brackets into one address per number."""
     front, numbers, end = address.groups()
     return " ".join(f"{front}{number}{end}" for number in numbers.split(","))

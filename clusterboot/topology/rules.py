@@ -10,71 +10,73 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from clusterboot.base.addresses import is_loopback
-from clusterboot.base.slots import COUNT, NONE, Slots, split, union
-from clusterboot.base.wording import agree, count, join_words, shortened
-from clusterboot.topology.excerpts import Span, but_not, may_hold_secret, quoted
+from clusterboot.base.slots import NO_SLOTS, SLOT_COUNT, Slots, split_by_weight, union
+from clusterboot.base.wording import count_of, inflect, join_some, join_words
+from clusterboot.topology.excerpts import Span, excerpt, may_have_login, rejected_suffix
 from clusterboot.topology.file_problems import Problems
 from clusterboot.topology.keys import Draft
-from clusterboot.topology.model import OWN_SETTINGS, Topology
-from clusterboot.topology.node_list import Index, by_name, check_unique, named
-from clusterboot.topology.typos import in_ascii, nearest
+from clusterboot.topology.model import RESERVED_SETTINGS, Topology
+from clusterboot.topology.node_list import Index, check_unique, find_draft, index_drafts
+from clusterboot.topology.typos import closest_match, to_ascii
 
-Find = Callable[[str, Span, str | None], Draft | None]
+FindNode = Callable[[str, Span, str | None], Draft | None]
 """`_find_node`, bound to the nodes of this file."""
 _SETTING_CHARACTERS = frozenset("abcdefghijklmnopqrstuvwxyz0123456789-")
 
 
 def check_nodes(
-    topology: Topology, drafts: list[Draft], leavers: list[Draft], span: Span, problems: Problems
+    topology: Topology, drafts: list[Draft], retiring: list[Draft], span: Span, problems: Problems
 ) -> Draft | None:
-    """Check references between nodes and to `leavers`, fill in roles, and return the hub."""
-    find = partial(_find_node, check_unique(drafts, problems), by_name(leavers), problems)
+    """Check references between nodes and to `retiring`, fill in roles, and return the hub."""
+    find = partial(_find_node, check_unique(drafts, problems), index_drafts(retiring), problems)
     _check_roles(drafts, find, problems)
     # Check the counts only if no other problem could distort them.
-    check_counts = _check_counts if topology.primaries is None else partial(_check_primaries, bool(leavers))
+    check_counts = _check_counts if topology.primaries is None else partial(_check_primaries, bool(retiring))
     primaries = 0 if problems else check_counts(drafts, topology, span, problems)
-    _check_keys(drafts, topology, problems)
+    _check_unused_keys(drafts, topology, problems)
     if topology.slots == "none" and topology.balance != "slots":
         message = "'balance' has no effect with slots: none, which assigns no slots"
         place, hint = span.keys["balance"], "remove 'balance', or set slots: auto"
         problems.add("topology-no-effect", message, place, hint=hint)
     _check_overlaps(drafts, problems)
     if not problems and topology.slots == "auto":
-        _check_cover(drafts, primaries, problems)
+        _check_coverage(drafts, primaries, problems)
         if not problems:
             _check_weights(drafts, primaries, topology, problems)
-    _warn_of_slots(drafts, problems)
+    _warn_of_slot_pairs(drafts, problems)
     _warn_of_loopback(drafts, problems)
     _warn_of_zones(drafts, problems)
     return _check_hub(topology, span, find, problems)
 
 
 def _find_node(
-    index: Index, leavers: Index, problems: Problems, text: str, place: Span, name: str | None
+    index: Index, retiring: Index, problems: Problems, text: str, place: Span, name: str | None
 ) -> Draft | None:
     """Return the node whose name or address is `text`. If there is none, report a problem at `place`.
 
     `name` is the name of the node that contains the reference.
     """
-    if (node := named(text, index)) or problems.full():
+    if (node := find_draft(text, index)) or problems.is_full():
         return node  # searching for the closest name is slow
-    leaver = named(text, leavers)
-    if leaver:
-        message = f"{quoted(leaver.name)} is under 'retire' on line {leaver.span.line}; use a node that stays"
+    member = find_draft(text, retiring)
+    if member:
+        message = (
+            f"{excerpt(member.name)} is under 'retire' on line {member.span.line}; use a node that stays"
+        )
     else:
-        meant = nearest(text[:128], (draft.name for draft in index.values()))
-        ask = f"; did you mean {quoted(meant)}?" if meant else ""
-        given = "given here" if may_hold_secret(text) else quoted(text)
-        message = f"no node has the name or address {given}{ask}"
-    problems.add("topology-unknown-node", message, place, node=name, peer=leaver.name if leaver else None)
+        closest = closest_match(text[:128], (draft.name for draft in index.values()))
+        question = f"; did you mean {excerpt(closest)}?" if closest else ""
+        given = "given here" if may_have_login(text) else excerpt(text)
+        message = f"no node has the name or address {given}{question}"
+    problems.add("topology-unknown-node", message, place, node=name, peer=member.name if member else None)
     return None
 
 
-def _check_roles(drafts: list[Draft], find: Find, problems: Problems) -> None:
+def _check_roles(drafts: list[Draft], find: FindNode, problems: Problems) -> None:
     """Fill in each draft's `role` and `replica_of`. A replica's primary must exist and not be a replica."""
     for draft in drafts:
         if draft.replica_of is not None and draft.role == "primary":
-            message = f"{quoted(draft.name)} cannot have both role: primary and replica_of"
+            message = f"{excerpt(draft.name)} cannot have both role: primary and replica_of"
             problems.add("topology-role", message, draft.span.at("replica_of"), node=draft.name)
         elif draft.replica_of is not None:
             draft.role = "replica"
@@ -89,13 +91,13 @@ def _check_roles(drafts: list[Draft], find: Find, problems: Problems) -> None:
         place, hint = draft.span.at("replica_of"), None
         if cycle := _cycle_from(draft, primaries):
             cyclic |= cycle.keys()
-            names = shortened([quoted(node.name) for node in cycle])
+            names = join_some([excerpt(node.name) for node in cycle])
             message = f"{names} are replicas of each other; one of them must be a primary"
         elif primary.role == "replica":
-            above = primaries.get(primary)
-            of = f" of {quoted(above.name)}" if above else ""
-            message = f"{quoted(peer)} is itself a replica{of}, but replica_of must name a primary"
-            hint = f"set replica_of: {above.name}" if above and above not in primaries else None
+            upstream = primaries.get(primary)
+            of = f" of {excerpt(upstream.name)}" if upstream else ""
+            message = f"{excerpt(peer)} is itself a replica{of}, but replica_of must name a primary"
+            hint = f"set replica_of: {upstream.name}" if upstream and upstream not in primaries else None
         else:
             primary.role = "primary"
             continue
@@ -112,7 +114,7 @@ def _cycle_from(draft: Draft, primaries: dict[Draft, Draft]) -> dict[Draft, None
     return cycle if node is draft else {}
 
 
-def _find_primaries(drafts: list[Draft], find: Find, problems: Problems) -> dict[Draft, Draft]:
+def _find_primaries(drafts: list[Draft], find: FindNode, problems: Problems) -> dict[Draft, Draft]:
     """Map each replica to the node that its `replica_of` names."""
     primaries: dict[Draft, Draft] = {}
     for draft in drafts:
@@ -121,18 +123,18 @@ def _find_primaries(drafts: list[Draft], find: Find, problems: Problems) -> dict
         place = draft.span.at("replica_of")
         primary = find(text, place, draft.name)
         if primary is draft:
-            message = f"{quoted(draft.name)} cannot be a replica of itself"
+            message = f"{excerpt(draft.name)} cannot be a replica of itself"
             problems.add("topology-replica-of", message, place, node=draft.name)
         elif primary and draft.role == "replica":  # a conflict with role: primary has already been reported
             primaries[draft] = primary
     return primaries
 
 
-def _check_keys(drafts: list[Draft], topology: Topology, problems: Problems) -> None:
+def _check_unused_keys(drafts: list[Draft], topology: Topology, problems: Problems) -> None:
     """Find slots and weights that have no effect."""
     given = [(draft, key) for draft in drafts for key in ("slots", "weight") if key in draft.span.keys]
     for draft, key in given:
-        code, hint, name = "topology-no-effect", None, quoted(draft.name)
+        code, hint, name = "topology-no-effect", None, excerpt(draft.name)
         if draft.role == "replica":
             code = "topology-role"
             message = f"{name} is a replica and owns no slots; '{key}' only applies to primaries"
@@ -149,7 +151,7 @@ def _check_keys(drafts: list[Draft], topology: Topology, problems: Problems) -> 
         problems.add(code, message, draft.span.at(key), node=draft.name, hint=hint)
 
 
-def _check_hub(topology: Topology, span: Span, find: Find, problems: Problems) -> Draft | None:
+def _check_hub(topology: Topology, span: Span, find: FindNode, problems: Problems) -> Draft | None:
     if topology.hub is None:
         return None
     place = span.at("plan", "hub")
@@ -165,7 +167,7 @@ def _check_counts(drafts: list[Draft], topology: Topology, span: Span, problems:
     If `replicas` is not set and some nodes are replicas, all other nodes become primaries.
     """
     total = len(drafts)
-    fixed = sum(draft.role == "primary" for draft in drafts)
+    explicit = sum(draft.role == "primary" for draft in drafts)
     replicas = sum(draft.role == "replica" for draft in drafts)
     if "replicas" not in span.keys:
         if replicas == total:
@@ -176,28 +178,30 @@ def _check_counts(drafts: list[Draft], topology: Topology, span: Span, problems:
                 draft.role = "primary"
         return total - replicas
     primaries = total // (1 + topology.replicas)
-    most = total - primaries
-    make = f"{count(primaries, 'primary', 'primaries')} and {count(most, 'replica')}"
-    rule = f"replicas: {topology.replicas} turns {count(total, 'node')} into {make}"
-    message, least = "", 1 + topology.replicas
+    max_replicas = total - primaries
+    layout = f"{count_of(primaries, 'primary', 'primaries')} and {count_of(max_replicas, 'replica')}"
+    rule = f"replicas: {topology.replicas} turns {count_of(total, 'node')} into {layout}"
+    message, min_nodes = "", 1 + topology.replicas
     hint = (
         "remove 'replicas' so that every node that is not a replica becomes a primary" if primaries else None
     )
     if primaries == 0:
-        message = f"replicas: {topology.replicas} needs at least {least} nodes, but the file lists {total}"
-    elif fixed > primaries:
-        message = f"{rule}, but role, slots or replica_of define {count(fixed, 'primary', 'primaries')}"
-    elif replicas > most:
-        message = f"{rule}, but role or replica_of define {count(replicas, 'replica')}"
-    meant = _replicas_meant(topology.replicas, total)
+        message = (
+            f"replicas: {topology.replicas} needs at least {min_nodes} nodes, but the file lists {total}"
+        )
+    elif explicit > primaries:
+        message = f"{rule}, but role, slots or replica_of define {count_of(explicit, 'primary', 'primaries')}"
+    elif replicas > max_replicas:
+        message = f"{rule}, but role or replica_of define {count_of(replicas, 'replica')}"
+    total_hint = _per_primary_hint(topology.replicas, total)
     if message:
-        problems.add("topology-replicas", message, span.at("replicas"), hint=meant or hint)
-    elif meant:
-        problems.warn("topology-replicas", rule, span.at("replicas"), None, meant)
+        problems.add("topology-replicas", message, span.at("replicas"), hint=total_hint or hint)
+    elif total_hint:
+        problems.warn("topology-replicas", rule, span.at("replicas"), None, total_hint)
     return primaries
 
 
-def _replicas_meant(replicas: int, nodes: int) -> str | None:
+def _per_primary_hint(replicas: int, nodes: int) -> str | None:
     """Return a hint if `replicas` looks like a total rather than a number per primary.
 
     The user may have counted all replicas or, as in Kubernetes, all nodes. That is likely if the value leaves
@@ -218,7 +222,7 @@ def _check_primaries(
         message = "'primaries' has no effect with slots: none, which assigns no slots"
         problems.add("topology-no-effect", message, place, hint="remove 'primaries', or set slots: auto")
         return 0
-    empty = sum(draft.slots == NONE for draft in drafts)
+    empty = sum(draft.slots == NO_SLOTS for draft in drafts)
     replicas = sum(draft.role == "replica" for draft in drafts)
     least = sum(draft.role == "primary" for draft in drafts) - empty
     most = len(drafts) - replicas - empty
@@ -231,7 +235,7 @@ def _check_primaries(
     elif wanted > most:
         excluded = {"replicas (set by role or replica_of)": replicas, "nodes with slots: none": empty}
         others = [words for words, number in {**excluded, "nodes under 'retire'": retires}.items() if number]
-        nodes = f"only {count(most, 'node')}" if most else "no node"
+        nodes = f"only {count_of(most, 'node')}" if most else "no node"
         message = f"'primaries' is {wanted}, but {nodes} can own slots"
         message += f"; {join_words(others)} do not count" if others else ""
         hint = "add nodes" + (", or remove role and replica_of from some replicas" if replicas else "")
@@ -241,8 +245,8 @@ def _check_primaries(
         needed = wanted * (1 + topology.replicas) + empty
         message = f"primaries: {wanted} with replicas: {topology.replicas} needs {needed} nodes, "
         message += f"but the file lists {len(drafts)}, "
-        message += f"so {count(left, 'node')} {agree('is', range(left))} left for replicas"
-        hint = f"add {count(needed - len(drafts), 'node')}, or set replicas: {left // wanted}"
+        message += f"so {count_of(left, 'node')} {inflect('is', range(left))} left for replicas"
+        hint = f"add {count_of(needed - len(drafts), 'node')}, or set replicas: {left // wanted}"
         if left == topology.replicas and left >= wanted:
             hint = f"'replicas' is per primary; did you mean {left // wanted}?"
         problems.warn("topology-replicas", message, span.at("replicas"), None, hint)
@@ -257,15 +261,15 @@ def _check_overlaps(drafts: list[Draft], problems: Problems) -> None:
         if low <= top and number != owner:
             first, second = (drafts[index] for index in sorted((number, owner)))
             shared = given[number] & given[owner]
-            are_given = f"{shared.named} {agree('is', shared)} assigned"
-            message = f"{are_given} to both {quoted(first.name)} and {quoted(second.name)}"
+            are_given = f"{shared.phrase} {inflect('is', shared)} assigned"
+            message = f"{are_given} to both {excerpt(first.name)} and {excerpt(second.name)}"
             place, hint = second.span.at("slots"), "assign each slot to only one primary"
             problems.add("topology-slots", message, place, node=second.name, peer=first.name, hint=hint)
         if high > top:
             top, owner = high, number
 
 
-def _check_cover(drafts: list[Draft], primaries: int, problems: Problems) -> None:
+def _check_coverage(drafts: list[Draft], primaries: int, problems: Problems) -> None:
     """Check that some primary can take the unassigned slots, and that no primary is left without a slot."""
     given = [draft for draft in drafts if draft.slots is not None]
     if not given:
@@ -274,20 +278,20 @@ def _check_cover(drafts: list[Draft], primaries: int, problems: Problems) -> Non
     takers = primaries - len(given)
     place = given[-1].span.at("slots")
     if free and not takers:
-        message = f"no primary is left for slots {free.short}, because every primary has its own 'slots'"
+        message = f"no primary is left for slots {free.summary}, because every primary has its own 'slots'"
         hint = "assign these slots to a primary, or remove 'slots' from one primary"
-        hint = next(filter(None, map(_range_meant, given)), hint)
+        hint = next(filter(None, map(_slot_range_hint, given)), hint)
         problems.add("topology-slots", message, place, hint=hint)
     elif takers > len(free):
-        slots = f"{len(free)} of {COUNT} slots {agree('is', free)} left"
-        message = f"{slots} for {count(takers, 'primary', 'primaries')} without 'slots' in the file"
+        slots = f"{len(free)} of {SLOT_COUNT} slots {inflect('is', free)} left"
+        message = f"{slots} for {count_of(takers, 'primary', 'primaries')} without 'slots' in the file"
         hint = (
             "leave them some slots, give them slots: none, or remove every 'slots' for an even distribution"
         )
         problems.add("topology-slots", message, place, hint=hint)
 
 
-def _range_meant(draft: Draft) -> str | None:
+def _slot_range_hint(draft: Draft) -> str | None:
     """Return a hint if a list of two slots, such as [0, 5460], looks like it was meant as a range."""
     ends = [slot.text or "" for slot in draft.span.at("slots").items.values()]
     if len(ends) != 2 or not all(map(str.isdecimal, ends)) or int(ends[0]) + 1 >= int(ends[1]):
@@ -295,11 +299,11 @@ def _range_meant(draft: Draft) -> str | None:
     return f"if you meant a range, set slots: {'-'.join(ends)}"
 
 
-def _warn_of_slots(drafts: list[Draft], problems: Problems) -> None:
+def _warn_of_slot_pairs(drafts: list[Draft], problems: Problems) -> None:
     """Warn about lists such as [0, 5460], which assign only two slots and not the range between them."""
     for draft in drafts:
-        if draft.slots and (hint := _range_meant(draft)):
-            message = f"{quoted(draft.name)} gets only the two slots {draft.slots}"
+        if draft.slots and (hint := _slot_range_hint(draft)):
+            message = f"{excerpt(draft.name)} gets only the two slots {draft.slots}"
             problems.warn("topology-slots", message, draft.span.at("slots"), draft.name, hint)
 
 
@@ -310,13 +314,13 @@ def _check_weights(drafts: list[Draft], primaries: int, topology: Topology, prob
     if chosen and any(draft.role is None for draft in drafts):
         return
     takers = [draft for draft in drafts if draft.role != "replica" and draft.slots is None]
-    shares = split(_free_slots(drafts), [draft.weight for draft in takers]) if takers else []
+    shares = split_by_weight(_free_slots(drafts), [draft.weight for draft in takers]) if takers else []
     hint = "if that is intended, give the node slots: none"
     if topology.balance != "slots":
         hint = "increase the weight, or make this node a replica"
     for draft, share in zip(takers, shares, strict=True):
         if not share:
-            weight = f"the weight of {quoted(draft.name)}"
+            weight = f"the weight of {excerpt(draft.name)}"
             message = f"{weight} is so small compared to the other weights that it gets no slots"
             problems.add("topology-slots", message, draft.span.at("weight"), node=draft.name, hint=hint)
 
@@ -330,7 +334,7 @@ def _warn_of_loopback(drafts: list[Draft], problems: Problems) -> None:
     local = [draft for draft in drafts if is_loopback((draft.announce or draft).host)]
     if local and len(local) < len(drafts):
         name = local[0].name
-        only = f"{quoted(name)} has a loopback address, but other nodes do not"
+        only = f"{excerpt(name)} has a loopback address, but other nodes do not"
         message = f"{only}; nodes on other hosts cannot reach it"
         hint = "use the host's network address, or announce it"
         problems.warn("topology-loopback-mixed", message, local[0].span.at("host"), name, hint)
@@ -342,9 +346,11 @@ def _warn_of_zones(drafts: list[Draft], problems: Problems) -> None:
     reported: set[str] = set()
     for draft in drafts:
         zone = draft.zone
-        if zone and zone not in (first := firsts.setdefault(in_ascii(zone).strip("'\""), zone), *reported):
+        if zone and zone not in (first := firsts.setdefault(to_ascii(zone).strip("'\""), zone), *reported):
             reported.add(zone)
-            message = f"the zones {quoted(first)} and {quoted(zone)} look alike, but count as different zones"
+            message = (
+                f"the zones {excerpt(first)} and {excerpt(zone)} look alike, but count as different zones"
+            )
             hint = "if they are the same zone, spell it the same way everywhere"
             problems.warn("topology-zones-alike", message, draft.span.at("zone"), draft.name, hint)
 
@@ -388,11 +394,11 @@ def _check_servers(span: Span, problems: Problems) -> None:
     config = span.items.get("config")
     for name, place in config.keys.items() if config else ():
         setting = name.lower()
-        if setting in OWN_SETTINGS:
-            message = f"{quoted(name)} is set by clusterboot, because {OWN_SETTINGS[setting]}"
+        if setting in RESERVED_SETTINGS:
+            message = f"{excerpt(name)} is set by clusterboot, because {RESERVED_SETTINGS[setting]}"
             problems.add("topology-setting", message, place, hint="remove this setting")
         elif not name or not _SETTING_CHARACTERS.issuperset(name):
-            message = f"the name of a server setting must consist of a-z, 0-9 and '-'{but_not(name)}"
+            message = f"the name of a server setting must consist of a-z, 0-9 and '-'{rejected_suffix(name)}"
             meant = setting.replace("_", "-")
             hint = f"use {meant}" if meant and _SETTING_CHARACTERS.issuperset(meant) else None
             problems.add("topology-setting", message, place, hint=hint)

@@ -10,18 +10,20 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 
 from clusterboot.base.addresses import Endpoint
-from clusterboot.base.slots import NONE
-from clusterboot.topology.document import BROKEN, EMPTY, plain_value
+from clusterboot.base.slots import NO_SLOTS
+from clusterboot.topology.document import EMPTY, INVALID, plain_value
 from clusterboot.topology.model import Auth, Node, Tls, Topology
 
-_KEYS = "For all keys, run 'clusterboot schema'. For editor validation, see 'clusterboot schema --help'."
+_SCHEMA_TIP = (
+    "For all keys, run 'clusterboot schema'. For editor validation, see 'clusterboot schema --help'."
+)
 # Text that needs no quotes, even inside { }.
-_PLAIN = re.compile(r"[A-Za-z0-9_./][A-Za-z0-9_./@-]*(:[A-Za-z0-9@-]+)?")
+_NEEDS_NO_QUOTES = re.compile(r"[A-Za-z0-9_./][A-Za-z0-9_./@-]*(:[A-Za-z0-9@-]+)?")
 # JSON is valid YAML except for these characters, which YAML rejects or treats as line breaks.
-_UNSAFE = re.compile("[\x7f-\x9f\u2028\u2029\ufeff]")
+_NEEDS_ESCAPE = re.compile("[\x7f-\x9f\u2028\u2029\ufeff]")
 
 
-def starter(
+def starter_yaml(
     entries: Sequence[str],
     auth: Auth | None = None,
     tls: Tls | None = None,
@@ -33,33 +35,35 @@ def starter(
 
     Every comment line after `version` can be uncommented. One of them adds a node at `spare`.
     """
-    lines = [f"# {_KEYS}", "version: 1", "nodes:", *(f"  - {scalar(entry)}" for entry in entries)]
+    lines = [f"# {_SCHEMA_TIP}", "version: 1", "nodes:", *(f"  - {format_value(entry)}" for entry in entries)]
     if spare is not None:
-        node = flow({"host": spare.host, "port": spare.port, "zone": "eu-1a"})
+        node = format_mapping({"host": spare.host, "port": spare.port, "zone": "eu-1a"})
         lines.append(f"  # - {node}  # replicas avoid their primary's zone")
     lines.append(f"replicas: {replicas}  # per primary")
-    lines += _primaries(primaries)
+    lines += _primaries_comment(primaries)
     if auth is None:
         lines.append("# auth: {password_env: REDIS_PASSWORD}  # the variable that holds the password")
     if tls is None:
         lines.append("# tls: {ca: ca.pem}  # or 'tls: true' for a public CA")
-    return "\n".join((*lines, *_access(auth, tls), ""))
+    return "\n".join((*lines, *_auth_and_tls_lines(auth, tls), ""))
 
 
-def described(topology: Topology, source: str, auth: Auth | None = None, tls: Tls | None = None) -> str:
+def live_cluster_yaml(
+    topology: Topology, source: str, auth: Auth | None = None, tls: Tls | None = None
+) -> str:
     """Return the file that describes a running cluster. `source` is the node that it was read from.
 
     `goal.describe` builds `topology`. The members under `retire` are commented out, because they may come
     back.
     """
-    lines = [f"# Generated from the running cluster at {source}.", f"# {_KEYS}", "version: 1", "nodes:"]
-    lines += [f"  - {flow(_keys(node))}" for node in topology.nodes]
+    lines = [f"# Generated from the running cluster at {source}.", f"# {_SCHEMA_TIP}", "version: 1", "nodes:"]
+    lines += [f"  - {format_mapping(_node_fields(node))}" for node in topology.nodes]
     if topology.retire:
         lines += [
             "# Members without their own address. Uncomment any that are permanently lost:",
             "# retire:",
         ]
-        lines += [f"#   - {flow({'id': entry.id})}" for entry in topology.retire]
+        lines += [f"#   - {format_mapping({'id': entry.id})}" for entry in topology.retire]
     if any(node.slots for node in topology.nodes):
         lines.append("# 'slots' is the current distribution. Without it, --rebalance spreads slots evenly.")
     if topology.replicas:
@@ -67,11 +71,13 @@ def described(topology: Topology, source: str, auth: Auth | None = None, tls: Tl
     if topology.slots == "none":
         lines.append("slots: none")
     else:
-        lines += _primaries(sum(node.role != "replica" and node.slots != NONE for node in topology.nodes))
-    return "\n".join((*lines, *_access(auth, tls), ""))
+        lines += _primaries_comment(
+            sum(node.role != "replica" and node.slots != NO_SLOTS for node in topology.nodes)
+        )
+    return "\n".join((*lines, *_auth_and_tls_lines(auth, tls), ""))
 
 
-def _primaries(number: int) -> list[str]:
+def _primaries_comment(number: int) -> list[str]:
     return (
         [f"# primaries: {number}  # if set, --rebalance changes the number of primaries to match"]
         if number
@@ -79,19 +85,19 @@ def _primaries(number: int) -> list[str]:
     )
 
 
-def _access(auth: Auth | None, tls: Tls | None) -> Iterator[str]:
+def _auth_and_tls_lines(auth: Auth | None, tls: Tls | None) -> Iterator[str]:
     if auth is not None:
-        yield f"auth: {flow(_login(auth))}"
+        yield f"auth: {format_mapping(_auth_fields(auth))}"
     if tls is not None:
         given = {key: value for key, value in tls._asdict().items() if value != getattr(Tls(), key)}
-        yield f"tls: {flow(given) if given else 'true'}"
+        yield f"tls: {format_mapping(given) if given else 'true'}"
 
 
-def _login(auth: Auth) -> dict[str, object]:
+def _auth_fields(auth: Auth) -> dict[str, object]:
     return {key: getattr(auth, key) for key in ("username", "password_env", "password_file")}
 
 
-def _keys(node: Node) -> dict[str, object]:
+def _node_fields(node: Node) -> dict[str, object]:
     announce = node.announce
     return {
         "name": None if node.name == node.address else node.name,
@@ -99,24 +105,24 @@ def _keys(node: Node) -> dict[str, object]:
         "role": None if node.replica_of else node.role,
         "slots": None if node.slots is None else str(node.slots) or "none",
         "announce": announce and {key: getattr(announce, key) for key in ("host", "port", "bus_port")},
-        "auth": node.auth and _login(node.auth),
+        "auth": node.auth and _auth_fields(node.auth),
     }
 
 
-def flow(values: Mapping[str, object]) -> str:
+def format_mapping(values: Mapping[str, object]) -> str:
     """Return a mapping as one line of YAML, omitting keys whose value is None."""
-    return f"{{{', '.join(f'{key}: {scalar(value)}' for key, value in values.items() if value is not None)}}}"
+    return f"{{{', '.join(f'{key}: {format_value(value)}' for key, value in values.items() if value is not None)}}}"
 
 
-def scalar(value: object) -> str:
+def format_value(value: object) -> str:
     """Return a value as one line of YAML. A missing or invalid value becomes null."""
     if isinstance(value, Mapping):
-        return flow(value)
+        return format_mapping(value)
     if isinstance(value, list):
-        return f"[{', '.join(map(scalar, value))}]"
-    if value in (EMPTY, BROKEN):
+        return f"[{', '.join(map(format_value, value))}]"
+    if value in (EMPTY, INVALID):
         return "null"
     text = str(value).lower() if isinstance(value, bool) else str(value)
-    if isinstance(value, int | float) or (_PLAIN.fullmatch(text) and plain_value(text) == text):
+    if isinstance(value, int | float) or (_NEEDS_NO_QUOTES.fullmatch(text) and plain_value(text) == text):
         return text
-    return _UNSAFE.sub(lambda char: f"\\u{ord(char[0]):04x}", json.dumps(text, ensure_ascii=False))
+    return _NEEDS_ESCAPE.sub(lambda char: f"\\u{ord(char[0]):04x}", json.dumps(text, ensure_ascii=False))

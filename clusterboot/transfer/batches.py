@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
 from itertools import compress
 from typing import NamedTuple, cast
 
-from clusterboot.base.slots import COUNT, Slots, slots_of
+from clusterboot.base.slots import SLOT_COUNT, Slots, slots_of
 from clusterboot.errors import NodeFailed, Problem, node_problem
 from clusterboot.keys.node_keys import used_databases
 from clusterboot.nodes.memory import data_size, free_memory
@@ -18,16 +18,16 @@ from clusterboot.nodes.views import View, Views
 from clusterboot.transfer.router import Router
 from clusterboot.transfer.session import Session, run_all
 from clusterboot.wire.ask import Asker
-from clusterboot.wire.raw import RawConnection, RawReply, any_rejected, for_each_key, packed
+from clusterboot.wire.raw import RawConnection, RawReply, any_rejected, encode_command, encode_per_key
 from clusterboot.wire.replies import Rejected, raise_errors
 
 # Max keys per batch, and the bounds of `Origin.batch_bytes`. A large batch does not block a server, which
 # reads it in pieces and serves its other clients in between.
 _MAX_KEYS, _MAX_BYTES, _MIN_BYTES = 2000, 2**20, 2**15
 # Batches in flight at one time, enough to keep the source, this process and the target all busy.
-_AT_ONCE = 6
+_BATCHES_IN_FLIGHT = 6
 # Batches in flight count toward the target's maxmemory, so they are smaller if it has little free memory.
-_LITTLE_FREE, _MAX_KEYS_IF_LITTLE_FREE = 256 * 2**20, 250
+_LOW_MEMORY_BYTES, _LOW_MEMORY_KEYS = 256 * 2**20, 250
 
 
 class Values(NamedTuple):
@@ -49,7 +49,7 @@ class Values(NamedTuple):
 class Origin(NamedTuple):
     """One server of a `source`, which holds the keys of some `slots`.
 
-    `explained` is a context manager that rewords errors to name the source. `ahead` is how many seconds the
+    `rewording_errors` is a context manager that rewords errors to name the source. `clock_offset` is how many seconds the
     server's clock is ahead of this machine's.
     """
 
@@ -57,8 +57,8 @@ class Origin(NamedTuple):
     fleet: Asker
     view: View
     slots: Slots
-    explained: Callable[[], AbstractContextManager[None]] = nullcontext
-    ahead: float = 0.0
+    rewording_errors: Callable[[], AbstractContextManager[None]] = nullcontext
+    clock_offset: float = 0.0
 
     @property
     def average_size(self) -> int:
@@ -68,7 +68,7 @@ class Origin(NamedTuple):
     @property
     def batch_bytes(self) -> int:
         """The max bytes per batch. It is limited because replies count toward the server's maxmemory."""
-        return int(max(_MIN_BYTES, min(_MAX_BYTES, free_memory(self.view) / (2 * _AT_ONCE))))
+        return int(max(_MIN_BYTES, min(_MAX_BYTES, free_memory(self.view) / (2 * _BATCHES_IN_FLIGHT))))
 
     @property
     def expiry_command(self) -> str:
@@ -110,86 +110,86 @@ class Batch(NamedTuple):
             pairs = zip(dumps, times, strict=True)
             values = values.only([type(dump) is bytes and type(at) is int and at != -2 for dump, at in pairs])
         if command == "PTTL":
-            base = int(1000 * (time.time() + self.scan.origin.ahead))
+            base = int(1000 * (time.time() + self.scan.origin.clock_offset))
             return values._replace(expiry=[ttl if ttl == -1 else base + ttl for ttl in values.expiry])
         return values
 
 
-Work = Callable[[Batch], Awaitable[None]]
+BatchHandler = Callable[[Batch], Awaitable[None]]
 
 
 class Scan:
-    """One pass over a server's keys. `keys` counts the keys in `slots`, and `others` counts the rest."""
+    """One pass over a server's keys. `keys` counts the keys in `slots`, and `skipped` counts the rest."""
 
     def __init__(self, origin: Origin) -> None:
         self.origin = origin
         self.slots = {*origin.slots}
-        self.keys = self.others = 0
+        self.keys = self.skipped = 0
 
-    async def run(self, session: Session, views: Views, work: Work) -> None:
-        """Call `work` for each batch of keys. `views` are those of the target cluster."""
+    async def run(self, session: Session, views: Views, handle: BatchHandler) -> None:
+        """Call `handle` for each batch of keys. `views` are those of the target cluster."""
         origin = self.origin
-        most = (
-            _MAX_KEYS_IF_LITTLE_FREE if min(map(free_memory, views.primaries)) < _LITTLE_FREE else _MAX_KEYS
+        max_keys = (
+            _LOW_MEMORY_KEYS if min(map(free_memory, views.primaries)) < _LOW_MEMORY_BYTES else _MAX_KEYS
         )
-        size = b"%d" % max(1, min(most, origin.batch_bytes // origin.average_size))
+        size = b"%d" % max(1, min(max_keys, origin.batch_bytes // origin.average_size))
         cursors = dict.fromkeys(used_databases(origin.view), b"")
-        scanning = asyncio.Lock()
+        cursor_lock = asyncio.Lock()
 
         async def worker(database: int) -> None:
             async with AsyncExitStack() as connections:
                 source = await self._connect(database, connections)
                 target = Router(session, views, database, connections)
                 while True:
-                    async with scanning:
+                    async with cursor_lock:
                         if cursors[database] == b"0" or not self.slots:
                             return
-                        command = packed(b"SCAN", cursors[database] or b"0", b"COUNT", size)
-                        with origin.explained():
-                            cursors[database], *keys = await self._list(source, command)
+                        command = encode_command(b"SCAN", cursors[database] or b"0", b"COUNT", size)
+                        with origin.rewording_errors():
+                            cursors[database], *keys = await self._list_keys(source, command)
                     batch = Batch(self, database, keys, slots_of(keys), source, target)
-                    await self._handle(batch, work)
-                    self._progress(session)
+                    await self._handle_batch(batch, handle)
+                    self._note_progress(session)
 
         for database in cursors:
-            await run_all(worker(database) for _ in range(_AT_ONCE))
+            await run_all(worker(database) for _ in range(_BATCHES_IN_FLIGHT))
 
     async def _connect(self, database: int, connections: AsyncExitStack) -> RawConnection:
         view = self.origin.view
-        with self.origin.explained():
+        with self.origin.rewording_errors():
             source = await connections.enter_async_context(self.origin.fleet.raw(view.name))
             # All connections share one SCAN cursor, so they must all reach the same server process.
-            [info] = strings(source, await source.ask("INFO", packed(b"INFO", b"server"), 1))
+            [info] = expect_strings(source, await source.ask("INFO", encode_command(b"INFO", b"server"), 1))
             if parse_fields(info.decode(errors="replace")).get("run_id", "") != view.run_id:
-                raise NodeFailed(another_process(view.name))
+                raise NodeFailed(restart_problem(view.name))
             await source.select(database)
         return source
 
-    async def _list(self, source: RawConnection, command: bytes) -> list[bytes]:
+    async def _list_keys(self, source: RawConnection, command: bytes) -> list[bytes]:
         """Send SCAN, and return the next cursor and the keys."""
-        return strings(source, await source.ask("SCAN", command, 1))
+        return expect_strings(source, await source.ask("SCAN", command, 1))
 
-    async def _handle(self, batch: Batch, work: Work) -> None:
-        whole = len(self.slots) == COUNT or self.slots.issuperset(batch.slots)
+    async def _handle_batch(self, batch: Batch, handle: BatchHandler) -> None:
+        whole = len(self.slots) == SLOT_COUNT or self.slots.issuperset(batch.slots)
         wanted = batch if whole else batch.only([slot in self.slots for slot in batch.slots])
         self.keys += len(wanted.keys)
-        self.others += len(batch.keys) - len(wanted.keys)
+        self.skipped += len(batch.keys) - len(wanted.keys)
         if wanted.keys:
-            await work(wanted)
+            await handle(wanted)
 
-    def _progress(self, session: Session) -> None:
-        session.deadline.progress()
+    def _note_progress(self, session: Session) -> None:
+        session.deadline.note_progress()
 
     async def ask(self, batch: Batch, *names: str) -> list[RawReply]:
         """Send these commands for each key in turn, and return all replies."""
-        with self.origin.explained():
-            commands = b"".join(for_each_key(names, batch.keys))
+        with self.origin.rewording_errors():
+            commands = b"".join(encode_per_key(names, batch.keys))
             replies = await batch.source.ask(names[0], commands, len(names) * len(batch.keys))
             if any_rejected(replies):
-                self._rejected(batch, replies)
+                self._handle_rejections(batch, replies)
         return replies
 
-    async def parts(self, batch: Batch) -> list[Batch]:
+    async def split_batch(self, batch: Batch) -> list[Batch]:
         """Split a batch into parts that are small enough to read in one request.
 
         The default is not to split. SCAN returns keys in random order, so a batch rarely has several big
@@ -197,18 +197,18 @@ class Scan:
         """
         return [batch]
 
-    def _rejected(self, batch: Batch, replies: list[RawReply]) -> None:
+    def _handle_rejections(self, batch: Batch, replies: list[RawReply]) -> None:
         raise_errors(batch.source.node, *replies)
 
 
-def another_process(name: str) -> Problem:
+def restart_problem(name: str) -> Problem:
     """Return the problem for a source server whose run_id has changed."""
     message = f"{name} restarted during the restore, or its address points to more than one server."
     hint = "check that it still has its keys, and that the address is not a load balancer"
     return node_problem("primary-changed", message, name, hint=hint)
 
 
-def strings(source: RawConnection, replies: list[RawReply]) -> list[bytes]:
+def expect_strings(source: RawConnection, replies: list[RawReply]) -> list[bytes]:
     """Return the replies as strings. Raises NodeFailed if any has another type."""
     if {*map(type, replies)} != {bytes}:
         raise_errors(source.node, *replies, Rejected("its reply has the wrong type", command="SCAN"))

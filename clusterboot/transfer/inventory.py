@@ -6,57 +6,69 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from math import ceil
 
-from clusterboot.base.command_lines import call
-from clusterboot.base.wording import beginning, megabytes
+from clusterboot.base.command_lines import call_line
+from clusterboot.base.wording import megabytes, truncate_with_note
 from clusterboot.errors import NodeFailed, Problem, Refused, raise_problems, refusal, warning
 from clusterboot.keys.big_keys import MAX_SECONDS_PER_BYTE, measure_key
-from clusterboot.keys.functions import Library, libraries
-from clusterboot.keys.modules import first_of_module
-from clusterboot.nodes.memory import backlog_growth, data_size, free_memory, has_backlog, memory, percent
-from clusterboot.nodes.views import View, Views, number
-from clusterboot.results import Existing
+from clusterboot.keys.functions import Library, read_libraries
+from clusterboot.keys.modules import first_module_type
+from clusterboot.nodes.memory import (
+    backlog_growth,
+    data_size,
+    free_memory,
+    has_backlog,
+    memory_and_limit,
+    percent_full,
+)
+from clusterboot.nodes.views import View, Views, to_int
+from clusterboot.results import OnExisting
 from clusterboot.transfer.batches import Batch, Origin, Values
-from clusterboot.transfer.libraries import obstacle
+from clusterboot.transfer.libraries import conflicting_library
 from clusterboot.transfer.session import Session
-from clusterboot.transfer.shards import owners
+from clusterboot.transfer.shards import slot_owners
 from clusterboot.transfer.source import FileSource, Source
-from clusterboot.transfer.target_checks import SIZE_LIMITS, lacking_modules, lacks_databases, module_missing
-from clusterboot.wire.raw import for_each_key
-from clusterboot.wire.replies import Rejected, no_permission, raise_errors
+from clusterboot.transfer.target_checks import (
+    SIZE_LIMITS,
+    database_refusals,
+    lacking_modules,
+    missing_module_refusal,
+)
+from clusterboot.wire.raw import encode_per_key
+from clusterboot.wire.replies import Rejected, permission_problem, raise_errors
 
 # Extra bytes per key on a cluster node, for its slot index.
-_PER_KEY = 16
+_SLOT_INDEX_BYTES = 16
 # Max bytes by which a RESTORE command exceeds its key's size in memory.
-_PER_COMMAND = 64
+_COMMAND_OVERHEAD_BYTES = 64
 # Allows for hash tables that grow in steps and for clients that keep writing.
-_RESERVE = 1.1
+_HEADROOM_FACTOR = 1.1
 # Keys up to this size are not checked, because they are never too big to restore and never block a server.
-_BIG = 2**20
+_BIG_KEY_BYTES = 2**20
 
 
 class Inventory:
     """The totals of all sources added so far.
 
-    `existing` is how many of the sources' `keys` the target already has. `needed` is how many extra bytes
+    `existing` is how many of the sources' `keys` the target already has. `needed_bytes` is how many extra bytes
     each primary needs. Both are known only if the keys were measured.
     """
 
     def __init__(
-        self, session: Session, views: Views, policy: Existing | None, max_value: int, *, dry_run: bool
+        self, session: Session, views: Views, policy: OnExisting | None, max_value: int, *, dry_run: bool
     ) -> None:
         self._session = session
         self._views = views
         self._policy = policy
         self._dry_run = dry_run
-        self._measures_keys = dry_run or any(memory(view)[1] for view in owners(views))
-        self._asks_target = self._measures_keys and any(view.keys for view in owners(views))
-        self._max_value = max_value
+        self._measures_keys = dry_run or any(memory_and_limit(view)[1] for view in slot_owners(views))
+        self._asks_target = self._measures_keys and any(view.keys for view in slot_owners(views))
+        self._max_value_bytes = max_value
         self.shards = self.keys = self.outdated = self.expired = self.existing = 0
-        self.needed: Counter[str] = Counter()
+        self.needed_bytes: Counter[str] = Counter()
         self.libraries: dict[str, Library] = {}
-        self._sent: Counter[str] = Counter()
-        self._largest: Counter[str] = Counter()
-        self._seen: dict[Source, set[int]] = {}
+        self._sent_bytes: Counter[str] = Counter()
+        self._largest_key: Counter[str] = Counter()
+        self._key_hashes: dict[Source, set[int]] = {}
 
     async def add(self, source: Source, later: Sequence[Source], *, may_overlap: bool) -> None:
         """Add a source. Raises if anything forbids restoring it.
@@ -65,7 +77,7 @@ class Inventory:
         """
         session, views, origins = self._session, self._views, await source.origins()
         self.shards += len(origins)
-        raise_problems(await lacks_databases(session.fleet, views, origins, later))
+        raise_problems(await database_refusals(session.fleet, views, origins, later))
         for origin in origins:
             await self._add_libraries(origin)
         lacking = lacking_modules(views, origins)
@@ -80,10 +92,10 @@ class Inventory:
 
     def _has_to_measure(self, source: Source, size: int) -> bool:
         """Return whether individual keys have to be measured, for a source with `size` bytes of data."""
-        targets = owners(self._views)
+        targets = slot_owners(self._views)
         if isinstance(source, FileSource):
             blocks_at = min(view.node_timeout for view in targets) / 2 / MAX_SECONDS_PER_BYTE
-            return self._measures_keys or size > min(blocks_at, self._max_value)
+            return self._measures_keys or size > min(blocks_at, self._max_value_bytes)
         # Measuring means reading a live source twice, so skip it if all keys would easily fit on any primary.
         return self._dry_run or any(free_memory(view) - backlog_growth(view) < 2 * size for view in targets)
 
@@ -97,8 +109,8 @@ class Inventory:
             nonlocal keys, measured
             if may_overlap:
                 self._refuse_overlap(source, batch)
-            if lacking and (kind := first_of_module(await batch.types())):
-                raise Refused(module_missing(source.name, kind, *next(iter(lacking.items()))))
+            if lacking and (kind := first_module_type(await batch.types())):
+                raise Refused(missing_module_refusal(source.name, kind, *next(iter(lacking.items()))))
             sizes = await batch.sizes()
             batch, sizes = batch.only([*map(bool, sizes)]), [*filter(None, sizes)]
             await self._check_big_keys(batch, sizes)
@@ -106,7 +118,7 @@ class Inventory:
                 owner = batch.target.owners[slot]
                 needed[owner] += growth
                 if growth or self._policy == "replace":
-                    self._sent[owner] += size + _PER_COMMAND
+                    self._sent_bytes[owner] += size + _COMMAND_OVERHEAD_BYTES
             keys, measured = keys + len(sizes), measured + sum(sizes)
 
         totals = await source.for_each_batch(self._views, add_batch)
@@ -115,15 +127,15 @@ class Inventory:
         self.expired += max(0, totals.keys - keys)
         # MEMORY USAGE omits the server's tables and only samples big values, so take the total from INFO.
         size = sum(data_size(origin.view.info) for origin in origins)
-        average = size / max(1, keys + totals.outdated) + _PER_KEY
+        average = size / max(1, keys + totals.outdated) + _SLOT_INDEX_BYTES
         correction = max(1.0, keys * average / max(1, measured))
-        self.needed.update({name: int(size * correction) for name, size in needed.items()})
+        self.needed_bytes.update({name: int(size * correction) for name, size in needed.items()})
 
     async def _add_libraries(self, origin: Origin) -> None:
-        if not number(origin.view.info.get("number_of_libraries", "1")):
+        if not to_int(origin.view.info.get("number_of_libraries", "1")):
             return  # no libraries: skip the query, so that the user does not need FUNCTION permissions
-        with origin.explained():
-            incoming = await libraries(origin.fleet, origin.view)
+        with origin.rewording_errors():
+            incoming = await read_libraries(origin.fleet, origin.view)
         if not incoming and "number_of_libraries" in origin.view.info:
             message = (
                 f"the functions of {origin.source} are not restored: it has FUNCTION renamed or disabled."
@@ -132,7 +144,7 @@ class Inventory:
                 [warning("functions-differ", message, hint="load them manually on all primaries")]
             )
         for name, library in incoming.items():
-            if other := obstacle(name, library, self.libraries):
+            if other := conflicting_library(name, library, self.libraries):
                 message = f"the library {name} in {origin.source} is not restored, "
                 message += f"because it conflicts with the library {other} from an earlier shard."
                 hint = "check the functions after the restore, because they differed between shards"
@@ -143,22 +155,24 @@ class Inventory:
     def _refuse_overlap(self, source: Source, batch: Batch) -> None:
         # Store hashes of the key names, which need less memory than the names themselves.
         hashes = {hash((batch.database, key)): key for key in batch.keys}
-        for other, seen in self._seen.items():
+        for other, seen in self._key_hashes.items():
             if other is not source and (both := seen.intersection(hashes)):
-                message = f"{other.name} and {source.name} both have the key {_shown(hashes[both.pop()])}."
+                message = (
+                    f"{other.name} and {source.name} both have the key {_format_key(hashes[both.pop()])}."
+                )
                 hint = "restore the newer source first, and then the older one with --existing keep"
                 raise Refused(refusal("backup-overlaps", message, hint=hint))
-        self._seen.setdefault(source, set()).update(hashes)
+        self._key_hashes.setdefault(source, set()).update(hashes)
 
     async def _growth(self, batch: Batch, sizes: list[int]) -> list[int]:
         """Return how many bytes each key adds to the target."""
         if not self._asks_target:
             return sizes
         target = batch.target
-        replies = await target.ask("MEMORY USAGE", batch.slots, for_each_key(["MEMORY USAGE"], batch.keys))
+        replies = await target.ask("MEMORY USAGE", batch.slots, encode_per_key(["MEMORY USAGE"], batch.keys))
         for slot, reply in zip(batch.slots, replies, strict=True):
             if isinstance(reply, Rejected) and reply.denied:
-                raise NodeFailed(no_permission(target.owners[slot], [reply], ["+memory|usage"]))
+                raise NodeFailed(permission_problem(target.owners[slot], [reply], ["+memory|usage"]))
             raise_errors(target.owners[slot], reply)
         self.existing += len(replies) - replies.count(None)
         pairs = zip(sizes, replies, strict=True)
@@ -170,61 +184,70 @@ class Inventory:
     async def _check_big_keys(self, batch: Batch, sizes: list[int]) -> None:
         """Refuse keys too big for their owner to accept, and warn about keys that would block it too long."""
         for key, slot, size in zip(batch.keys, batch.slots, sizes, strict=True):
-            if size <= _BIG:
+            if size <= _BIG_KEY_BYTES:
                 continue
             owner, origin = self._views[batch.target.owners[slot]], batch.scan.origin
-            self._largest[owner.name] = max(size, self._largest[owner.name])
-            if size > self._max_value:
+            self._largest_key[owner.name] = max(size, self._largest_key[owner.name])
+            if size > self._max_value_bytes:
                 values = await batch._replace(keys=[key], slots=[slot]).values()
-                self.refuse_too_long(values)
+                self.check_value_sizes(values)
             if size * MAX_SECONDS_PER_BYTE > owner.node_timeout / 2:
                 name = key.decode(errors="surrogateescape")
-                with origin.explained():
-                    weight = await measure_key(origin.fleet, origin.view.name, batch.database, name)
-                if weight.seconds > owner.node_timeout / 2:
-                    self._session.warn([_blocks(key, weight.seconds, owner)])
+                with origin.rewording_errors():
+                    cost = await measure_key(origin.fleet, origin.view.name, batch.database, name)
+                if cost.seconds > owner.node_timeout / 2:
+                    self._session.warn([_slow_key_warning(key, cost.seconds, owner)])
 
-    def refuse_too_long(self, values: Values) -> None:
+    def check_value_sizes(self, values: Values) -> None:
         """Raise Refused if a value is larger than the target accepts in one command."""
-        if (size := max(map(len, values.dumps), default=0)) >= self._max_value:
-            raise_problems([_too_long(values.keys[[*map(len, values.dumps)].index(size)], size)])
+        if (size := max(map(len, values.dumps), default=0)) >= self._max_value_bytes:
+            raise_problems([_big_key_refusal(values.keys[[*map(len, values.dumps)].index(size)], size)])
 
-    def memory_after(self, view: View) -> int:
+    def peak_memory(self, view: View) -> int:
         """Estimate a primary's peak memory use during the restore, in bytes, including a reserve."""
         name = view.name
-        backlog = min(self._sent[name], backlog_growth(view)) if has_backlog(view) else 0
+        backlog = min(self._sent_bytes[name], backlog_growth(view)) if has_backlog(view) else 0
         # A big key is in memory twice while it arrives.
-        return int((memory(view)[0] or 0) + _RESERVE * self.needed[name] + backlog + self._largest[name])
+        return int(
+            (memory_and_limit(view)[0] or 0)
+            + _HEADROOM_FACTOR * self.needed_bytes[name]
+            + backlog
+            + self._largest_key[name]
+        )
 
-    def fullest(self, views: Views) -> int | None:
+    def peak_memory_percent(self, views: Views) -> int | None:
         """Return the highest percentage of maxmemory that any primary reaches, or None if none has one."""
-        limits = ((view, memory(view)[1]) for view in owners(views))
-        return max((percent(self.memory_after(view), limit) for view, limit in limits if limit), default=None)
+        limits = ((view, memory_and_limit(view)[1]) for view in slot_owners(views))
+        return max(
+            (percent_full(self.peak_memory(view), limit) for view, limit in limits if limit), default=None
+        )
 
-    def too_little_memory(self, views: Views) -> Iterator[Problem]:
+    def memory_refusals(self, views: Views) -> Iterator[Problem]:
         """Yield a refusal for each primary that would exceed its maxmemory."""
-        for view in owners(views):
-            after, limit = self.memory_after(view), memory(view)[1]
-            if limit and self._sent[view.name] and after > limit:
+        for view in slot_owners(views):
+            peak, limit = self.peak_memory(view), memory_and_limit(view)[1]
+            if limit and self._sent_bytes[view.name] and peak > limit:
                 message = f"{view.name} would exceed its maxmemory of {megabytes(limit)}: it needs about "
-                message += f"{megabytes(1e6 * ceil(after / 1e6))} for the restore."
+                message += f"{megabytes(1e6 * ceil(peak / 1e6))} for the restore."
                 hint = "raise maxmemory on it and its replicas, or restore into a cluster with more primaries"
                 yield refusal("too-little-memory", message, view.name, hint=hint)
 
 
-def _too_long(key: bytes, size: int) -> Problem:
-    message = f"the key {_shown(key)} is {megabytes(size)}, more than the nodes accept in one command."
-    enough = {setting: max(size * 5 // 4, default) for setting, default in SIZE_LIMITS.items()}
-    commands = tuple(call((), f"CONFIG SET {setting} {value}") for setting, value in enough.items())
+def _big_key_refusal(key: bytes, size: int) -> Problem:
+    message = f"the key {_format_key(key)} is {megabytes(size)}, more than the nodes accept in one command."
+    limits = {setting: max(size * 5 // 4, default) for setting, default in SIZE_LIMITS.items()}
+    commands = tuple(call_line((), f"CONFIG SET {setting} {value}") for setting, value in limits.items())
     return refusal("key-too-big", message, hint="raise their limits for the restore", commands=commands)
 
 
-def _blocks(key: bytes, seconds: float, owner: View) -> Problem:
-    message = f"restoring the key {_shown(key)} may block {owner.name} for about {seconds:.1f} s, and a node "
+def _slow_key_warning(key: bytes, seconds: float, owner: View) -> Problem:
+    message = (
+        f"restoring the key {_format_key(key)} may block {owner.name} for about {seconds:.1f} s, and a node "
+    )
     message += f"that is silent for {owner.node_timeout:g} s is failed over."
     hint = f"set cluster-node-timeout to {1000 * ceil(2 * seconds + 1)} on all nodes for the restore"
     return warning("key-too-big", message, owner.name, hint=hint)
 
 
-def _shown(key: bytes) -> str:
-    return repr(beginning(key.decode(errors="surrogateescape"), 100))
+def _format_key(key: bytes) -> str:
+    return repr(truncate_with_note(key.decode(errors="surrogateescape"), 100))

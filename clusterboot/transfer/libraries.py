@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from shlex import quote
 
-from clusterboot.base.command_lines import call
+from clusterboot.base.command_lines import call_line
 from clusterboot.errors import Problem, raise_problems, refusal, warning
-from clusterboot.keys.functions import Libraries, Library, libraries, taken_functions
+from clusterboot.keys.functions import Libraries, Library, read_libraries, taken_functions
 from clusterboot.nodes.views import Views
-from clusterboot.results import Existing
+from clusterboot.results import OnExisting
 from clusterboot.transfer.session import Session
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import Command
 
 
-def obstacle(name: str, library: Library, present: Libraries) -> str | None:
+def conflicting_library(name: str, library: Library, present: Libraries) -> str | None:
     """Return the name of the library in `present` that conflicts with `library`, or None.
 
     That is either another library that shares a function name, or a library `name` with different code.
@@ -24,7 +24,7 @@ def obstacle(name: str, library: Library, present: Libraries) -> str | None:
 
 
 async def plan_libraries(
-    session: Session, views: Views, incoming: Libraries, policy: Existing | None
+    session: Session, views: Views, incoming: Libraries, policy: OnExisting | None
 ) -> dict[str, list[Command]]:
     """Return the FUNCTION LOAD commands for each primary. `policy` applies to libraries that differ."""
     if not incoming:
@@ -34,15 +34,15 @@ async def plan_libraries(
     commands: dict[str, list[Command]] = {}
     blocked: dict[tuple[str, str], list[str]] = {}
     for view in views.primaries:
-        present = await libraries(session.fleet, view)
+        present = await read_libraries(session.fleet, view)
         for name, library in incoming.items():
-            other = obstacle(name, library, present)
+            other = conflicting_library(name, library, present)
             if other and (other, policy) != (name, "replace"):
                 blocked.setdefault((name, other), []).append(view.name)
             elif present.get(name) != library:
                 commands.setdefault(view.name, []).append(("FUNCTION", "LOAD", "REPLACE", library.script))
     if policy != "keep":
-        raise_problems(_refusal(name, other, nodes) for (name, other), nodes in blocked.items())
+        raise_problems(_conflict_refusal(name, other, nodes) for (name, other), nodes in blocked.items())
     for (name, other), nodes in blocked.items():
         message = f"the source's library {name} is not restored, because {nodes[0]} keeps its own library "
         message += f"{other}."
@@ -51,7 +51,7 @@ async def plan_libraries(
     return commands
 
 
-def _refusal(name: str, other: str, nodes: list[str]) -> Problem:
+def _conflict_refusal(name: str, other: str, nodes: list[str]) -> Problem:
     if other == name:
         message = f"the library {name} on {nodes[0]} differs from the one in the source."
         hint = "use '--existing keep' to keep the cluster's code, or '--existing replace' to overwrite it"
@@ -63,5 +63,5 @@ def _refusal(name: str, other: str, nodes: list[str]) -> Problem:
         message,
         nodes[0],
         hint=hint,
-        extra_lines=(call(nodes, f"FUNCTION DELETE {quote(other)}"),),
+        extra_lines=(call_line(nodes, f"FUNCTION DELETE {quote(other)}"),),
     )

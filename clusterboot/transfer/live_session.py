@@ -13,28 +13,28 @@ from clusterboot.errors import (
     ClusterbootError,
     Kind,
     Problem,
-    from_problems,
+    error_from,
+    join_steps,
     raise_problems,
-    steps,
     warning,
 )
 from clusterboot.keys.node_keys import used_databases
 from clusterboot.nodes.parsing import parse_info
-from clusterboot.nodes.views import View, Views, number
-from clusterboot.safety.absent_nodes import look_before_start
+from clusterboot.nodes.views import View, Views, to_int
+from clusterboot.safety.absent_nodes import with_status_first_hint
 from clusterboot.topology import Topology
-from clusterboot.transfer.batches import Origin, Scan, Work, another_process
+from clusterboot.transfer.batches import BatchHandler, Origin, Scan, restart_problem
 from clusterboot.transfer.session import Session
 from clusterboot.wire.ask import Asker, ask_or_raise
 from clusterboot.wire.permissions import missing_permissions
-from clusterboot.wire.replies import loading
+from clusterboot.wire.replies import loading_problem
 
 # These replace the usual hints, which assume a cluster that clusterboot manages.
 _HINTS = {
     Cause.NOT_LISTENING: "check its host and port, and that it is running",
     Cause.WRONG_LOGIN: "check 'auth' in its topology file; --ask-pass applies only to the target",
-    Cause.NO_CLUSTER_NODE: "pass each standalone server as a separate source",
-    Cause.NO_COMMAND: "save the source as an RDB file, and restore from that file",
+    Cause.CLUSTER_DISABLED: "pass each standalone server as a separate source",
+    Cause.UNKNOWN_COMMAND: "save the source as an RDB file, and restore from that file",
 }
 
 
@@ -60,73 +60,73 @@ class LiveSession(Session):
             return problem
         needs_status = problem.kind is Kind.FOR_STATUS or problem.cause is Cause.CLUSTER_DOWN
         if problem.advice and not needs_status:
-            problem = self._with_own_hint(problem)
-        if (stopped := look_before_start(problem, self.views)) != problem:
+            problem = self._with_source_hint(problem)
+        if (stopped := with_status_first_hint(problem, self.views)) != problem:
             problem = stopped
         elif needs_status and self._has_file and not self.lists_all_members:
             # `status` would treat the other members as unlisted nodes, and might suggest retiring them.
             step = f"add the other members to 'nodes' in {self.name}, at the addresses that clients use"
-            problem = problem._replace(unless=steps(step, problem.unless or ""))
-        start = "the source " if problem.message.startswith(self.name) else f"in the source {self.name}, "
-        return problem._replace(message=start + problem.message, source=self.name)
+            problem = problem._replace(server_steps=join_steps(step, problem.server_steps or ""))
+        prefix = "the source " if problem.message.startswith(self.name) else f"in the source {self.name}, "
+        return problem._replace(message=prefix + problem.message, source=self.name)
 
-    def _with_own_hint(self, problem: Problem) -> Problem:
+    def _with_source_hint(self, problem: Problem) -> Problem:
         if not self._has_file and problem.cause is Cause.WRONG_LOGIN:
             problem = problem._replace(message=f"{problem.node} requires a password.")
-            return self._needs_file(problem, "put", "auth: {password_env: OLD_PASSWORD}")
+            return self._with_file_hint(problem, "put", "auth: {password_env: OLD_PASSWORD}")
         # If the very first connection is closed or gets an invalid reply, the port may require TLS.
-        if not (self._has_file or self._run_ids) and problem.cause in Cause.NO_SERVER | Cause.HUNG_UP:
+        if not (self._has_file or self._run_ids) and problem.cause in Cause.NOT_REDIS | Cause.HUNG_UP:
             tls = "tls: {ca: ca.pem}  # add 'cert' and 'key' if it requires a client certificate"
-            return self._needs_file(problem, "check the port; if it uses TLS, put", tls)
+            return self._with_file_hint(problem, "check the port; if it uses TLS, put", tls)
         if problem.kind is Kind.NEVER_FORMED:
             return problem.with_hint("check that this is the right source")
         return problem.with_hint(_HINTS[problem.cause]) if problem.cause in _HINTS else problem
 
-    def _needs_file(self, problem: Problem, start: str, login: str) -> Problem:
-        hint = f"{start} these lines in old.yaml, and pass that file as the source:"
+    def _with_file_hint(self, problem: Problem, prefix: str, login: str) -> Problem:
+        hint = f"{prefix} these lines in old.yaml, and pass that file as the source:"
         return problem.with_hint(hint, extra_lines=("version: 1", f'nodes: ["{self.name}"]', login))
 
     @contextmanager
-    def explained(self) -> Iterator[None]:
+    def rewording_errors(self) -> Iterator[None]:
         """Reword errors raised in the block so that they name the source."""
         try:
             yield
         except ClusterbootError as failed:
-            raise from_problems(map(self.explain, failed.problems)) from failed
+            raise error_from(map(self.explain, failed.problems)) from failed
 
     def warn(self, problems: Iterable[Problem]) -> None:
         """Report each warning once."""
         super().warn(map(self.explain, problems))
 
-    async def away(self) -> list[Problem]:
+    async def away_problems(self) -> list[Problem]:
         """Return the problems of nodes that do not answer, but only those that may be temporary.
 
         The other problems are left out because a standalone server always rejects CLUSTER INFO.
         """
-        return [problem for problem in await super().away() if problem.cause in Cause.MAY_PASS]
+        return [problem for problem in await super().away_problems() if problem.cause in Cause.MAY_CLEAR]
 
     async def with_info(self, view: View) -> View:
         """Return the view with fresh INFO. Raises if the server has restarted since the first query."""
         info, databases = parse_info(*await ask_or_raise(self.fleet, view.name, ("INFO",)))
         view = replace(view, info=info, databases=databases)
-        raise_problems([loading(view.name)] if info.get("loading") == "1" else [])
+        raise_problems([loading_problem(view.name)] if info.get("loading") == "1" else [])
         if self._run_ids.setdefault(view.name, view.run_id) != view.run_id:
-            raise_problems([another_process(view.name)])
+            raise_problems([restart_problem(view.name)])
         return view
 
     def origin(self, view: View, slots: Slots) -> Origin:
         """Return the Origin for the source server that holds these slots. Its INFO must be fresh."""
-        microseconds = number(view.info.get("server_time_usec", ""))
-        ahead = microseconds / 1e6 - time.time() if microseconds else 0.0
-        return Origin(self.name, self.fleet, view, slots, self.explained, ahead)
+        microseconds = to_int(view.info.get("server_time_usec", ""))
+        clock_offset = microseconds / 1e6 - time.time() if microseconds else 0.0
+        return Origin(self.name, self.fleet, view, slots, self.rewording_errors, clock_offset)
 
-    async def read(self, scan: Scan, target: Views, work: Work) -> None:
+    async def read(self, scan: Scan, target: Views, handle: BatchHandler) -> None:
         """Run a scan, and warn if the server evicted keys during it."""
-        await scan.run(self.run, target, work)
+        await scan.run(self.run, target, handle)
         before = scan.origin.view
-        with self.explained():
+        with self.rewording_errors():
             after = await self.with_info(before)
-        if number(after.info.get("evicted_keys", "")) > number(before.info.get("evicted_keys", "")):
+        if to_int(after.info.get("evicted_keys", "")) > to_int(before.info.get("evicted_keys", "")):
             message = f"{before.name} evicted keys while it was being read, so the copy may lack them."
             hint = "this is normal for a cache; otherwise, raise its maxmemory"
             self.warn([warning("source-evicts", message, before.name, hint=hint)])

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from clusterboot.base.slots import ALL
+from clusterboot.base.slots import ALL_SLOTS
 from clusterboot.errors import Refused, refusal, warning
 from clusterboot.nodes.views import View, Views
-from clusterboot.transfer.batches import Origin, Scan, Work
+from clusterboot.transfer.batches import BatchHandler, Origin, Scan
 from clusterboot.transfer.cluster_source import ClusterSource
 from clusterboot.transfer.live_session import LiveSession
-from clusterboot.transfer.source import Source, Totals
+from clusterboot.transfer.source import KeyTotals, Source
 
 
 async def live_source(session: LiveSession) -> Source:
     """Return the source for a session: a cluster or a standalone server."""
     first, *others = session.topology.nodes
     if not others:
-        with session.explained():
+        with session.rewording_errors():
             view = await session.with_info(View(first.name, "", ()))
         if view.info.get("cluster_enabled") != "1":
             return ServerSource(session, view)
@@ -33,8 +33,8 @@ class ServerSource:
     async def origins(self) -> list[Origin]:
         """Return the server. Raises if its keys cannot be read."""
         session = self._session
-        with session.explained():
-            origin = session.origin(await session.with_info(self._view), ALL)
+        with session.rewording_errors():
+            origin = session.origin(await session.with_info(self._view), ALL_SLOTS)
             await session.refuse_unreadable([origin])
             if not origin.view.in_sync:
                 name, hint = origin.view.name, "use its primary as the source, if the primary is running"
@@ -44,8 +44,8 @@ class ServerSource:
                 session.warn([warning("replica-behind", message, name, hint=hint)])
         return [origin]
 
-    async def for_each_batch(self, target: Views, work: Work) -> Totals:
-        """Call `work` for each batch of keys, in all databases."""
+    async def for_each_batch(self, target: Views, handle: BatchHandler) -> KeyTotals:
+        """Call `handle` for each batch of keys, in all databases."""
         scan = Scan(*await self.origins())
-        await self._session.read(scan, target, work)
-        return Totals(scan.keys)
+        await self._session.read(scan, target, handle)
+        return KeyTotals(scan.keys)

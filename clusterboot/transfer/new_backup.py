@@ -10,10 +10,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from clusterboot.base import manifest
-from clusterboot.base.wording import system_reason
+from clusterboot.base.wording import os_error_text
 from clusterboot.errors import Refused, UsageError
 
-_PARTIAL = ".partial"
+_PARTIAL_SUFFIX = ".partial"
 
 
 class PartialFile:
@@ -21,24 +21,26 @@ class PartialFile:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.partial = path.with_name(path.name + _PARTIAL)
+        self.partial_path = path.with_name(path.name + _PARTIAL_SUFFIX)
         self.size = 0
         self.header = b""
         self.sha256 = hashlib.sha256()
-        with _writing(path):
-            self._stream = os.fdopen(os.open(self.partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb")
+        with _explain_write_errors(path):
+            self._stream = os.fdopen(
+                os.open(self.partial_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb"
+            )
 
     def write(self, data: bytes) -> None:
         """Append to the file."""
-        with _writing(self.path):
+        with _explain_write_errors(self.path):
             self._stream.write(data)
-        self.header += data[: manifest.HEADER_BYTES - len(self.header)]
+        self.header += data[: manifest.RDB_HEADER_BYTES - len(self.header)]
         self.sha256.update(data)
         self.size += len(data)
 
     def sync(self) -> None:
         """Wait until everything written so far is on disk."""
-        with _writing(self.path):
+        with _explain_write_errors(self.path):
             self._stream.flush()
             os.fsync(self._stream.fileno())
 
@@ -56,49 +58,53 @@ class NewBackup:
     files that it wrote, unless `finish` has succeeded.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self._files: list[PartialFile] = []
         self._finished = False
 
     def __enter__(self) -> NewBackup:
-        folder = self.folder
-        with _writing(folder):
-            self._created = [path for path in (folder, *folder.parents) if not os.path.lexists(path)]
-            if not self._created and not folder.is_dir():
-                raise self._exists("is not a directory")
-            folder.mkdir(0o700, parents=True, exist_ok=True)
-            self._descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+        directory = self.directory
+        with _explain_write_errors(directory):
+            self._created = [path for path in (directory, *directory.parents) if not os.path.lexists(path)]
+            if not self._created and not directory.is_dir():
+                raise self._exists_error("is not a directory")
+            directory.mkdir(0o700, parents=True, exist_ok=True)
+            self._descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
             try:
-                self._claim()
+                self._lock_and_clean()
             except BaseException:
                 os.close(self._descriptor)
                 raise
         return self
 
-    def _claim(self) -> None:
+    def _lock_and_clean(self) -> None:
         try:
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
             locked = True
         except BlockingIOError:
-            raise self._exists("is being written by another run") from None
+            raise self._exists_error("is being written by another run") from None
         except OSError:
             # Some network file systems have no locks, so partial files may belong to a run in progress.
             locked = False
-        paths = [*self.folder.iterdir()]
+        paths = [*self.directory.iterdir()]
         if not all(locked and _is_partial(path.name) for path in paths):
-            raise self._exists(
-                "already contains a backup" if self.folder / manifest.NAME in paths else "is not empty"
+            raise self._exists_error(
+                "already contains a backup"
+                if self.directory / manifest.MANIFEST_FILE in paths
+                else "is not empty"
             )
         for path in paths:
             path.unlink()
 
-    def _exists(self, state: str) -> Refused:
-        return Refused.of("backup-exists", f"{self.folder} {state}.", hint="choose a new or empty directory")
+    def _exists_error(self, state: str) -> Refused:
+        return Refused.of(
+            "backup-exists", f"{self.directory} {state}.", hint="choose a new or empty directory"
+        )
 
     def create(self, name: str) -> PartialFile:
         """Return a new file, which gets this name in `finish`."""
-        self._files.append(PartialFile(self.folder / name))
+        self._files.append(PartialFile(self.directory / name))
         return self._files[-1]
 
     def finish(self, texts: Mapping[str, str]) -> None:
@@ -107,13 +113,13 @@ class NewBackup:
             self.create(name).write(text.encode())
         for file in self._files:
             file.sync()
-        with _writing(self.folder):
+        with _explain_write_errors(self.directory):
             for file in self._files:
-                file.partial.rename(file.path)
+                file.partial_path.rename(file.path)
                 # After a power failure, the manifest must never exist without the other files.
-                _sync_folder(self.folder)
+                _sync_directory(self.directory)
             for path in self._created:
-                _sync_folder(path.parent)
+                _sync_directory(path.parent)
         self._finished = True
 
     def __exit__(self, *exc: object) -> None:
@@ -125,26 +131,26 @@ class NewBackup:
 
     def _remove(self) -> None:
         for file in reversed(self._files):
-            for path in (file.path, file.partial):
+            for path in (file.path, file.partial_path):
                 with suppress(OSError):
                     path.unlink()
-        for folder in self._created:
+        for directory in self._created:
             with suppress(OSError):
-                folder.rmdir()
+                directory.rmdir()
 
 
 def _is_partial(name: str) -> bool:
     """Return whether `name` is that of a partial file left by `backup`."""
-    stem = name.removesuffix(_PARTIAL)
+    stem = name.removesuffix(_PARTIAL_SUFFIX)
     return stem != name and (
-        stem in (manifest.NAME, manifest.TOPOLOGY) or stem.removesuffix(".rdb").isdigit()
+        stem in (manifest.MANIFEST_FILE, manifest.TOPOLOGY_FILE) or stem.removesuffix(".rdb").isdigit()
     )
 
 
-def _sync_folder(folder: Path) -> None:
+def _sync_directory(directory: Path) -> None:
     # Some file systems cannot sync a directory.
     with suppress(OSError):
-        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+        descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
             os.fsync(descriptor)
         finally:
@@ -152,10 +158,10 @@ def _sync_folder(folder: Path) -> None:
 
 
 @contextmanager
-def _writing(path: Path) -> Iterator[None]:
+def _explain_write_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except (OSError, ValueError) as error:
-        message = f"cannot write {path}: {system_reason(error)}."
+        message = f"cannot write {path}: {os_error_text(error)}."
         hint = "choose a directory that you can write to, on a disk with enough free space"
         raise UsageError.of("file-unwritable", message, hint=hint) from None

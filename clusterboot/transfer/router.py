@@ -9,30 +9,30 @@ from contextlib import AsyncExitStack
 from functools import partial
 from itertools import compress, count
 
-from clusterboot.base.slots import COUNT, Slots
+from clusterboot.base.slots import SLOT_COUNT, Slots
 from clusterboot.errors import NodeFailed
 from clusterboot.events import Note
 from clusterboot.nodes.views import Views
 from clusterboot.observe.look import look_at
 from clusterboot.transfer.session import Session
-from clusterboot.wire.ask import PAUSE, ask_all
+from clusterboot.wire.ask import POLL_SECONDS, ask_all
 from clusterboot.wire.raw import RawConnection, RawReply, any_rejected
 from clusterboot.wire.replies import Rejected
 
 # These replies mean that the command did not run. It is retried once an owner serves its slot.
-_NOT_NOW = ("MOVED ", "ASK ", "TRYAGAIN ", "CLUSTERDOWN ")
+_RETRYABLE_ERRORS = ("MOVED ", "ASK ", "TRYAGAIN ", "CLUSTERDOWN ")
 # Max bytes in the reply to one command.
-_MAX_REPLY = 2**16
+_MAX_REPLY_BYTES = 2**16
 
 
-def _not_now(reply: RawReply) -> bool:
-    return isinstance(reply, Rejected) and reply.startswith(_NOT_NOW)
+def _is_retryable(reply: RawReply) -> bool:
+    return isinstance(reply, Rejected) and reply.startswith(_RETRYABLE_ERRORS)
 
 
 class Router:
     """Connections to the primaries, with one database selected.
 
-    `owners` has each slot's primary. `asked` has the nodes that commands were sent to.
+    `owners` has each slot's primary. `asked_nodes` has the nodes that commands were sent to.
     """
 
     def __init__(self, session: Session, views: Views, database: int, stack: AsyncExitStack) -> None:
@@ -41,11 +41,11 @@ class Router:
         self._database = database
         self._stack = stack
         self._connections: dict[str, RawConnection] = {}
-        self.owners = [""] * COUNT
-        self.asked: set[str] = set()
-        self._learn(views)
+        self.owners = [""] * SLOT_COUNT
+        self.asked_nodes: set[str] = set()
+        self._update_owners(views)
 
-    def _learn(self, views: Views) -> None:
+    def _update_owners(self, views: Views) -> None:
         # If two nodes claim a slot, the higher epoch wins.
         for view in sorted(views.primaries, key=lambda view: view.me.epoch):
             for low, high in view.me.slots.ranges:
@@ -57,12 +57,12 @@ class Router:
         `name` is the name that all of `commands` share, such as RESTORE.
         """
         replies = await self._ask_owners(name, slots, commands)
-        while any_rejected(replies) and (places := [*compress(count(), map(_not_now, replies))]):
-            waiting = [slots[place] for place in places]
-            await self._wait_for(Slots.from_numbers(waiting), replies[places[0]])
-            again = await self._ask_owners(name, waiting, [commands[place] for place in places])
-            for place, reply in zip(places, again, strict=True):
-                replies[place] = reply
+        while any_rejected(replies) and (indexes := [*compress(count(), map(_is_retryable, replies))]):
+            waiting = [slots[index] for index in indexes]
+            await self._wait_for(Slots.from_numbers(waiting), replies[indexes[0]])
+            retried = await self._ask_owners(name, waiting, [commands[index] for index in indexes])
+            for index, reply in zip(indexes, retried, strict=True):
+                replies[index] = reply
         if self._session.waiting:
             self._session.waiting = ""
             self._session.report(Note(""))
@@ -73,7 +73,7 @@ class Router:
         sent: defaultdict[str, list[bytes]] = defaultdict(list)
         for node, command in zip(nodes, commands, strict=True):
             sent[node].append(command)
-        self.asked |= sent.keys()
+        self.asked_nodes |= sent.keys()
         answers, problems = await ask_all(sent, partial(self._send, name, sent))
         if problems:
             raise NodeFailed(*problems.values())
@@ -87,13 +87,13 @@ class Router:
             connection = await self._stack.enter_async_context(self._session.fleet.raw(node))
             self._connections[node] = connection
             await connection.select(self._database)
-        number = len(commands[node])
-        return await connection.ask(name, b"".join(commands[node]), number, number * _MAX_REPLY)
+        total = len(commands[node])
+        return await connection.ask(name, b"".join(commands[node]), total, total * _MAX_REPLY_BYTES)
 
     async def _wait_for(self, slots: Slots, reply: RawReply) -> None:
         """Pause briefly, then refresh the slot owners."""
         session = self._session
-        session.waiting = f"waiting for {slots.named}: {self.owners[slots.ranges[0][0]]} replies {reply!s}"
+        session.waiting = f"waiting for {slots.phrase}: {self.owners[slots.ranges[0][0]]} replies {reply!s}"
         session.report(Note("waiting for slots that are moving or not served"))
-        await asyncio.sleep(PAUSE)
-        self._learn((await look_at(session.fleet, self._names)).views)
+        await asyncio.sleep(POLL_SECONDS)
+        self._update_owners((await look_at(session.fleet, self._names)).views)

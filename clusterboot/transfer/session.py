@@ -13,16 +13,16 @@ from clusterboot.errors import Exit, NodeFailed, OutOfTime, Problem, not_ready
 from clusterboot.events import Phase, PhaseName, Reporter, Warnings
 from clusterboot.nodes.views import Views
 from clusterboot.observe.investigate import find_away
-from clusterboot.safety.absent_nodes import look_before_start
+from clusterboot.safety.absent_nodes import with_status_first_hint
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker
-from clusterboot.wire.pauses import after_pauses
+from clusterboot.wire.pauses import call_after_pauses
 
 
 class Session:
     """The connections to a cluster, the warnings so far, and the latest views of its nodes.
 
-    The timeout message says what the run was `doing` or, more specifically, what it was `waiting` for. It
+    The timeout message says what the run was `activity` or, more specifically, what it was `waiting` for. It
     also names the nodes that do not answer, both in this cluster and in the live `sources`.
     """
 
@@ -33,15 +33,15 @@ class Session:
         self.deadline = deadline
         self.warnings = Warnings(report)
         self.views = Views()
-        self.doing = "checking the nodes"
+        self.activity = "checking the nodes"
         self.waiting = ""
         self.sources: list[Session] = []
 
-    def begin(self, phase: PhaseName, detail: str, doing: str) -> None:
+    def begin_phase(self, phase: PhaseName, detail: str, activity: str) -> None:
         """Begin a phase, which counts as progress."""
         self.report(Phase(phase, detail))
-        self.doing = doing
-        self.deadline.progress()
+        self.activity = activity
+        self.deadline.note_progress()
 
     def warn(self, problems: Iterable[Problem]) -> None:
         """Report each warning once."""
@@ -49,9 +49,9 @@ class Session:
 
     def explain(self, problem: Problem) -> Problem:
         """Return the problem, without any advice to start a stopped node if that could lose keys."""
-        return problem if problem.source else look_before_start(problem, self.views, writes_keys=True)
+        return problem if problem.source else with_status_first_hint(problem, self.views, writes_keys=True)
 
-    async def away(self) -> list[Problem]:
+    async def away_problems(self) -> list[Problem]:
         """Return the problems of the nodes that do not answer."""
         problems = await find_away(self.fleet, self.topology.names)
         return [*map(self.explain, problems)]
@@ -60,7 +60,7 @@ class Session:
     async def running(self) -> AsyncIterator[None]:
         """Raise OutOfTime at the deadline, and pass the problems of a NodeFailed through `explain`."""
         try:
-            with after_pauses(self.deadline.skip):
+            with call_after_pauses(self.deadline.exclude_pause):
                 async with self.deadline.enforced():
                     yield
         except NodeFailed as failed:
@@ -69,9 +69,11 @@ class Session:
             limit = duration(self.deadline.seconds)
             late = f"not finished within {limit}" if self.deadline.bounded else f"no progress for {limit}"
             hint = "use --timeout to set a longer limit for the whole run"
-            away = chain(*await asyncio.gather(*(session.away() for session in (self, *self.sources))))
+            away = chain(
+                *await asyncio.gather(*(session.away_problems() for session in (self, *self.sources)))
+            )
             timed_out = not_ready(
-                "out-of-time", f"{late}: stopped while {self.waiting or self.doing}.", hint=hint
+                "out-of-time", f"{late}: stopped while {self.waiting or self.activity}.", hint=hint
             )
             raise OutOfTime(timed_out, *(problem._replace(exit=Exit.NOT_READY) for problem in away)) from None
 

@@ -8,32 +8,32 @@ from contextlib import suppress
 from dataclasses import replace
 
 from clusterboot.base.command_lines import REBALANCE, STATUS, UP
-from clusterboot.base.slots import ALL, union
+from clusterboot.base.slots import ALL_SLOTS, union
 from clusterboot.errors import Cause, Exit, Kind, NodeFailed, Problem, node_problem, raise_problems, refusal
 from clusterboot.moves.running_jobs import running_jobs
 from clusterboot.nodes.parsing import parse_info
-from clusterboot.nodes.views import View, Views, number
+from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.observe.look import look_at
 from clusterboot.observe.members import find_members
-from clusterboot.safety.preflight import ids_of_away
+from clusterboot.safety.preflight import away_node_ids
 from clusterboot.safety.rescue import urgent_problems
 from clusterboot.transfer.session import Session
-from clusterboot.wire.ask import PAUSE, REPLICATION, Asker, poll_while
+from clusterboot.wire.ask import POLL_SECONDS, REPLICATION, Asker, poll_while
 from clusterboot.wire.pauses import timeout_without_pauses
 from clusterboot.wire.permissions import missing_permissions
 
-_LOOKS = 10
-_ASK_STATUS = f"run '{STATUS}' for the next step"
+_MAX_LOOKS = 10
+_STATUS_HINT = f"run '{STATUS}' for the next step"
 
-_Look = Callable[[Session], Awaitable[tuple[Views, dict[str, Problem]]]]
+_LookFunction = Callable[[Session], Awaitable[tuple[Views, dict[str, Problem]]]]
 
 
-def for_status(problem: Problem, hint: str = _ASK_STATUS, *, as_command: bool = False) -> Problem:
+def with_status_hint(problem: Problem, hint: str = _STATUS_HINT, *, as_command: bool = False) -> Problem:
     """Return the problem with a hint to run `status`. `as_command` also offers that command to scripts."""
     return problem.with_hint(hint, commands=(STATUS,) if as_command else ())._replace(kind=Kind.FOR_STATUS)
 
 
-def owners(views: Views) -> list[View]:
+def slot_owners(views: Views) -> list[View]:
     """Return the primaries that own slots, in slot order."""
     return sorted((view for view in views.primaries if view.me.slots), key=lambda view: view.me.slots.ranges)
 
@@ -43,35 +43,39 @@ def replicas_of(primary: View, views: Views) -> list[View]:
     return [view for view in views.values() if view.me.primary == primary.id]
 
 
-async def look_at_shards(session: Session, look: _Look | None = None) -> Views:
+async def look_at_shards(session: Session, look: _LookFunction | None = None) -> Views:
     """Return the views of the nodes that answer. Raises unless each slot has exactly one owner among them.
 
     An unreachable node that owns no slots only causes a warning, because a dead replica must not stop the
     nightly backup. `look` defaults to `look_at_nodes`.
     """
     fleet = session.fleet
-    for _ in range(_LOOKS):
+    for _ in range(_MAX_LOOKS):
         views, away = await (look or look_at_nodes)(session)
-        problems = [*_unserved(views, away)] or [*_disputed(views)]
+        problems = [*_unserved_problems(views, away)] or [*_dispute_refusals(views)]
         if not problems or any(problem.exit is Exit.NODE for problem in problems):
             break
         # While slots are moving, nodes that are queried a moment apart may disagree about the owners.
-        await asyncio.sleep(PAUSE)
+        await asyncio.sleep(POLL_SECONDS)
     raise_problems(problems)
     # Refuse if keys are in danger. If a primary has restarted empty, a backup without its keys would look
     # complete.
-    urgent = (problem for problem in urgent_problems(views, {}) if not problem.passes)
-    raise_problems(for_status(problem._replace(exit=Exit.REFUSED), as_command=True) for problem in urgent)
+    urgent = (problem for problem in urgent_problems(views, {}) if not problem.transient)
+    raise_problems(
+        with_status_hint(problem._replace(exit=Exit.REFUSED), as_command=True) for problem in urgent
+    )
     hiding = [name for name, view in views.items() if view.hides_info]
     raise_problems(await missing_permissions(fleet, [(name, ("INFO",)) for name in hiding]))
     # Without key counts, a primary that has lost its keys looks like one that never had any.
-    empty = {view.id for view in owners(views) if not view.keys}
+    empty = {view.id for view in slot_owners(views) if not view.keys}
     for view in views.values():
-        if view.unchecked and view.me.primary in empty:
+        if view.compare_error and view.me.primary in empty:
             message = f"{view.name} has keys, but its primary has none and may have started without its data."
-            raise_problems([for_status(refusal("primary-emptied", message, view.name), as_command=True)])
-    session.warn(for_status(problem._replace(exit=Exit.DONE)) for problem in away.values())
-    session.views = session.views.updated(views)
+            raise_problems(
+                [with_status_hint(refusal("primary-emptied", message, view.name), as_command=True)]
+            )
+    session.warn(with_status_hint(problem._replace(exit=Exit.DONE)) for problem in away.values())
+    session.views = session.views.with_views(views)
     return views
 
 
@@ -84,53 +88,59 @@ async def look_at_nodes(session: Session) -> tuple[Views, dict[str, Problem]]:
         hint = f"check its host and port; if all servers are down, run '{STATUS}' before starting any of them"
         stopped = Cause.NOT_LISTENING | Cause.HUNG_UP
         raise NodeFailed(
-            *(for_status(why, hint) if why.cause in stopped else why for why in look.away.values())
+            *(
+                with_status_hint(problem, hint) if problem.cause in stopped else problem
+                for problem in look.away.values()
+            )
         )
     _, views = await find_members(fleet, topology, look.views)
-    ids = ids_of_away(topology, views, look.away, fleet.ip)
+    ids = away_node_ids(topology, views, look.away, fleet.ip)
     return views, {ids[name]: problem for name, problem in look.away.items()}
 
 
-def _unserved(views: Views, away: Mapping[str, Problem]) -> Iterator[Problem]:
+def _unserved_problems(views: Views, away: Mapping[str, Problem]) -> Iterator[Problem]:
     """Yield problems for slots that none of these nodes serves. `away` has the unreachable nodes by ID."""
-    missing = ALL - views.served
-    holders = {line.id: line for line in views.lines if line.slots & missing and line.id not in views.names}
-    for node_id, line in holders.items():
+    missing = ALL_SLOTS - views.served_slots
+    absent = {line.id: line for line in views.lines if line.slots & missing and line.id not in views.names}
+    for node_id, line in absent.items():
         if node_id in away:
             name = away[node_id].node
-            message = f"the shard with {line.slots.named} is unavailable: its primary {name} cannot be used."
-            yield for_status(node_problem("shard-unavailable", message, name), as_command=True)
+            message = f"the shard with {line.slots.phrase} is unavailable: its primary {name} cannot be used."
+            yield with_status_hint(node_problem("shard-unavailable", message, name), as_command=True)
             yield away[node_id].with_hint()  # drop the hint to start the node, which could lose keys
         else:
-            message = f"the shard with {line.slots.named} is unavailable: its primary {line.address} is "
+            message = f"the shard with {line.slots.phrase} is unavailable: its primary {line.address} is "
             message += "not in the topology."
-            hint = f"add it under 'nodes'; if it is dead, {_ASK_STATUS}"
-            yield for_status(node_problem("shard-unavailable", message, line.address), hint)
-    if unassigned := missing - union(line.slots for line in holders.values()):
-        unformed = refusal("slots-missing", f"no node serves {unassigned.named}.", hint=f"run '{UP}' first")
-        yield unformed._replace(kind=Kind.NEVER_FORMED) if views.fresh else for_status(unformed)
-        yield from (problem.with_hint() for node_id, problem in away.items() if node_id not in holders)
+            hint = f"add it under 'nodes'; if it is dead, {_STATUS_HINT}"
+            yield with_status_hint(node_problem("shard-unavailable", message, line.address), hint)
+    if unassigned := missing - union(line.slots for line in absent.values()):
+        unformed = refusal("slots-missing", f"no node serves {unassigned.phrase}.", hint=f"run '{UP}' first")
+        yield unformed._replace(kind=Kind.NEVER_FORMED) if views.fresh else with_status_hint(unformed)
+        yield from (problem.with_hint() for node_id, problem in away.items() if node_id not in absent)
 
 
-def _disputed(views: Views) -> Iterator[Problem]:
+def _dispute_refusals(views: Views) -> Iterator[Problem]:
     """Yield a refusal for each primary with slots that another node also claims or has taken over."""
     # Gossip lags behind moves, so rely on what others say about a node only if it did not answer.
     lines = (line for line in views.lines if line.slots and (line.myself or line.id not in views.names))
     claims = {
-        (line.id, line.epoch, line.slots): line._replace(slots=line.slots - line.marked) for line in lines
+        (line.id, line.epoch, line.slots): line._replace(slots=line.slots - line.open_slots) for line in lines
     }
-    for view in owners(views):
-        rivals, own = (line for line in claims.values() if line.id != view.id), view.me.slots - view.me.marked
+    for view in slot_owners(views):
+        rivals, own = (
+            (line for line in claims.values() if line.id != view.id),
+            view.me.slots - view.me.open_slots,
+        )
         rivals = (line for line in rivals if line.epoch >= view.me.epoch and line.slots & own)
         if rival := next(rivals, None):
             name = views.names.get(rival.id, rival.address)
-            message = f"{view.name} and {name} both claim {(rival.slots & own).named}."
-            yield for_status(refusal("slots-disagree", message, view.name, name), as_command=True)
+            message = f"{view.name} and {name} both claim {(rival.slots & own).phrase}."
+            yield with_status_hint(refusal("slots-disagree", message, view.name, name), as_command=True)
 
 
 async def refuse_moving_slots(fleet: Asker, views: Views) -> None:
     """Raise Refused if slots are being moved (by copying or atomically), or were left open."""
-    names = [view.name for view in views.primaries if view.me.moving or view.moves]
+    names = [view.name for view in views.primaries if view.me.has_open_slots or view.in_atomic_move]
     if names := names or [job.node for job in await running_jobs(fleet, views)]:
         hint = f"wait for the move to finish; if it was interrupted, '{REBALANCE}' completes it"
         raise_problems(
@@ -146,7 +156,7 @@ async def catches_up(fleet: Asker, primary: View, replica: View, seconds: float)
         now = replace(replica, info=parse_info(reply)[0])
         same_history = now.info.get("master_replid") == primary.info.get("master_replid")
         return not (
-            now.in_sync and same_history and now.received >= number(primary.info["master_repl_offset"])
+            now.in_sync and same_history and now.repl_offset >= to_int(primary.info["master_repl_offset"])
         )
 
     with suppress(NodeFailed, TimeoutError):

@@ -11,29 +11,29 @@ from contextlib import aclosing, suppress
 
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.manifest import Shard, rdb_format
-from clusterboot.base.wording import megabytes, shortened
+from clusterboot.base.wording import join_some, megabytes
 from clusterboot.errors import Cause, Exit, NodeFailed, Refused, warning
-from clusterboot.events import Copied, Note
-from clusterboot.nodes.memory import backlog_growth, has_backlog, memory
+from clusterboot.events import CopyProgress, Note
+from clusterboot.nodes.memory import backlog_growth, has_backlog, memory_and_limit
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.saves import is_saving, save_progress
 from clusterboot.nodes.versions import server_title
-from clusterboot.nodes.views import View, number
-from clusterboot.nodes.waiting_replicas import LONG_DELAY
+from clusterboot.nodes.views import View, to_int
+from clusterboot.nodes.waiting_replicas import HOLD_MIN_SECONDS
 from clusterboot.transfer.new_backup import PartialFile
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.shards import catches_up
 from clusterboot.wire.ask import PERSISTENCE, now, poll_while
-from clusterboot.wire.raw import RawConnection, packed
-from clusterboot.wire.replies import Rejected, no_permission
+from clusterboot.wire.raw import RawConnection, encode_command
+from clusterboot.wire.replies import Rejected, permission_problem
 
 # Max seconds for a replica to catch up. If it does not, its primary sends the file.
 _CATCH_UP_SECONDS = 2.0
 # Flush the file to disk after this many bytes, so that no single flush takes long enough to look like a hang.
-_SYNC_BYTES = 64 * 2**20
+_FSYNC_BYTES = 64 * 2**20
 _PROGRESS_SECONDS = 0.25
 # Max attempts to get a recent enough file from a node.
-_ATTEMPTS = 3
+_MAX_ATTEMPTS = 3
 
 
 class Snapshot:
@@ -49,9 +49,9 @@ class Snapshot:
         self._file = file
         self.keys, self.all_keys = 0, primary.keys
         self.forked = asyncio.Event()
-        self.asked = self.saving = self.done = False
+        self.requested = self.saving = self.done = False
         # The time of the last request or of the fork. A new save can start at either time.
-        self._since = 0.0
+        self._waiting_since = 0.0
 
     @property
     def size(self) -> int:
@@ -59,11 +59,11 @@ class Snapshot:
         return self._file.size
 
     @property
-    def delay(self) -> int:
+    def sync_delay(self) -> int:
         """The seconds that the sender waits for more replicas before it forks."""
         config = self.sender.config
         return (
-            number(config.get("repl-diskless-sync-delay", ""))
+            to_int(config.get("repl-diskless-sync-delay", ""))
             if config.get("repl-diskless-sync") == "yes"
             else 0
         )
@@ -87,12 +87,12 @@ class Snapshot:
         return await self._receive_from(self._primary)
 
     async def _receive_from(self, sender: View) -> None:
-        self.sender, self.asked = sender, True
-        for _ in range(_ATTEMPTS):
+        self.sender, self.requested = sender, True
+        for _ in range(_MAX_ATTEMPTS):
             async with self._session.fleet.raw(sender.name) as connection:
-                await _introduce(connection, sender)
-                self._since = now()
-                if await connection.psync() >= number(self._primary.info["master_repl_offset"]):
+                await _send_replconf(connection, sender)
+                self._waiting_since = now()
+                if await connection.psync() >= to_int(self._primary.info["master_repl_offset"]):
                     return await self._save(connection)
             # The offered file lacks the latest writes. Without repl-diskless-sync, a node offers a file that
             # it is already writing for another reader, so wait for that save to finish and try again.
@@ -103,19 +103,19 @@ class Snapshot:
         )
 
     async def _writes_older_file(self) -> bool:
-        return (await self._persistence()).get("rdb_bgsave_in_progress") == "1"
+        return (await self._read_persistence()).get("rdb_bgsave_in_progress") == "1"
 
-    async def _persistence(self) -> dict[str, str]:
+    async def _read_persistence(self) -> dict[str, str]:
         return parse_fields(*await self._session.fleet.ask(self.sender.name, PERSISTENCE))
 
     async def _save(self, connection: RawConnection) -> None:
         self.forked.set()
-        file, synced, self._since = self._file, 0, now()
-        async with aclosing(connection.rdb_file()) as pieces:
-            async for piece in pieces:
-                file.write(piece)
-                self._session.deadline.progress()
-                if file.size - synced >= _SYNC_BYTES:
+        file, synced, self._waiting_since = self._file, 0, now()
+        async with aclosing(connection.rdb_file()) as chunks:
+            async for chunk in chunks:
+                file.write(chunk)
+                self._session.deadline.note_progress()
+                if file.size - synced >= _FSYNC_BYTES:
                     synced = file.size
                     await asyncio.to_thread(file.sync)
         await asyncio.to_thread(file.sync)
@@ -123,24 +123,28 @@ class Snapshot:
 
     async def check_progress(self) -> None:
         """Ask the sender how far it has got with this file, or with a save that this file has to wait for."""
-        since, forked = self._since, self.forked.is_set()
+        since, forked = self._waiting_since, self.forked.is_set()
         with suppress(NodeFailed):  # a node that stays silent makes no progress
-            fields = await self._persistence()
+            fields = await self._read_persistence()
             self.saving = is_saving(fields)
             delayed = 0.0 if forked or self.saving else min(now() - since, self._allowed_delay)
-            self._session.deadline.progress(delayed, *save_progress(self.sender, fields), of=(self, since))
+            self._session.deadline.note_progress(
+                delayed, *save_progress(self.sender, fields), key=(self, since)
+            )
             if forked:
-                sent = number(fields.get("current_save_keys_processed", ""))
+                sent = to_int(fields.get("current_save_keys_processed", ""))
                 self.keys = max(self.keys, min(sent, self.all_keys))
 
     @property
     def _allowed_delay(self) -> int:
         """The seconds of sync delay that count as progress. A delay that puts syncs on hold does not."""
         if not self.sender.config:  # the user may not read the delay
-            return LONG_DELAY
-        return self.delay if self.delay <= max(LONG_DELAY, self._session.deadline.seconds) else 0
+            return HOLD_MIN_SECONDS
+        return (
+            self.sync_delay if self.sync_delay <= max(HOLD_MIN_SECONDS, self._session.deadline.seconds) else 0
+        )
 
-    def shard(self) -> Shard:
+    def manifest_entry(self) -> Shard:
         """Return the manifest entry for the finished file."""
         sender, file = self.sender, self._file
         if (rdb := rdb_format(file.header)) is None:
@@ -156,35 +160,35 @@ async def report_progress(session: Session, snapshots: Sequence[Snapshot]) -> No
     start, all_keys = now(), sum(snapshot.all_keys for snapshot in snapshots)
     while running := [snapshot for snapshot in snapshots if not snapshot.done]:
         waiting = [snapshot for snapshot in running if not snapshot.forked.is_set()]
-        session.doing = _doing(waiting, running)
-        if all(snapshot.asked for snapshot in waiting):  # before that, the senders have not been chosen
-            session.report(Note(session.doing if waiting else ""))
+        session.activity = _describe_activity(waiting, running)
+        if all(snapshot.requested for snapshot in waiting):  # before that, the senders have not been chosen
+            session.report(Note(session.activity if waiting else ""))
         if len(waiting) == len(snapshots):
             start = now()  # exclude the initial wait from the transfer rate
         await asyncio.sleep(_PROGRESS_SECONDS)
-        await asyncio.gather(*(snapshot.check_progress() for snapshot in running if snapshot.asked))
+        await asyncio.gather(*(snapshot.check_progress() for snapshot in running if snapshot.requested))
         if size := sum(snapshot.size for snapshot in snapshots):
             session.report(
-                Copied(sum(snapshot.keys for snapshot in snapshots), all_keys, size, now() - start)
+                CopyProgress(sum(snapshot.keys for snapshot in snapshots), all_keys, size, now() - start)
             )
 
 
-def _doing(waiting: Sequence[Snapshot], running: Sequence[Snapshot]) -> str:
+def _describe_activity(waiting: Sequence[Snapshot], running: Sequence[Snapshot]) -> str:
     """Return what a backup is waiting for. The senders of `waiting` have not forked yet."""
-    names = shortened([snapshot.sender.name for snapshot in waiting or running])
+    names = join_some([snapshot.sender.name for snapshot in waiting or running])
     if not waiting:
         sending = any(snapshot.size for snapshot in running)
         return f"receiving from {names}" if sending else f"waiting for {names} to finish saving"
-    delay = max(snapshot.delay for snapshot in waiting)
-    why = f" (repl-diskless-sync-delay is {delay} s)" if delay else ""
-    if delay <= LONG_DELAY and any(snapshot.saving for snapshot in waiting):
-        why = " (another save or an AOF rewrite has to finish first)"
-    return f"waiting for {names} to start sending{why}"
+    delay = max(snapshot.sync_delay for snapshot in waiting)
+    reason = f" (repl-diskless-sync-delay is {delay} s)" if delay else ""
+    if delay <= HOLD_MIN_SECONDS and any(snapshot.saving for snapshot in waiting):
+        reason = " (another save or an AOF rewrite has to finish first)"
+    return f"waiting for {names} to start sending{reason}"
 
 
 def _check_backlog(session: Session, primary: View) -> None:
     """Warn if PSYNC would create a backlog that a primary has no room for. Refuse if keys could be lost."""
-    (used, limit), growth = memory(primary), backlog_growth(primary)
+    (used, limit), growth = memory_and_limit(primary), backlog_growth(primary)
     if has_backlog(primary) or not (used and limit and used + growth > limit):
         return
     evicts = primary.info.get("maxmemory_policy") != "noeviction"
@@ -193,18 +197,18 @@ def _check_backlog(session: Session, primary: View) -> None:
     hint = "raise its maxmemory or lower its repl-backlog-size"
     problem = warning("backlog-too-big", message, primary.name, hint=hint)
     # Refuse only if the node has never evicted keys. A cache that evicts keys anyway can be backed up.
-    if evicts and not number(primary.info.get("evicted_keys", "")):
+    if evicts and not to_int(primary.info.get("evicted_keys", "")):
         raise Refused(problem._replace(exit=Exit.REFUSED))
     session.warn([problem])
 
 
-async def _introduce(connection: RawConnection, sender: View) -> None:
+async def _send_replconf(connection: RawConnection, sender: View) -> None:
     """Tell a node what this reader supports. Errors about unknown options are ignored."""
     options = ["capa eof capa psync2", "rdb-only 1"]
     if sender.kind == "valkey":
         # Without this, Valkey 9.1 sends an older format, and disconnects if a hash field has a TTL.
         options.append(f"version {sender.version}")
-    commands = b"".join(packed(b"REPLCONF", *option.encode().split()) for option in options)
+    commands = b"".join(encode_command(b"REPLCONF", *option.encode().split()) for option in options)
     for reply in await connection.ask("REPLCONF", commands, len(options), max_bytes=2**16):
         if isinstance(reply, Rejected) and reply.denied:
-            raise NodeFailed(no_permission(sender.name, [reply]))
+            raise NodeFailed(permission_problem(sender.name, [reply]))

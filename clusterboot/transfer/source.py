@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import NamedTuple, Protocol
 
 from clusterboot.nodes.views import Views
-from clusterboot.transfer.batches import Origin, Scan, Work
+from clusterboot.transfer.batches import BatchHandler, Origin, Scan
 from clusterboot.transfer.rdb_files import RdbFile
-from clusterboot.transfer.rdb_server import Loaded, RdbServer
+from clusterboot.transfer.rdb_server import LoadedFile, RdbServer
 from clusterboot.transfer.session import Session
 
 
-class Totals(NamedTuple):
+class KeyTotals(NamedTuple):
     """A source's key counts.
 
     `keys` counts the keys in the source's slots, including expired ones. `outdated` counts the keys in a file
@@ -30,8 +30,8 @@ class Source(Protocol):
     async def origins(self) -> list[Origin]:
         """Return the servers that currently hold its keys, one per shard."""
 
-    async def for_each_batch(self, target: Views, work: Work) -> Totals:
-        """Call `work` for each batch of its keys."""
+    async def for_each_batch(self, target: Views, handle: BatchHandler) -> KeyTotals:
+        """Call `handle` for each batch of its keys."""
 
 
 class FileSource:
@@ -48,14 +48,14 @@ class FileSource:
         loaded = await self._load()
         return [Origin(self.name, loaded.fleet, loaded.view, self._file.slots)]
 
-    async def for_each_batch(self, target: Views, work: Work) -> Totals:
-        """Call `work` for each batch of keys in the file's slots."""
+    async def for_each_batch(self, target: Views, handle: BatchHandler) -> KeyTotals:
+        """Call `handle` for each batch of keys in the file's slots."""
         scan = Scan(*await self.origins())
-        await scan.run(self._session, target, work)
-        return Totals((await self._load()).keys - scan.others, scan.others)
+        await scan.run(self._session, target, handle)
+        return KeyTotals((await self._load()).keys - scan.skipped, scan.skipped)
 
-    async def _load(self) -> Loaded:
+    async def _load(self) -> LoadedFile:
         attempt = object()  # each load counts its bytes from zero
         return await self._server.load(
-            self._file, lambda size: self._session.deadline.progress(size, of=attempt)
+            self._file, lambda size: self._session.deadline.note_progress(size, key=attempt)
         )

@@ -6,37 +6,37 @@ import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from clusterboot.base.command_lines import STATUS
-from clusterboot.base.wording import count, join_words
+from clusterboot.base.wording import count_of, join_words
 from clusterboot.errors import Problem, UsageError, node_problem, refusal
-from clusterboot.keys.node_keys import cannot_select
+from clusterboot.keys.node_keys import select_rejection
 from clusterboot.local.binary import Binary
-from clusterboot.nodes.versions import format_of, missing_modules, reads, server_title
-from clusterboot.nodes.views import View, Views, number
+from clusterboot.nodes.versions import is_readable, missing_modules, rdb_format_of, server_title
+from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.safety.preflight import databases_needed
 from clusterboot.transfer.batches import Origin
 from clusterboot.transfer.rdb_files import RdbFile
-from clusterboot.transfer.shards import owners, replicas_of
+from clusterboot.transfer.shards import replicas_of, slot_owners
 from clusterboot.transfer.source import Source
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.permissions import missing_permissions
-from clusterboot.wire.replies import settings
+from clusterboot.wire.replies import parse_config
 
 # The settings that limit a command's size, with their defaults.
 SIZE_LIMITS = {"proto-max-bulk-len": 2**29, "client-query-buffer-limit": 2**30}
-_SAME_SERVER = (
+_SAME_SERVER_HINT = (
     "restore into a cluster that runs the same server as the source, in the same or a newer version"
 )
 
 
 def receivers(views: Views) -> list[View]:
     """Return the nodes that receive keys. Replicas count, because they run the same RESTORE commands."""
-    return [view for primary in owners(views) for view in (primary, *replicas_of(primary, views))]
+    return [view for primary in slot_owners(views) for view in (primary, *replicas_of(primary, views))]
 
 
-def has_keys(views: Views) -> Iterator[Problem]:
+def existing_keys_refusals(views: Views) -> Iterator[Problem]:
     """Yield a refusal if the cluster has keys."""
-    if holders := [view for view in owners(views) if view.keys]:
-        keys, first = sum(view.keys for view in holders), holders[0].name
+    if nonempty := [view for view in slot_owners(views) if view.keys]:
+        keys, first = sum(view.keys for view in nonempty), nonempty[0].name
         message = f"the cluster already has {keys:,} {'key, on' if keys == 1 else 'keys, some on'} {first}."
         hint = (
             "check that this is the right cluster. Then add '--existing keep' to restore only the keys that "
@@ -45,35 +45,39 @@ def has_keys(views: Views) -> Iterator[Problem]:
         yield refusal("target-has-keys", message, first, hint=hint)
 
 
-def takes_no_writes(views: Views) -> Iterator[Problem]:
+def unwritable_problems(views: Views) -> Iterator[Problem]:
     """Yield a problem for each primary that rejects writes from clients."""
-    for view in owners(views):
+    for view in slot_owners(views):
         if not (view.state_ok and view.writable) or view.lacks_replicas:
             message, hint = f"{view.name} is currently rejecting writes.", f"run '{STATUS}' to see why"
             yield node_problem("target-not-writable", message, view.name, hint=hint, commands=(STATUS,))
 
 
-def too_old(files: Sequence[RdbFile], views: Views) -> Iterator[Problem]:
+def file_format_refusals(files: Sequence[RdbFile], views: Views) -> Iterator[Problem]:
     """Yield a refusal if a node cannot read a file's RDB format."""
     pairs = ((file, view) for file in files for view in receivers(views))
-    if pair := next(((file, view) for file, view in pairs if not reads(file.format, format_of(view))), None):
+    if pair := next(
+        ((file, view) for file, view in pairs if not is_readable(file.format, rdb_format_of(view))), None
+    ):
         file, view = pair
         origin = f" from {file.shard.server}" if file.shard else ""
         message = f"{view.name} runs {server_title(view)}, which cannot read {file.path} "
         message += f"(RDB format {file.format}{origin})."
-        yield refusal("versions-cannot-load", message, view.name, hint=_SAME_SERVER)
+        yield refusal("versions-cannot-load", message, view.name, hint=_SAME_SERVER_HINT)
 
 
 def choose_server(binaries: Iterable[Binary], files: Sequence[RdbFile], views: Views) -> Binary:
     """Return the first server that loads all files and whose DUMP all nodes can read. Raises UsageError."""
-    oldest = min(receivers(views), key=lambda view: format_of(view) or 0)
+    oldest = min(receivers(views), key=lambda view: rdb_format_of(view) or 0)
     reasons = []
     for binary in binaries:
-        # `format_of` needs a view, so build one with only the binary's version.
-        own = format_of(View("", "", (), {f"{binary.kind.lower()}_version": binary.version}))
-        if unread := next((file for file in files if not reads(file.format, own)), None):
-            reasons.append(f"{binary.title} cannot load {unread.path}")
-        elif node := next((view for view in receivers(views) if not reads(own, format_of(view))), None):
+        # `rdb_format_of` needs a view, so build one with only the binary's version.
+        version = rdb_format_of(View("", "", (), {f"{binary.kind.lower()}_version": binary.version}))
+        if too_recent := next((file for file in files if not is_readable(file.format, version)), None):
+            reasons.append(f"{binary.title} cannot load {too_recent.path}")
+        elif node := next(
+            (view for view in receivers(views) if not is_readable(version, rdb_format_of(view))), None
+        ):
             reasons.append(f"{binary.title} writes a format that {server_title(node)} cannot read")
         else:
             return binary
@@ -82,18 +86,18 @@ def choose_server(binaries: Iterable[Binary], files: Sequence[RdbFile], views: V
     raise UsageError.of("server-not-found", message, hint=hint)
 
 
-def too_new(origin: Origin, views: Views) -> Problem | None:
+def dump_format_refusal(origin: Origin, views: Views) -> Problem | None:
     """Return a refusal if a node cannot read a live server's DUMP format."""
-    written = format_of(origin.view)
+    written = rdb_format_of(origin.view)
     for view in receivers(views):
-        if not reads(written, format_of(view)):
+        if not is_readable(written, rdb_format_of(view)):
             message = f"{view.name} runs {server_title(view)}, which cannot read {origin.source} "
             message += f"(RDB format {written} from {server_title(origin.view)})."
-            return refusal("versions-cannot-load", message, view.name, hint=_SAME_SERVER)
+            return refusal("versions-cannot-load", message, view.name, hint=_SAME_SERVER_HINT)
     return None
 
 
-def named_twice(origin: Origin, others: Mapping[str, Iterable[View]]) -> Problem | None:
+def same_server_refusal(origin: Origin, others: Mapping[str, Iterable[View]]) -> Problem | None:
     """Return a refusal if a live server belongs to one of the `others`, or replicates it.
 
     Copying a cluster onto itself would overwrite new values with those read a moment earlier.
@@ -107,7 +111,7 @@ def named_twice(origin: Origin, others: Mapping[str, Iterable[View]]) -> Problem
     return None
 
 
-async def lacks_databases(
+async def database_refusals(
     fleet: Asker, views: Views, origins: Sequence[Origin], later: Iterable[Source]
 ) -> list[Problem]:
     """Return a refusal if a source has keys in a database that a node does not have.
@@ -120,8 +124,8 @@ async def lacks_databases(
     if lacking := await missing_permissions(fleet, [(view.name, ("SELECT",)) for view in receivers(views)]):
         return lacking
     for view in receivers(views):
-        if await cannot_select(fleet, view.name, last) is not None:
-            keys = count(sum(origin.view.databases.get(last, 0) for origin in origins), "key")
+        if await select_rejection(fleet, view.name, last) is not None:
+            keys = count_of(sum(origin.view.databases.get(last, 0) for origin in origins), "key")
             message = f"{origins[0].source} has {keys} in database {last}, which {view.name} does not have."
             others = [origin for source in later for origin in await source.origins()]
             needed = databases_needed([*views.values(), *(origin.view for origin in (*origins, *others))])
@@ -134,12 +138,12 @@ async def lacks_databases(
 def lacking_modules(views: Views, origins: Sequence[Origin]) -> dict[str, str]:
     """Return, for each node, the source's modules that it lacks."""
     sources = [origin.view for origin in origins]
-    return {view.name: lacks for view in receivers(views) if (lacks := missing_modules(view, sources))}
+    return {view.name: missing for view in receivers(views) if (missing := missing_modules(view, sources))}
 
 
-def module_missing(source: str, kind: str, name: str, lacks: str) -> Problem:
+def missing_module_refusal(source: str, kind: str, name: str, missing: str) -> Problem:
     """Return the refusal for a source with keys of module type `kind`. Node `name` lacks the modules."""
-    message = f"{source} has keys of type {kind}, but {name} lacks the {lacks}."
+    message = f"{source} has keys of type {kind}, but {name} lacks the {missing}."
     hint = "load the same modules on all nodes (loadmodule in their config files), and restart them"
     return refusal("module-missing", message, name, hint=hint).as_server_step()
 
@@ -147,8 +151,8 @@ def module_missing(source: str, kind: str, name: str, lacks: str) -> Problem:
 async def max_value_size(fleet: Asker, views: Views) -> int:
     """Return the largest command size that all primaries accept. Assumes the defaults if CONFIG is denied."""
     questions = [("CONFIG", "GET", setting) for setting in SIZE_LIMITS]
-    answers = await asyncio.gather(*(fleet.ask(view.name, *questions) for view in owners(views)))
-    configs = [settings(*replies) for replies in answers]
+    answers = await asyncio.gather(*(fleet.ask(view.name, *questions) for view in slot_owners(views)))
+    configs = [parse_config(*replies) for replies in answers]
     return min(
-        number(config.get(name, "")) or default for config in configs for name, default in SIZE_LIMITS.items()
+        to_int(config.get(name, "")) or default for config in configs for name, default in SIZE_LIMITS.items()
     )

@@ -15,7 +15,10 @@ from clusterboot.wire.replies import Command, Rejected, Reply, raise_errors, wit
 
 CLUSTER_INFO: Command = ("CLUSTER", "INFO")
 CLUSTER_NODES: Command = ("CLUSTER", "NODES")
-GREETING: tuple[Command, ...] = (("INFO",), CLUSTER_INFO)  # the first commands that a run sends to a node
+FIRST_QUERIES: tuple[Command, ...] = (
+    ("INFO",),
+    CLUSTER_INFO,
+)  # the first commands that a run sends to a node
 CLUSTER_LINKS: Command = ("CLUSTER", "LINKS")  # since Redis 7.0
 REPLICATION: Command = ("INFO", "replication")
 COMMAND_STATS: Command = ("INFO", "commandstats")  # lists subcommands since Redis 7.0
@@ -27,7 +30,7 @@ DBSIZE: Command = ("DBSIZE",)
 PING: Command = ("PING",)
 
 # Seconds between two looks. SHORT_PAUSE applies while clients are blocked.
-PAUSE, SHORT_PAUSE = 0.05, 0.005
+POLL_SECONDS, FAST_POLL_SECONDS = 0.05, 0.005
 # Seconds to wait for a node's reply.
 ANSWER_SECONDS = 5.0
 
@@ -37,17 +40,17 @@ T = TypeVar("T")
 class Asker(Protocol):
     """The part of `client.Fleet` that is needed to query and change nodes.
 
-    `lines` caches parsed CLUSTER NODES lines, so that equal lines share one object (`parsing.parse_nodes`).
+    `peer_cache` caches parsed CLUSTER NODES lines, so that equal lines share one object (`parsing.parse_nodes`).
     """
 
-    lines: dict[tuple[str, ...], Any]
+    peer_cache: dict[tuple[str, ...], Any]
 
     async def ask(
-        self, name: str, *commands: Command, timeout: float = ..., at_once: int | None = ...
+        self, name: str, *commands: Command, timeout: float = ..., batch_size: int | None = ...
     ) -> list[Reply]:
         """Send commands to a node and return the replies. Raises NodeFailed if it does not answer."""
 
-    async def spread(self, name: str, *commands: Command, timeout: float = ...) -> list[Reply]:
+    async def ask_parallel(self, name: str, *commands: Command, timeout: float = ...) -> list[Reply]:
         """Like `ask`, but over several connections in parallel, for commands that block their client."""
 
     def descriptors(self) -> list[int]:
@@ -59,14 +62,14 @@ class Asker(Protocol):
     def add(self, node: Node) -> None:
         """Add a node, unless its name is already known."""
 
-    def apart(self) -> AbstractContextManager[Asker]:
+    def separate_connections(self) -> AbstractContextManager[Asker]:
         """Yield an asker with separate connections to the same nodes, and close them when the block ends."""
 
     def raw(self, name: str) -> AbstractAsyncContextManager[RawConnection]:
         """Yield a separate connection to a node for raw bytes, and close it when the block ends."""
 
 
-async def together(fleet: Asker, name: str, *commands: Command) -> list[Reply]:
+async def ask_atomically(fleet: Asker, name: str, *commands: Command) -> list[Reply]:
     """Send commands to a node in one transaction, so that no other client's command runs in between.
 
     If the user cannot run MULTI or the node has no memory to queue them, they run without a transaction.
@@ -84,19 +87,19 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def text(reply: Reply) -> str:
+def as_text(reply: Reply) -> str:
     """Return the reply if it is a string, otherwise an empty string."""
     return reply if isinstance(reply, str) else ""
 
 
 async def ask_or_raise(
-    fleet: Asker, name: str, *commands: Command, timeout: float = ANSWER_SECONDS, spread: bool = False
+    fleet: Asker, name: str, *commands: Command, timeout: float = ANSWER_SECONDS, parallel: bool = False
 ) -> list[Reply]:
     """Send commands to a node and return the replies. Raises NodeFailed on an error reply or no reply.
 
-    Set `spread` for commands that block their client.
+    Set `parallel` for commands that block their client.
     """
-    replies = await (fleet.spread if spread else fleet.ask)(name, *commands, timeout=timeout)
+    replies = await (fleet.ask_parallel if parallel else fleet.ask)(name, *commands, timeout=timeout)
     raise_errors(name, *replies)
     return replies
 
@@ -109,8 +112,8 @@ async def ask_all(
     async def attempt(name: str) -> T | Problem:
         try:
             return await ask(name)
-        except NodeFailed as failed:
-            return failed.problems[0]
+        except NodeFailed as error:
+            return error.problems[0]
 
     names = tuple(names)
     results = dict(zip(names, await asyncio.gather(*map(attempt, names)), strict=True))
@@ -118,7 +121,9 @@ async def ask_all(
     return {name: result for name, result in results.items() if not isinstance(result, Problem)}, problems
 
 
-async def poll_while(why_wait: Callable[[], Awaitable[T]], seconds: float = inf, pause: float = PAUSE) -> T:
+async def poll_while(
+    why_wait: Callable[[], Awaitable[T]], seconds: float = inf, pause: float = POLL_SECONDS
+) -> T:
     """Call `why_wait` repeatedly while it returns a reason (any true value), and return its last result.
 
     Gives up after `seconds`. If a call is slow because the nodes are busy, the pause after it is longer.
@@ -132,7 +137,7 @@ async def poll_while(why_wait: Callable[[], Awaitable[T]], seconds: float = inf,
         await asyncio.sleep(max(pause, min(10 * pause, now() - start)))
 
 
-async def finish(tasks: Iterable[asyncio.Task[None]], seconds: float) -> asyncio.CancelledError | None:
+async def finish_tasks(tasks: Iterable[asyncio.Task[None]], seconds: float) -> asyncio.CancelledError | None:
     """Wait for all tasks to finish, even if this coroutine is canceled. Cancel the tasks after `seconds`.
 
     Returns the last cancellation received while waiting, which the caller must raise.

@@ -17,7 +17,7 @@ from typing import Any
 
 from redis.exceptions import RedisError, ResponseError
 
-from clusterboot.base.addresses import is_numeric, is_socket
+from clusterboot.base.addresses import is_ip_address, is_unix_socket
 from clusterboot.errors import Cause, NodeFailed, Problem
 from clusterboot.topology import Credential, Node, Topology
 from clusterboot.wire import failures
@@ -25,20 +25,20 @@ from clusterboot.wire.ask import ANSWER_SECONDS, now
 from clusterboot.wire.connection import Connection, exchange
 from clusterboot.wire.pauses import timeout_without_pauses
 from clusterboot.wire.raw import RawConnection
-from clusterboot.wire.replies import Command, Login, Rejected, Reply, hide
-from clusterboot.wire.resolve import probe, resolve
+from clusterboot.wire.replies import Command, Login, Rejected, Reply, hide_secrets
+from clusterboot.wire.resolve import probe_port, resolve
 from clusterboot.wire.tls import tls_context
-from clusterboot.wire.traffic import OnExchange, Record
+from clusterboot.wire.traffic import OnExchange, Recorder
 
 CONNECT_SECONDS = 3.0
 _MIN_IDLE_SECONDS = 1.0
 _PROBE_SECONDS = 0.3
 # Maximum seconds to wait for replies to commands sent in advance (`greet`). Nearby nodes answer in time.
-_GREETING_SECONDS = 0.05
+_PREFETCH_SECONDS = 0.05
 # The number of connections that `spread` uses.
-_SPREAD = 16
+_PARALLEL_CONNECTIONS = 16
 # How many open files to allow per node for raw connections and for the files that they write to.
-_RAW_FILES = 6
+_RAW_FILES_PER_NODE = 6
 # Open files besides the connections: streams, event loop, records, probes of bus ports, name servers.
 _OTHER_FILES = 100
 
@@ -51,11 +51,11 @@ def allow_open_files(connections: int) -> None:
         return
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
-    except (ValueError, OSError) as refused:
-        most = soft if hard == resource.RLIM_INFINITY else hard
+    except (ValueError, OSError) as error:
+        limit = soft if hard == resource.RLIM_INFINITY else hard
         message = f"{connections} nodes need {needed} open files, but this process is limited "
         hint = f"raise the limit first, with 'ulimit -n {needed}' or, for a service, LimitNOFILE="
-        raise NodeFailed.of("too-few-open-files", f"{message}to {most}.", hint=hint) from refused
+        raise NodeFailed.of("too-few-open-files", f"{message}to {limit}.", hint=hint) from error
 
 
 class _Link:
@@ -66,14 +66,14 @@ class _Link:
         self.lock = asyncio.Lock()
         self.connection: Connection | None = None
         self.ip = ""
-        self.secret = ""
+        self.password = ""
         self.answered = False
         self.asked_at = 0.0  # loop time
-        self.spreading = asyncio.Lock()  # held while commands are spread over sibling links
+        self.parallel_lock = asyncio.Lock()  # held while commands are spread over sibling links
 
     @property
     def connected(self) -> bool:
-        return self.connection is not None and not self.connection.ended
+        return self.connection is not None and not self.connection.closed
 
     def sibling(self) -> _Link:
         """Return another link to the same server."""
@@ -88,32 +88,32 @@ class _Link:
 
 
 class Fleet:
-    """The connections to all nodes in a topology: one persistent connection each, plus more for `spread`."""
+    """The connections to all nodes in a topology: one persistent connection each, plus more for `ask_parallel`."""
 
     def __init__(
         self,
         topology: Topology,
         credential: Callable[[Node], Credential],
         deadline: float | None = None,
-        tap: OnExchange | None = None,
+        on_exchange: OnExchange | None = None,
     ) -> None:
         """Take the topology and a function that returns a node's username and password.
 
         A node must give its first reply by `deadline` (loop time), so that even a run shorter than
-        CONNECT_SECONDS can name the nodes that did not answer. `tap` is called with each command and its
+        CONNECT_SECONDS can name the nodes that did not answer. `on_exchange` is called with each command and its
         reply. Raises UsageError if a `tls` file cannot be used, NodeFailed if the open file limit is too low.
         """
-        allow_open_files(len(topology.reached))
+        allow_open_files(len(topology.all_nodes))
         self._tls = topology.tls
         # All connections share one context, because reading the certificates takes longer than a handshake.
         self.tls_context = None if topology.tls is None else tls_context(topology.tls)
         self._credential = credential
         self._deadline = deadline
-        self._tap = tap
-        self._links = {node.name: _Link(node) for node in topology.reached}
-        self._parallel: dict[str, list[_Link]] = {}
-        self._greetings: dict[tuple[str, tuple[Command, ...]], asyncio.Task[list[Reply]]] = {}
-        self.lines: dict[tuple[str, ...], Any] = {}
+        self._on_exchange = on_exchange
+        self._links = {node.name: _Link(node) for node in topology.all_nodes}
+        self._parallel_links: dict[str, list[_Link]] = {}
+        self._prefetched: dict[tuple[str, tuple[Command, ...]], asyncio.Task[list[Reply]]] = {}
+        self.peer_cache: dict[tuple[str, ...], Any] = {}
 
     def add(self, node: Node) -> None:
         """Add a node that is not in the topology. `credential` is also called for it.
@@ -125,11 +125,11 @@ class Fleet:
             self._links[node.name] = _Link(node)
 
     @contextmanager
-    def apart(self) -> Iterator[Fleet]:
+    def separate_connections(self) -> Iterator[Fleet]:
         """Yield a fleet with separate connections to the same nodes, and close them when the block ends."""
         fleet = copy(self)
         fleet._links = {name: link.sibling() for name, link in self._links.items()}
-        fleet._parallel, fleet._greetings = {}, {}
+        fleet._parallel_links, fleet._prefetched = {}, {}
         try:
             yield fleet
         finally:
@@ -138,15 +138,17 @@ class Fleet:
     @asynccontextmanager
     async def raw(self, name: str) -> AsyncIterator[RawConnection]:
         """Yield a separate connection to a node for raw bytes, and close it when the block ends."""
-        allow_open_files(len(self._links) * (1 + _RAW_FILES))
+        allow_open_files(len(self._links) * (1 + _RAW_FILES_PER_NODE))
         link = self._links[name].sibling()
-        record = None if self._tap is None else Record(self._tap, name, (), now)
-        async with self._dropped_on_failure(link, record):
-            await self._connect(link, record)
+        recorder = None if self._on_exchange is None else Recorder(self._on_exchange, name, (), now)
+        async with self._drop_on_failure(link, recorder):
+            await self._connect(link, recorder)
         assert link.connection is not None, "it is connected"
         try:
             explain = partial(self._explain, link=link)
-            yield RawConnection(link.connection.streams, name, link.connection.user, explain, self._tap)
+            yield RawConnection(
+                link.connection.streams, name, link.connection.user, explain, self._on_exchange
+            )
         finally:
             link.drop()
 
@@ -159,7 +161,7 @@ class Fleet:
         """Return the numeric address at which the node answered, or "" if it has not answered yet."""
         return self._links[name].ip
 
-    async def greet(self, *commands: Command) -> None:
+    async def prefetch(self, *commands: Command) -> None:
         """Send `commands` to all nodes in advance. The first `ask` for the same commands gets the replies.
 
         This lets the nodes prepare their replies while this process imports the modules that handle them.
@@ -167,15 +169,15 @@ class Fleet:
         for name in self._links:
             task = asyncio.ensure_future(self._ask(self._links[name], commands, ANSWER_SECONDS, None))
             task.add_done_callback(lambda done: done.cancelled() or done.exception())  # `ask` handles errors
-            self._greetings[name, commands] = task
-        await asyncio.wait(self._greetings.values(), timeout=_GREETING_SECONDS)
+            self._prefetched[name, commands] = task
+        await asyncio.wait(self._prefetched.values(), timeout=_PREFETCH_SECONDS)
 
     async def ask(
-        self, name: str, *commands: Command, timeout: float = ANSWER_SECONDS, at_once: int | None = None
+        self, name: str, *commands: Command, timeout: float = ANSWER_SECONDS, batch_size: int | None = None
     ) -> list[Reply]:
         """Send `commands` to a node in one pipeline and return one reply per command.
 
-        With `at_once`, commands are sent in batches of that size with at most two in flight, so that other
+        With `batch_size`, commands are sent in batches of that size with at most two in flight, so that other
         clients get a turn in between. In that mode an error reply stops the sending, and unsent commands get
         no reply. `timeout` is in seconds and applies to each reply, because reading thousands of replies on a
         busy machine takes longer.
@@ -184,32 +186,37 @@ class Fleet:
         with the named node's credentials. Error replies are `Rejected` values. Raises NodeFailed if the node
         is unreachable, rejects the credentials or does not answer in time. The next `ask` then reconnects.
         """
-        if (greeting := self._greetings.pop((name, commands), None)) is not None:
-            early = greeting.done()
-            await asyncio.wait([greeting], timeout=_GREETING_SECONDS)
-            if early or not greeting.done() or greeting.exception() is None:
-                return await greeting
+        if (prefetched := self._prefetched.pop((name, commands), None)) is not None:
+            was_done = prefetched.done()
+            await asyncio.wait([prefetched], timeout=_PREFETCH_SECONDS)
+            if was_done or not prefetched.done() or prefetched.exception() is None:
+                return await prefetched
             # The greeting failed just now, possibly by timing out while modules were being imported.
-        return await self._ask(self._links[name], commands, timeout, at_once)
+        return await self._ask(self._links[name], commands, timeout, batch_size)
 
-    async def spread(self, name: str, *commands: Command, timeout: float = ANSWER_SECONDS) -> list[Reply]:
+    async def ask_parallel(
+        self, name: str, *commands: Command, timeout: float = ANSWER_SECONDS
+    ) -> list[Reply]:
         """Like `ask`, but over several connections in parallel, for commands that block their client.
 
         Valkey replies to some commands only after its replicas have acknowledged them. Commands that reach a
         replica together are acknowledged immediately. A command that arrives later waits 40 ms, until TCP has
         acknowledged the replica's previous reply. So all connections are written to in one go.
         """
-        if name not in self._parallel:
-            allow_open_files(len(self._links) + _SPREAD * (len(self._parallel) + 1))
-            self._parallel[name] = [self._links[name].sibling() for _ in range(_SPREAD)]
-        parts = [commands[start::_SPREAD] for start in range(min(_SPREAD, len(commands)))]
-        links = self._parallel[name][: len(parts)]
-        async with self._links[name].spreading:
+        if name not in self._parallel_links:
+            allow_open_files(len(self._links) + _PARALLEL_CONNECTIONS * (len(self._parallel_links) + 1))
+            self._parallel_links[name] = [self._links[name].sibling() for _ in range(_PARALLEL_CONNECTIONS)]
+        parts = [
+            commands[start::_PARALLEL_CONNECTIONS]
+            for start in range(min(_PARALLEL_CONNECTIONS, len(commands)))
+        ]
+        links = self._parallel_links[name][: len(parts)]
+        async with self._links[name].parallel_lock:
             pings = [self._ask(link, (("PING",),), timeout, None) for link in links if not link.connected]
             if await asyncio.gather(*pings, return_exceptions=True) != [["PONG"]] * len(pings):
                 return await self.ask(name, *commands, timeout=timeout)  # no extra connections available
             pairs = [*zip(links, parts, strict=True)]
-            for write in [link.connection.writes(part) for link, part in pairs if link.connection]:
+            for write in [link.connection.prepare_write(part) for link, part in pairs if link.connection]:
                 write()
             requests = (self._ask(*pair, timeout, None, sent=True) for pair in pairs)
             results = await asyncio.gather(*requests, return_exceptions=True)
@@ -218,124 +225,130 @@ class Fleet:
             if isinstance(result, BaseException):
                 raise result
             replies.append(result)
-        return [replies[place % _SPREAD][place // _SPREAD] for place in range(len(commands))]
+        return [
+            replies[index % _PARALLEL_CONNECTIONS][index // _PARALLEL_CONNECTIONS]
+            for index in range(len(commands))
+        ]
 
     async def _ask(
         self,
         link: _Link,
         commands: tuple[Command, ...],
         timeout: float,
-        at_once: int | None,
+        batch_size: int | None,
         *,
         sent: bool = False,
     ) -> list[Reply]:
         name = link.node.name
-        record = None if self._tap is None else Record(self._tap, name, commands, now)
-        async with link.lock, self._dropped_on_failure(link, record):
+        recorder = None if self._on_exchange is None else Recorder(self._on_exchange, name, commands, now)
+        async with link.lock, self._drop_on_failure(link, recorder):
             if not sent:
                 await _drop_idle(link)
             if link.connection is None:
-                await self._connect(link, record)
+                await self._connect(link, recorder)
             assert link.connection is not None, "it is connected"
-            timeout = self._within(timeout, link)
+            timeout = self._cap_timeout(timeout, link)
             # Record the time before the exchange, because the server may close the connection as idle
             # (its `timeout` setting) while thousands of replies are still being read.
             link.asked_at = now()
-            secrets = {link.secret}
-            filled = tuple(self._filled(command, secrets) for command in commands)
+            secrets = {link.password}
+            filled = tuple(self._fill_in_logins(command, secrets) for command in commands)
             try:
-                async with timeout_without_pauses(timeout, self._latest(link)) as limit:
+                async with timeout_without_pauses(timeout, self._deadline_of(link)) as limit:
 
-                    def heard() -> None:
+                    def extend_timeout() -> None:
                         limit.reschedule(now() + timeout)
 
                     replies = await exchange(
-                        *(link.connection, name, filled, secrets, at_once, heard, record), sent=sent
+                        *(link.connection, name, filled, secrets, batch_size, extend_timeout, recorder),
+                        sent=sent,
                     )
-            except TimeoutError as slow:
-                raise NodeFailed(failures.silent(link.node, timeout)) from slow
+            except TimeoutError as timed_out:
+                raise NodeFailed(failures.no_reply_problem(link.node, timeout)) from timed_out
             link.answered = True
             return replies
 
     async def close(self) -> None:
         """Drop every connection. Never waits and never raises."""
-        for greeting in self._greetings.values():
-            greeting.cancel()
+        for prefetched in self._prefetched.values():
+            prefetched.cancel()
         self._drop()
 
     def _drop(self) -> None:
-        for link in chain(self._links.values(), *self._parallel.values()):
+        for link in chain(self._links.values(), *self._parallel_links.values()):
             link.drop()
 
     @asynccontextmanager
-    async def _dropped_on_failure(self, link: _Link, record: Record | None = None) -> AsyncIterator[None]:
+    async def _drop_on_failure(self, link: _Link, recorder: Recorder | None = None) -> AsyncIterator[None]:
         """Drop the connection on any failure, and turn redis-py and network errors into NodeFailed."""
         try:
             try:
                 yield
             except (RedisError, OSError, ValueError) as error:
                 raise NodeFailed(await self._explain(error, link)) from error
-        except BaseException as ended:
-            if record is not None:
-                record.broken(ended)
+        except BaseException as failure:
+            if recorder is not None:
+                recorder.on_failure(failure)
             link.drop()
             raise
 
-    async def _connect(self, link: _Link, record: Record | None) -> None:
+    async def _connect(self, link: _Link, recorder: Recorder | None) -> None:
         """Try each address of the node's host in turn, within a total of CONNECT_SECONDS.
 
         The address that answered last is tried first, since the name may now resolve to several servers.
         """
         node = link.node
         username, password = self._credential(node)
-        link.secret = password or ""
-        if record is not None:
+        link.password = password or ""
+        if recorder is not None:
             login = ("AUTH", *([username] if username else []), "(hidden)") if password else ()
-            record.connecting(node.address, *(["TLS"] if self._tls else []), *login)
+            recorder.on_connect(node.address, *(["TLS"] if self._tls else []), *login)
         try:
-            async with timeout_without_pauses(self._within(CONNECT_SECONDS, link), self._latest(link)):
-                known = is_numeric(node.host) or is_socket(node.host)
-                addresses = (node.host,) if known else await resolve(node.host, node.port)
-        except TimeoutError as slow:
-            raise NodeFailed(failures.unresolved(node)) from slow
-        seconds = left = self._within(CONNECT_SECONDS, link)
+            async with timeout_without_pauses(
+                self._cap_timeout(CONNECT_SECONDS, link), self._deadline_of(link)
+            ):
+                is_address = is_ip_address(node.host) or is_unix_socket(node.host)
+                addresses = (node.host,) if is_address else await resolve(node.host, node.port)
+        except TimeoutError as timed_out:
+            raise NodeFailed(failures.dns_timeout_problem(node)) from timed_out
+        seconds = left = self._cap_timeout(CONNECT_SECONDS, link)
         addresses = tuple(sorted(addresses, key=lambda ip: not (link.answered and ip == link.ip)))
         problems: dict[str, Problem] = {}
         for index, ip in enumerate(addresses):
             link.ip = ip
-            start, share = now(), self._within(left / (len(addresses) - index), link)
+            start, share = now(), self._cap_timeout(left / (len(addresses) - index), link)
             connection = Connection(ip, node.port, username, password, self._tls_arguments(node))
             try:
-                async with self._dropped_on_failure(link):
+                async with self._drop_on_failure(link):
                     link.connection = connection
                     await self._open(connection, link, share, seconds)
-                if record is not None:
-                    record.heard(ip)
+                if recorder is not None:
+                    recorder.on_reply(ip)
                 return
-            except NodeFailed as failed:
-                problems[ip] = failed.problems[0]
+            except NodeFailed as error:
+                problems[ip] = error.problems[0]
             left -= min(now() - start, share)  # at most `share`, in case this process was suspended
-        raise NodeFailed(failures.of_all(node, problems))
+        raise NodeFailed(failures.all_addresses_problem(node, problems))
 
     async def _open(self, connection: Connection, link: _Link, share: float, seconds: float) -> None:
         """Connect within `share` seconds. A failure reports `seconds`, the total for all addresses."""
         node = link.node
         try:
-            async with timeout_without_pauses(share, self._latest(link)):
+            async with timeout_without_pauses(share, self._deadline_of(link)):
                 await connection.connect()  # type: ignore[no-untyped-call]  # redis-py has no type here
-        except TimeoutError as slow:
+        except TimeoutError as timed_out:
             # Even a suspended server seems to accept connections, because the kernel accepts them.
             if connection.accepted:
-                raise NodeFailed(failures.silent(node, seconds)) from slow
+                raise NodeFailed(failures.no_reply_problem(node, seconds)) from timed_out
             if connection.handshake_begun:
-                raise NodeFailed(failures.silent_in_handshake(node, link.ip)) from slow
-            raise NodeFailed(failures.unreachable(node, link.ip, seconds)) from slow
-        except ResponseError as refused:
+                raise NodeFailed(failures.tls_timeout_problem(node, link.ip)) from timed_out
+            raise NodeFailed(failures.connect_timeout_problem(node, link.ip, seconds)) from timed_out
+        except ResponseError as error:
             # Do not chain the exception, because a server without AUTH echoes the password in its error.
-            reply = Rejected(hide((link.secret,), str(refused)), command="AUTH")
-            raise NodeFailed(failures.refused_login(reply, node, link.secret)) from None
+            reply = Rejected(hide_secrets((link.password,), str(error)), command="AUTH")
+            raise NodeFailed(failures.login_problem(reply, node, link.password)) from None
 
-    def _filled(self, command: Command, secrets: set[str]) -> Command:
+    def _fill_in_logins(self, command: Command, secrets: set[str]) -> Command:
         """Return a command with every `Login` filled in, and add the passwords to `secrets`."""
         if Login not in map(type, command):
             return command
@@ -357,20 +370,20 @@ class Fleet:
         return {"ssl": self.tls_context, "server_hostname": self._tls.server_name or node.host}
 
     async def _explain(self, error: Exception, link: _Link) -> Problem:
-        problem = failures.explain(error, link.node, link.ip, self._tls)
-        if problem.cause is not Cause.HUNG_UP or is_socket(link.ip):
+        problem = failures.explain_failure(error, link.node, link.ip, self._tls)
+        if problem.cause is not Cause.HUNG_UP or is_unix_socket(link.ip):
             return problem
-        if await probe(link.ip, link.node.port, _PROBE_SECONDS) == "refused":
-            return failures.died(link.node, link.ip)
+        if await probe_port(link.ip, link.node.port, _PROBE_SECONDS) == "refused":
+            return failures.server_died_problem(link.node, link.ip)
         if self._tls and not link.answered and link.connection and link.connection.accepted:
             # A TLS 1.3 server checks the client's certificate after the client has completed the handshake.
-            return failures.client_certificate(link.node, self._tls.cert, "it closed the connection")
-        return failures.hung_up(link.node, link.ip, answered=link.answered)
+            return failures.client_cert_problem(link.node, self._tls.cert, "it closed the connection")
+        return failures.hung_up_problem(link.node, link.ip, answered=link.answered)
 
-    def _within(self, seconds: float, link: _Link) -> float:
-        return min(seconds, max(0.05, self._latest(link) - now()))
+    def _cap_timeout(self, seconds: float, link: _Link) -> float:
+        return min(seconds, max(0.05, self._deadline_of(link) - now()))
 
-    def _latest(self, link: _Link) -> float:
+    def _deadline_of(self, link: _Link) -> float:
         """Return the loop time by which a node must answer. The deadline applies only to its first reply."""
         return inf if link.answered or self._deadline is None else self._deadline
 
@@ -388,6 +401,6 @@ async def _drop_idle(link: _Link) -> None:
         # A busy event loop needs two iterations to notice that the connection is closed.
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-    ended = link.connection is not None and link.connection.ended
-    if ended and await probe(link.ip, link.node.port, _PROBE_SECONDS) == "open":
+    closed = link.connection is not None and link.connection.closed
+    if closed and await probe_port(link.ip, link.node.port, _PROBE_SECONDS) == "open":
         link.drop()

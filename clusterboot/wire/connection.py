@@ -19,12 +19,20 @@ from typing import Any
 from redis.asyncio.connection import AbstractConnection
 from redis.exceptions import ResponseError
 
-from clusterboot.base.addresses import is_socket
+from clusterboot.base.addresses import is_unix_socket
 from clusterboot.errors import NodeFailed, Problem
-from clusterboot.wire.node_commands import name_of
-from clusterboot.wire.raw import write
-from clusterboot.wire.replies import Command, Filtered, Rejected, Reply, explain, hide, too_long
-from clusterboot.wire.traffic import Record
+from clusterboot.wire.node_commands import command_name
+from clusterboot.wire.raw import write_chunks
+from clusterboot.wire.replies import (
+    Command,
+    FilteredCommand,
+    Rejected,
+    Reply,
+    explain_reply,
+    hide_secrets,
+    too_long_problem,
+)
+from clusterboot.wire.traffic import Recorder
 
 # Limits for all replies to one request. CLUSTER LINKS for 2,000 nodes is 1 MB with 52,000 elements.
 MAX_BYTES = 8 * 2**20
@@ -33,7 +41,7 @@ MAX_DEPTH = 8
 # These commands return key names, values, functions or a log of moves. No server can be asked for a limited
 # number of bytes of them: a single name or element may have 512 MB, MEMORY USAGE only samples a value, and a
 # compact value is scanned in one go. So a request with one of them gets _DATA_FACTOR times the limits: 1 GiB.
-_USER_DATA = frozenset(
+_USER_DATA_COMMANDS = frozenset(
     {
         *("CLUSTER GETKEYSINSLOT", "SCAN", "DUMP", "LRANGE", "ZRANGE", "HSCAN", "HGET", "SSCAN"),
         *("FUNCTION LIST", "CLUSTER GETSLOTMIGRATIONS", "CLUSTER MIGRATION"),
@@ -41,14 +49,14 @@ _USER_DATA = frozenset(
 )
 _DATA_FACTOR = 128
 # The maximum line length and the size of each read, in bytes.
-_MAX_LINE, _CHUNK = 2**16, 2**16
+_MAX_LINE_BYTES, _CHUNK_BYTES = 2**16, 2**16
 # Keys are binary, so bytes that are not valid UTF-8 become lone surrogates and are sent back unchanged.
 # `render/words` and `render/json` escape them.
-BYTES_KEPT = "surrogateescape"
-_LINES = re.compile(r"([:+][^\r\n]*\r\n)+")
+KEEP_BYTES = "surrogateescape"
+_ONE_LINE_REPLIES = re.compile(r"([:+][^\r\n]*\r\n)+")
 
 
-class TooLong(ValueError):
+class ReplyTooLong(ValueError):
     """A RESP2 reply has too many bytes or elements. The message says which limit."""
 
 
@@ -66,7 +74,7 @@ class Connection(AbstractConnection):
             protocol=2,
             socket_timeout=None,
             socket_connect_timeout=None,
-            encoding_errors=BYTES_KEPT,
+            encoding_errors=KEEP_BYTES,
         )
         # Skip CLIENT SETINFO, which a node might reject. redis-py 7 uses driver_info, and earlier versions
         # use lib_name and lib_version.
@@ -76,7 +84,7 @@ class Connection(AbstractConnection):
         self.handshake_begun = self.accepted = False
 
     async def _connect(self) -> None:
-        if is_socket(self._ip):
+        if is_unix_socket(self._ip):
             self.streams = await asyncio.open_unix_connection(self._ip)
         elif self._tls:
             # Connect first and start TLS afterward, so that the caller knows which of the two timed out.
@@ -97,30 +105,34 @@ class Connection(AbstractConnection):
         return [("host", self._ip), ("port", self._port)]
 
     async def send(
-        self, commands: Iterable[Command], flows: Callable[[], None] = lambda: None, *, data: bool = False
+        self,
+        commands: Iterable[Command],
+        on_progress: Callable[[], None] = lambda: None,
+        *,
+        user_data: bool = False,
     ) -> None:
         """Send `commands` in one go. Each produces one reply, which `receive` reads.
 
-        `data` means that the replies contain user data. `flows` is called for each MiB that is sent, and for
+        `user_data` means that the replies contain user data. `on_progress` is called for each MiB that is sent, and for
         each MiB of user data that is received.
         """
-        self._replies.reset_bounds(flows if data else None)
+        self._replies.reset_limits(on_progress if user_data else None)
         assert self._writer is not None, "connect comes first"
-        await write(writer := self._writer, b"".join(map(_packed, commands)), flows)
+        await write_chunks(writer := self._writer, b"".join(map(_encode, commands)), on_progress)
         await writer.drain()
 
-    def writes(self, commands: Iterable[Command]) -> Callable[[], None]:
+    def prepare_write(self, commands: Iterable[Command]) -> Callable[[], None]:
         """Encode `commands` in advance, and return a function that only has to write them."""
-        self._replies.reset_bounds()
+        self._replies.reset_limits()
         assert self._writer is not None, "connect comes first"
-        return partial(self._writer.write, b"".join(map(_packed, commands)))
+        return partial(self._writer.write, b"".join(map(_encode, commands)))
 
-    async def receive(self, most: int = 1, wanted: str = "") -> list[Reply]:
-        """Wait for the next reply, and return it with any others that have arrived, up to `most` in total.
+    async def receive(self, limit: int = 1, line_filter: str = "") -> list[Reply]:
+        """Wait for the next reply, and return it with any others that have arrived, up to `limit` in total.
 
-        `wanted` filters the lines of the first reply. For that and for the errors, see `ReplyReader.read`.
+        `line_filter` filters the lines of the first reply. For that and for the errors, see `ReplyReader.read`.
         """
-        return [await self._replies.read(wanted), *self._replies.arrived(most - 1)]
+        return [await self._replies.read(line_filter), *self._replies.read_buffered(limit - 1)]
 
     async def read_response(self, *_: Any, **__: Any) -> Any:
         """Return the next reply, or raise it if it is an error. redis-py calls this for the AUTH reply."""
@@ -130,7 +142,7 @@ class Connection(AbstractConnection):
         return reply
 
     @property
-    def ended(self) -> bool:
+    def closed(self) -> bool:
         """Whether the node has closed the connection."""
         return self._reader is not None and self._reader.at_eof()
 
@@ -157,34 +169,34 @@ class ReplyReader:
     def __init__(self, stream: asyncio.StreamReader) -> None:
         self._stream = stream
         # The received data, one character per byte, and the offset at which the next reply starts.
-        self._data, self._at = "", 0
-        self.reset_bounds()
+        self._data, self._offset = "", 0
+        self.reset_limits()
 
-    def reset_bounds(self, data_flows: Callable[[], None] | None = None) -> None:
+    def reset_limits(self, on_progress: Callable[[], None] | None = None) -> None:
         """Reset the limits for the replies to the next request.
 
-        With `data_flows`, the higher limits for user data apply, and it is called for each MiB received.
+        With `on_progress`, the higher limits for user data apply, and it is called for each MiB received.
         """
-        self._data_flows, self._received = data_flows, 0
-        self._factor = _DATA_FACTOR if data_flows else 1
-        self._bytes, self._elements = self._factor * MAX_BYTES, self._factor * MAX_ELEMENTS
+        self._on_progress, self._received = on_progress, 0
+        self._factor = _DATA_FACTOR if on_progress else 1
+        self._bytes_left, self._elements_left = self._factor * MAX_BYTES, self._factor * MAX_ELEMENTS
 
-    async def read(self, wanted: str = "", depth: int = 1) -> Reply:
+    async def read(self, line_filter: str = "", depth: int = 1) -> Reply:
         """Return the next reply. Error replies are `Rejected` values.
 
-        A bulk reply keeps all its bytes (`BYTES_KEPT`), so that it can be sent back. If `wanted` is given,
+        A bulk reply keeps all its bytes (`KEEP_BYTES`), so that it can be sent back. If `line_filter` is given,
         only the lines that contain it are kept, and the reply may be of any length.
 
         Raises TooLong, another ValueError for invalid RESP2, or ConnectionResetError if the stream ends.
         """
         if depth > MAX_DEPTH:
             raise ValueError("reply is nested too deeply")
-        line = await self._line()
+        line = await self._read_line()
         kind, content = line[:1], line[1:]
         if kind == "+":
-            return _text(content, "replace")
+            return _decode(content, "replace")
         if kind == "-":
-            return Rejected(_text(content, "replace"))
+            return Rejected(_decode(content, "replace"))
         if kind == ":":
             return int(content)
         if kind not in ("$", "*"):
@@ -195,101 +207,103 @@ class ReplyReader:
         if length < 0:
             raise ValueError(f"invalid reply length {length}")
         if kind == "*":
-            return await self._list(length, depth)
-        if wanted:
-            return await self._lines_with(wanted, length)
-        return _text((await self._exactly(length + 2))[:-2])
+            return await self._read_list(length, depth)
+        if line_filter:
+            return await self._read_lines_with(line_filter, length)
+        return _decode((await self._read_exactly(length + 2))[:-2])
 
-    async def _list(self, length: int, depth: int) -> list[Reply]:
-        self._elements -= length
-        if self._elements < 0:
-            raise TooLong(f"more than {self._factor * MAX_ELEMENTS:,} elements")
+    async def _read_list(self, length: int, depth: int) -> list[Reply]:
+        self._elements_left -= length
+        if self._elements_left < 0:
+            raise ReplyTooLong(f"more than {self._factor * MAX_ELEMENTS:,} elements")
         elements: list[Reply] = []
         while len(elements) < length:
-            elements += self.arrived(length - len(elements))
+            elements += self.read_buffered(length - len(elements))
             if len(elements) < length:
                 elements.append(await self.read(depth=depth + 1))
         return elements
 
-    def arrived(self, most: int) -> list[Reply]:
-        """Return up to `most` replies that are already in the buffer. Stops at the first error or list.
+    def read_buffered(self, limit: int) -> list[Reply]:
+        """Return up to `limit` replies that are already in the buffer. Stops at the first error or list.
 
         This is the fast path for nearly all replies. Awaiting thousands of them one by one would dominate the
         run time.
         """
-        data, at = self._data, self._at
+        data, offset = self._data, self._offset
         replies: list[Reply] = []
-        while len(replies) < most:
-            if match := _LINES.match(data, at):
-                *lines, tail = match[0].split("\r\n", most - len(replies))
-                replies += [int(line[1:]) if line[0] == ":" else _text(line[1:], "replace") for line in lines]
-                at = match.end() - len(tail)
+        while len(replies) < limit:
+            if match := _ONE_LINE_REPLIES.match(data, offset):
+                *lines, tail = match[0].split("\r\n", limit - len(replies))
+                replies += [
+                    int(line[1:]) if line[0] == ":" else _decode(line[1:], "replace") for line in lines
+                ]
+                offset = match.end() - len(tail)
                 continue
-            if not data.startswith("$", at) or (end := data.find("\r\n", at)) < 0:
+            if not data.startswith("$", offset) or (end := data.find("\r\n", offset)) < 0:
                 break
-            stop = end + 2 + int(data[at + 1 : end])
+            stop = end + 2 + int(data[offset + 1 : end])
             if stop < end + 2 or stop + 2 > len(data):
                 break
-            replies.append(_text(data[end + 2 : stop]))
-            at = stop + 2
-        self._consume(at - self._at)
+            replies.append(_decode(data[end + 2 : stop]))
+            offset = stop + 2
+        self._consume(offset - self._offset)
         return replies
 
-    async def _line(self) -> str:
-        while (end := self._data.find("\r\n", self._at)) < 0:
-            if len(self._data) - self._at > _MAX_LINE:
+    async def _read_line(self) -> str:
+        while (end := self._data.find("\r\n", self._offset)) < 0:
+            if len(self._data) - self._offset > _MAX_LINE_BYTES:
                 raise ValueError("line is too long")
             await self._receive()
-        return self._consume(end + 2 - self._at)[:-2]
+        return self._consume(end + 2 - self._offset)[:-2]
 
-    async def _lines_with(self, wanted: str, length: int) -> str:
-        """Return the lines of a bulk reply that contain `wanted`. Only those count toward MAX_BYTES."""
+    async def _read_lines_with(self, line_filter: str, length: int) -> str:
+        """Return the lines of a bulk reply that contain `line_filter`. Only those count toward MAX_BYTES."""
         matches, tail = [], ""
         while length:
-            part = await self._exactly(min(length, _CHUNK))
+            part = await self._read_exactly(min(length, _CHUNK_BYTES))
             length -= len(part)
             *lines, tail = (tail + part).split("\n")
             for line in lines:
-                if wanted in line:
+                if line_filter in line:
                     matches.append(line)
                 else:
-                    self._bytes += len(line) + 1
-        await self._exactly(2)
-        return _text("\n".join([*matches, tail]))
+                    self._bytes_left += len(line) + 1
+        await self._read_exactly(2)
+        return _decode("\n".join([*matches, tail]))
 
-    async def _exactly(self, length: int) -> str:
-        if length > self._bytes:
-            raise self._too_many_bytes()
-        await self._receive(length - len(self._data) + self._at)
+    async def _read_exactly(self, length: int) -> str:
+        if length > self._bytes_left:
+            raise self._size_error()
+        await self._receive(length - len(self._data) + self._offset)
         return self._consume(length)
 
     async def _receive(self, missing: int = 1) -> None:
         """Add at least `missing` bytes to the buffer. Joining them only once keeps long replies fast."""
         parts = []
         while missing > 0:
-            data = await self._stream.read(_CHUNK)
+            data = await self._stream.read(_CHUNK_BYTES)
             if not data:
                 raise ConnectionResetError("the stream ended in the middle of a reply")
             parts.append(data.decode("latin-1"))
             missing -= len(data)
             mebibytes, self._received = divmod(self._received + len(data), 2**20)
-            if mebibytes and self._data_flows:
-                self._data_flows()
+            if mebibytes and self._on_progress:
+                self._on_progress()
         if parts:
-            self._data, self._at = "".join([self._data[self._at :], *parts]), 0
+            self._data, self._offset = "".join([self._data[self._offset :], *parts]), 0
 
-    def _too_many_bytes(self) -> TooLong:
-        return TooLong(f"more than {self._factor * MAX_BYTES >> 20:,} MiB")
+    def _size_error(self) -> ReplyTooLong:
+        return ReplyTooLong(f"more than {self._factor * MAX_BYTES >> 20:,} MiB")
 
     def _consume(self, length: int) -> str:
-        self._bytes -= length
-        if self._bytes < 0:
-            raise self._too_many_bytes()
-        taken = self._data[self._at : self._at + length]
-        self._at += length
-        if self._at == len(self._data):
+        self._bytes_left -= length
+        if self._bytes_left < 0:
+            raise self._size_error()
+        taken = self._data[self._offset : self._offset + length]
+        self._offset += length
+        if self._offset == len(self._data):
             # Otherwise each connection would keep its last reply in memory.
-            self._data, self._at = "", 0
+            self._data, self._offset = "", 0
         return taken
 
 
@@ -305,16 +319,16 @@ async def _connected_socket(ip: str, port: int) -> socket.socket:
     return tcp
 
 
-def _packed(command: Command) -> bytes:
+def _encode(command: Command) -> bytes:
     """Encode a command as RESP. redis-py's encoder is several times slower, and moves send many commands."""
     text = "".join([f"${len(word)}\r\n{word}\r\n" for word in command])
     if text.isascii():
         return f"*{len(command)}\r\n{text}".encode()
-    words = [word.encode(errors=BYTES_KEPT) for word in command]
+    words = [word.encode(errors=KEEP_BYTES) for word in command]
     return b"*%d\r\n%b" % (len(words), b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words))
 
 
-def _text(data: str, errors: str = BYTES_KEPT) -> str:
+def _decode(data: str, errors: str = KEEP_BYTES) -> str:
     """Decode UTF-8 data that is stored as one character per byte."""
     return data if data.isascii() else data.encode("latin-1").decode(errors=errors)
 
@@ -324,47 +338,47 @@ async def exchange(
     node: str,
     commands: tuple[Command, ...],
     secrets: Iterable[str],
-    at_once: int | None,
-    heard: Callable[[], None],
-    record: Record | None,
+    batch_size: int | None,
+    on_progress: Callable[[], None],
+    recorder: Recorder | None,
     *,
     sent: bool = False,
 ) -> list[Reply]:
-    """Send commands to `node` and return the replies. `heard` is called whenever the node advances.
+    """Send commands to `node` and return the replies. `on_progress` is called whenever the node advances.
 
-    With `at_once`, commands are sent in batches of that size with at most two in flight, and an error reply
-    stops the sending. `secrets` are hidden in error replies. `record` receives every command and reply.
+    With `batch_size`, commands are sent in batches of that size with at most two in flight, and an error reply
+    stops the sending. `secrets` are hidden in error replies. `recorder` receives every command and reply.
     `sent` means that the commands have already been sent.
     """
-    size = at_once or max(1, len(commands))
+    size = batch_size or max(1, len(commands))
     packets = deque(commands[start : start + size] for start in range(0, len(commands), size))
     replies: list[Reply] = []
-    awaited, data = 0, not _USER_DATA.isdisjoint(map(name_of, commands))
+    awaited, user_data = 0, not _USER_DATA_COMMANDS.isdisjoint(map(command_name, commands))
     while packets or len(replies) < awaited:
         if packets and awaited - len(replies) <= size:
             packet = packets.popleft()
-            if record is not None:
-                record.sent(len(packet))
+            if recorder is not None:
+                recorder.on_send(len(packet))
             if not sent:
-                await connection.send(packet, heard, data=data)
+                await connection.send(packet, on_progress, user_data=user_data)
             awaited += len(packet)
             continue
         command = commands[len(replies)]
-        wanted = command.wanted if isinstance(command, Filtered) else ""
+        line_filter = command.line_filter if isinstance(command, FilteredCommand) else ""
         try:
-            received = await connection.receive(awaited - len(replies), wanted)
+            received = await connection.receive(awaited - len(replies), line_filter)
         except (OSError, ValueError) as error:
             if problem := _explain(error, node, command, replies):
                 raise NodeFailed(problem) from error
             raise
         if isinstance(received[0], Rejected):
-            received[0] = Rejected(hide(secrets, received[0]), connection.user, name_of(command))
+            received[0] = Rejected(hide_secrets(secrets, received[0]), connection.user, command_name(command))
             packets.clear()
         replies += received
-        if record is not None:
+        if recorder is not None:
             for reply in received:
-                record.heard(reply)
-        heard()
+                recorder.on_reply(reply)
+        on_progress()
     return replies
 
 
@@ -372,5 +386,7 @@ def _explain(error: Exception, node: str, command: Command, replies: list[Reply]
     """Return why `command` got no reply, if the node or the reply reader gave a reason."""
     if replies and isinstance(replies[0], Rejected):
         # The server gave the reason and hung up: too many clients, or protected mode.
-        return explain(replies[0], node)
-    return too_long(node, name_of(command), str(error)) if isinstance(error, TooLong) else None
+        return explain_reply(replies[0], node)
+    return (
+        too_long_problem(node, command_name(command), str(error)) if isinstance(error, ReplyTooLong) else None
+    )

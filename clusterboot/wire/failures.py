@@ -18,13 +18,13 @@ from clusterboot.base.wording import join_words
 from clusterboot.errors import Cause, Problem, node_problem
 from clusterboot.topology import Auth, Node, Tls
 from clusterboot.wire.replies import CHECK_AUTH, CHECK_PROCESS, Rejected
-from clusterboot.wire.replies import explain as explain_reply
+from clusterboot.wire.replies import explain_reply as explain_reply
 from clusterboot.wire.tls import ssl_reason
 
 # Timeouts below this many seconds may be too short for a healthy node that is far away or on a busy host.
-_SHORT_TIMEOUT = 1.0
+_SHORT_TIMEOUT_SECONDS = 1.0
 # How to describe each failed address when a host has several.
-_NO_CONNECTION = {
+_NO_CONNECTION_TEXTS = {
     Cause.NOT_LISTENING: "nothing is listening",
     Cause.TIMED_OUT: "no answer",
     Cause.NO_ROUTE: "no route",
@@ -46,53 +46,53 @@ _ALERTS = {
 }
 
 
-def explain(error: BaseException, node: Node, ip: str, tls: Tls | None) -> Problem:
+def explain_failure(error: BaseException, node: Node, ip: str, tls: Tls | None) -> Problem:
     """Explain an exception from redis-py, the network or the reply reader. `ip` was tried, or is empty."""
-    chain = _chain(error)
+    chain = _exception_chain(error)
     for cause in chain:
         if isinstance(cause, ssl.SSLError):
-            return _handshake(cause, node, tls)
-    problems = (_network(cause, node, ip, tls) for cause in chain)
-    return next(filter(None, problems), None) or hung_up(node, ip, answered=False)
+            return _handshake_problem(cause, node, tls)
+    problems = (_network_problem(cause, node, ip, tls) for cause in chain)
+    return next(filter(None, problems), None) or hung_up_problem(node, ip, answered=False)
 
 
-def _network(cause: BaseException, node: Node, ip: str, tls: Tls | None) -> Problem | None:
+def _network_problem(cause: BaseException, node: Node, ip: str, tls: Tls | None) -> Problem | None:
     """Explain an exception from the network or the reply reader. Return None for any other exception."""
     if isinstance(cause, socket.gaierror):
         hint = "check the name and this machine's name server"
         text = f"cannot be found because the name {node.host} does not resolve."
         return _problem("name-not-resolved", text, node, hint)
     if isinstance(cause, ConnectionRefusedError):
-        return _not_listening(node, ip, tls)
+        return _not_listening_problem(node, ip, tls)
     if isinstance(cause, (ConnectionResetError, ConnectionAbortedError, BrokenPipeError)):
-        return hung_up(node, ip, answered=False)
+        return hung_up_problem(node, ip, answered=False)
     if isinstance(cause, TimeoutError):  # the kernel timed out an established connection
-        return unreachable(node, ip, None)
+        return connect_timeout_problem(node, ip, None)
     if isinstance(cause, ValueError):
         hint = "check the host and port. If the server requires TLS, add 'tls' to the topology"
         return _problem("not-redis", "answers, but not like a Redis or Valkey server.", node, hint, ip)
     if isinstance(cause, OSError) and cause.errno is not None:
         hint = "check the address and the network path to it: routes, firewalls, security groups"
-        text = f"cannot be reached at {_where(node, ip)}: {cause.strerror or cause}."
+        text = f"cannot be reached at {_format_address(node, ip)}: {cause.strerror or cause}."
         return _problem("unreachable", text, node, hint)
     return None
 
 
-def _not_listening(node: Node, ip: str, tls: Tls | None) -> Problem:
+def _not_listening_problem(node: Node, ip: str, tls: Tls | None) -> Problem:
     # --spawn starts servers on this machine, without TLS.
     spawn = ""
     if tls is None and is_loopback(node.host):
         spawn = f". For a local test cluster, '{UP} --spawn' starts the server"
         spawn += " (empty, unless you stopped it with 'down --keep-data')"
     hint = f"start the server, or fix its host and port in the topology{spawn}"
-    text = f"cannot be reached: nothing is listening at {_where(node, ip)}."
+    text = f"cannot be reached: nothing is listening at {_format_address(node, ip)}."
     return _problem("connection-refused", text, node, hint)
 
 
-def _handshake(error: ssl.SSLError, node: Node, tls: Tls | None) -> Problem:
+def _handshake_problem(error: ssl.SSLError, node: Node, tls: Tls | None) -> Problem:
     """Explain a failed TLS handshake with `node`, or a TLS alert from it."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return _server_certificate(error, node, tls or Tls())
+        return _server_cert_problem(error, node, tls or Tls())
     reason = error.reason or ""
     cert = tls.cert if tls else None
     if reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"):
@@ -105,28 +105,28 @@ def _handshake(error: ssl.SSLError, node: Node, tls: Tls | None) -> Problem:
     # Before TLS 1.3, there is no separate alert for a missing client certificate.
     missing = cert is None and reason.endswith("ALERT_HANDSHAKE_FAILURE")
     if missing or reason == "TLSV13_ALERT_CERTIFICATE_REQUIRED":
-        return client_certificate(node, None)
+        return client_cert_problem(node, None)
     if cert is not None and reason in _ALERTS:
-        return client_certificate(node, cert, _ALERTS[reason])
+        return client_cert_problem(node, cert, _ALERTS[reason])
     hint = "compare 'tls' in the topology with the server's tls- settings, and check the server's log"
     text = f"and clusterboot cannot negotiate TLS: {ssl_reason(error) or error}."
     return _problem("tls-failed", text, node, hint)
 
 
-def client_certificate(node: Node, cert: Path | None, why: str = "") -> Problem:
+def client_cert_problem(node: Node, cert: Path | None, reason: str = "") -> Problem:
     """Return the problem for a node that rejects or requires a client certificate.
 
-    `cert` is None if no certificate was sent. Otherwise `why` is the reason for the rejection.
+    `cert` is None if no certificate was sent. Otherwise `reason` is the reason for the rejection.
     """
     hint = f"set tls.cert to a certificate signed by a CA in the tls-ca-cert-file of {node.name}"
-    text = f"rejects the client certificate {cert}: {why}."
+    text = f"rejects the client certificate {cert}: {reason}."
     if cert is None:
         hint = "set tls.cert and tls.key, or set 'tls-auth-clients no' on the server"
         text = "requires a client certificate, but the topology does not specify one."
     return _problem("tls-client-certificate", text, node, hint)
 
 
-def _server_certificate(error: ssl.SSLCertVerificationError, node: Node, tls: Tls) -> Problem:
+def _server_cert_problem(error: ssl.SSLCertVerificationError, node: Node, tls: Tls) -> Problem:
     code = error.verify_code
     if code in _WRONG_NAME:
         name = tls.server_name or node.host
@@ -148,7 +148,7 @@ def _server_certificate(error: ssl.SSLCertVerificationError, node: Node, tls: Tl
     return _problem("tls-failed", text, node, hint)
 
 
-def _chain(error: BaseException) -> list[BaseException]:
+def _exception_chain(error: BaseException) -> list[BaseException]:
     """Return `error` and its causes, since redis-py wraps network exceptions."""
     chain: list[BaseException] = []
     cause: BaseException | None = error
@@ -160,7 +160,7 @@ def _chain(error: BaseException) -> list[BaseException]:
     return chain
 
 
-def hung_up(node: Node, ip: str, *, answered: bool) -> Problem:
+def hung_up_problem(node: Node, ip: str, *, answered: bool) -> Problem:
     """Return the problem for a node that closed the connection. `answered` is whether it ever answered."""
     # Redis 6.2, Redis 7.0 and Valkey 9.1 close a client's connection to the bus port without a reply. They do
     # the same on a TLS port if the client does not use TLS, so the two cases cannot be told apart.
@@ -171,36 +171,36 @@ def hung_up(node: Node, ip: str, *, answered: bool) -> Problem:
     return _problem("connection-lost", "closed the connection.", node, hint, ip)
 
 
-def died(node: Node, ip: str) -> Problem:
+def server_died_problem(node: Node, ip: str) -> Problem:
     """Return the problem for a node that closed the connection and refuses new ones."""
     hint = "check its log to see whether it crashed or was stopped, and start it again"
     text = "closed the connection and is no longer listening."
     return _problem("connection-lost", text, node, hint, ip)
 
 
-def unresolved(node: Node) -> Problem:
+def dns_timeout_problem(node: Node) -> Problem:
     """Return the problem for a node whose hostname lookup timed out."""
     hint = "check the name server that this machine uses"
     text = f"cannot be found because the name server lookup for {node.host} timed out."
     return _problem("name-not-resolved", text, node, hint)
 
 
-def unreachable(node: Node, ip: str, seconds: float | None) -> Problem:
+def connect_timeout_problem(node: Node, ip: str, seconds: float | None) -> Problem:
     """Return the problem for a connection that timed out. `seconds` is None if the kernel timed it out."""
-    spent = "in time" if seconds is None else f"within {_seconds(seconds)}"
-    hint = _with_more_time("check the address, and check for firewalls that drop packets", seconds)
-    text = f"cannot be reached: {_where(node, ip)} did not answer {spent}."
+    spent = "in time" if seconds is None else f"within {_format_seconds(seconds)}"
+    hint = _with_timeout_hint("check the address, and check for firewalls that drop packets", seconds)
+    text = f"cannot be reached: {_format_address(node, ip)} did not answer {spent}."
     return _problem("connect-timeout", text, node, hint)
 
 
-def silent(node: Node, seconds: float) -> Problem:
+def no_reply_problem(node: Node, seconds: float) -> Problem:
     """Return the problem for a node that accepts connections but did not answer within `seconds`."""
-    hint = _with_more_time(CHECK_PROCESS, seconds)
-    text = f"accepts connections but did not answer within {_seconds(seconds)}."
+    hint = _with_timeout_hint(CHECK_PROCESS, seconds)
+    text = f"accepts connections but did not answer within {_format_seconds(seconds)}."
     return _problem("not-answering", text, node, hint)
 
 
-def silent_in_handshake(node: Node, ip: str) -> Problem:
+def tls_timeout_problem(node: Node, ip: str) -> Problem:
     """Return the problem for a node that accepts connections but does not answer the TLS handshake."""
     hint = (
         "remove 'tls' from the topology, use the server's tls-port, or check whether the process is stopped"
@@ -209,21 +209,21 @@ def silent_in_handshake(node: Node, ip: str) -> Problem:
     return _problem("tls-not-spoken", text, node, hint, ip)
 
 
-def of_all(node: Node, problems: Mapping[str, Problem]) -> Problem:
+def all_addresses_problem(node: Node, problems: Mapping[str, Problem]) -> Problem:
     """Return one problem for a host that failed at all of its addresses.
 
     If any address answered, return the problem for that address. Otherwise summarize all of them.
     """
     for problem in problems.values():
-        if len(problems) == 1 or problem.cause not in _NO_CONNECTION:
+        if len(problems) == 1 or problem.cause not in _NO_CONNECTION_TEXTS:
             return problem
-    tried = ", ".join(f"{ip} ({_NO_CONNECTION[problem.cause]})" for ip, problem in problems.items())
+    tried = ", ".join(f"{ip} ({_NO_CONNECTION_TEXTS[problem.cause]})" for ip, problem in problems.items())
     hint = "start the server, or check the name, firewalls and the routes to these addresses"
     text = f"cannot be reached on port {node.port} at any address of {node.host}: {tried}."
     return _problem("unreachable", text, node, hint)
 
 
-def refused_login(reply: Rejected, node: Node, password: str) -> Problem:
+def login_problem(reply: Rejected, node: Node, password: str) -> Problem:
     """Explain a rejected login. If the credentials look malformed, say how, and where the password came from.
 
     Passwords are inspected only after the server rejects them, since odd characters may be legitimate.
@@ -237,17 +237,19 @@ def refused_login(reply: Rejected, node: Node, password: str) -> Problem:
     elif auth.password_file:
         source += f" in the file {auth.password_file}"
     login = {"the username": auth.username or "", source: password}
-    doubts = [f"{part} has {join_words(flaws)}" for part, text in login.items() if (flaws := _flaws(text))]
-    if not doubts:
+    notes = [
+        f"{part} has {join_words(flaws)}" for part, text in login.items() if (flaws := _find_flaws(text))
+    ]
+    if not notes:
         return problem
-    message = f"{problem.message.removesuffix('.')}. Note that {join_words(doubts)}."
+    message = f"{problem.message.removesuffix('.')}. Note that {join_words(notes)}."
     hint = f"remove any stray characters, or {CHECK_AUTH}"
     if auth.password and (variable := re.fullmatch(r"\$\{(\w+)\}", password)):
         hint = f"replace 'password' with 'password_env: {variable[1]}' in the topology"
     return problem._replace(message=message).with_hint(hint)
 
 
-def _flaws(password: str) -> list[str]:
+def _find_flaws(password: str) -> list[str]:
     text = password.removeprefix("\ufeff")
     line = text.rstrip("\r\n")
     word = line.strip()
@@ -263,16 +265,16 @@ def _flaws(password: str) -> list[str]:
     return [flaw for flaw, has in flaws.items() if has]
 
 
-def _with_more_time(hint: str, seconds: float | None) -> str:
-    short = seconds is not None and seconds < _SHORT_TIMEOUT
+def _with_timeout_hint(hint: str, seconds: float | None) -> str:
+    short = seconds is not None and seconds < _SHORT_TIMEOUT_SECONDS
     return f"{hint}, or allow more time with --timeout" if short else hint
 
 
-def _seconds(seconds: float) -> str:
+def _format_seconds(seconds: float) -> str:
     return f"{round(seconds, 1):g} s"
 
 
-def _where(node: Node, ip: str) -> str:
+def _format_address(node: Node, ip: str) -> str:
     return node.address if ip in ("", node.host) else f"{node.address} ({ip})"
 
 
@@ -280,6 +282,6 @@ def _problem(code: str, text: str, node: Node, hint: str, ip: str | None = None)
     """Return a problem whose message starts with the node's name and, if `ip` is given, the address tried."""
     subject = node.name
     if ip is not None:
-        where = _where(node, ip)
+        where = _format_address(node, ip)
         subject = where if node.name == node.address else f"{node.name} at {where}"
     return node_problem(code, f"{subject} {text}", node.name, hint=hint)

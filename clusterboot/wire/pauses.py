@@ -16,7 +16,7 @@ _TICK_SECONDS = 0.5
 
 
 @contextmanager
-def after_pauses(callback: Callable[[float], None]) -> Iterator[None]:
+def call_after_pauses(callback: Callable[[float], None]) -> Iterator[None]:
     """Call `callback` after each pause, with its length in seconds, before the overdue timers fire."""
     loop = asyncio.get_running_loop()
     timer: asyncio.TimerHandle
@@ -43,6 +43,6 @@ async def timeout_without_pauses(seconds: float, latest: float = inf) -> AsyncIt
         if (end := limit.when()) is not None and end < latest and not limit.expired():
             limit.reschedule(min(end + paused, latest))
 
-    with after_pauses(extend):
+    with call_after_pauses(extend):
         async with asyncio.timeout(seconds) as limit:
             yield limit

@@ -14,19 +14,19 @@ from operator import add
 from typing import TypeAlias
 
 from clusterboot.base.deadline import work_counter
-from clusterboot.base.wording import count
+from clusterboot.base.wording import count_of
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.wire.replies import Rejected, raise_errors
 from clusterboot.wire.traffic import Exchange, OnExchange
 
 RawReply: TypeAlias = bytes | int | Rejected | None
 
-_CHUNK = 2**20
-_MAX_LINE = 2**16
+_CHUNK_BYTES = 2**20
+_MAX_LINE_BYTES = 2**16
 _CACHED_SIZES = 1000
 _OK = b"+OK\r\n"
-_SIZES = {b"$%d" % size: size for size in range(_CACHED_SIZES)}
-_COMMON: dict[bytes, RawReply] = {b":-1": -1, b"$-1": None}
+_SIZE_BY_HEADER = {b"$%d" % size: size for size in range(_CACHED_SIZES)}
+_COMMON_REPLIES: dict[bytes, RawReply] = {b":-1": -1, b"$-1": None}
 
 
 class _Headers(dict[int, bytes]):
@@ -34,25 +34,27 @@ class _Headers(dict[int, bytes]):
         return b"$%d\r\n" % size
 
 
-_HEADERS = _Headers({size: line + b"\r\n" for line, size in _SIZES.items()})
+_HEADERS = _Headers({size: line + b"\r\n" for line, size in _SIZE_BY_HEADER.items()})
 
 
-def headers(strings: Iterable[bytes]) -> Iterator[bytes]:
+def bulk_headers(strings: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the RESP length header for each string. Looking a header up is faster than formatting it."""
     return map(_HEADERS.__getitem__, map(len, strings))
 
 
-def packed(*words: bytes) -> bytes:
+def encode_command(*words: bytes) -> bytes:
     """Encode a command as RESP."""
     return b"*%d\r\n%b" % (len(words), b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words))
 
 
-def for_each_key(names: Iterable[str], keys: Sequence[bytes]) -> list[bytes]:
+def encode_per_key(names: Iterable[str], keys: Sequence[bytes]) -> list[bytes]:
     """Return one RESP string per key, which runs each command in `names` (such as "MEMORY USAGE") on it."""
-    first, *others = (packed(*name.encode().split(), b"").removesuffix(b"$0\r\n\r\n") for name in names)
+    first, *others = (
+        encode_command(*name.encode().split(), b"").removesuffix(b"$0\r\n\r\n") for name in names
+    )
     # The key goes between these parts.
     parts = (first, *(b"\r\n" + start for start in others), b"\r\n")
-    return [*map(bytes.join, map(add, headers(keys), keys), repeat(parts))]
+    return [*map(bytes.join, map(add, bulk_headers(keys), keys), repeat(parts))]
 
 
 def any_rejected(replies: Iterable[RawReply]) -> bool:
@@ -60,17 +62,17 @@ def any_rejected(replies: Iterable[RawReply]) -> bool:
     return Rejected in {*map(type, replies)}
 
 
-async def write(writer: asyncio.StreamWriter, data: bytes, sent: Callable[[], object]) -> None:
-    """Write `data`, and call `sent` after each whole MiB, because a big value can outlast any timeout."""
+async def write_chunks(writer: asyncio.StreamWriter, data: bytes, on_progress: Callable[[], object]) -> None:
+    """Write `data`, and call `on_progress` after each whole MiB, because a big value can outlast any timeout."""
     start = 0
-    while len(data) - start > _CHUNK:
-        writer.write(data[start : (start := start + _CHUNK)])
+    while len(data) - start > _CHUNK_BYTES:
+        writer.write(data[start : (start := start + _CHUNK_BYTES)])
         await writer.drain()
-        sent()
+        on_progress()
     writer.write(data[start:])
 
 
-def _pieces(size: int, lines: Iterable[bytes]) -> list[bytes]:
+def _bulk_pieces(size: int, lines: Iterable[bytes]) -> list[bytes]:
     """Collect the `lines` that make up a string of `size` bytes with line breaks. It may be incomplete."""
     pieces, length = [], -2
     for line in lines:
@@ -91,37 +93,39 @@ class RawConnection:
         node: str,
         user: str,
         explain: Callable[[Exception], Awaitable[Problem]],
-        tap: OnExchange | None,
+        on_exchange: OnExchange | None,
     ) -> None:
         """Take the streams of a connection logged in as `user`. `explain` turns an error into a problem."""
         self._reader, self._writer = streams
         self.node = node
         self._user = user
         self._explain = explain
-        self._tap = tap
+        self._on_exchange = on_exchange
 
     @property
     def closed(self) -> bool:
         """Whether the node has closed the connection."""
         return self._reader.at_eof()
 
-    async def ask(self, name: str, commands: bytes, number: int, max_bytes: float = inf) -> list[RawReply]:
-        """Send `commands`, which encodes `number` commands that are all called `name`. Return the replies.
+    async def ask(
+        self, name: str, commands: bytes, command_count: int, max_bytes: float = inf
+    ) -> list[RawReply]:
+        """Send `commands`, which encodes `command_count` commands that are all called `name`. Return the replies.
 
         Only SCAN may reply with a list, which is flattened into the cursor and the keys. Error replies are
         `Rejected` values. The call fails if the replies total more than `max_bytes`. The bytes count as
         progress, because a single key can take minutes on a slow network.
         """
         start = asyncio.get_running_loop().time()
-        async with self._explained():
-            await write(self._writer, commands, work_counter("send", self.node, name))
-            replies = await self._replies(name, number, max_bytes)
-        if self._tap is not None:
+        async with self._translate_errors():
+            await write_chunks(self._writer, commands, work_counter("send", self.node, name))
+            replies = await self._read_replies(name, command_count, max_bytes)
+        if self._on_exchange is not None:
             # Show only the error codes, because the rest of an error may contain a key name.
             errors = [reply.partition(" ")[0] for reply in replies if isinstance(reply, Rejected)]
-            answer = f"({count(len(errors), 'error')}: {', '.join(sorted({*errors}))})" if errors else "OK"
-            sent = f"{name} ({count(number, 'command')}, {len(commands):,} bytes)"
-            self._tap(
+            answer = f"({count_of(len(errors), 'error')}: {', '.join(sorted({*errors}))})" if errors else "OK"
+            sent = f"{name} ({count_of(command_count, 'command')}, {len(commands):,} bytes)"
+            self._on_exchange(
                 Exchange(self.node, sent, answer, bool(errors), asyncio.get_running_loop().time() - start)
             )
         return replies
@@ -130,20 +134,21 @@ class RawConnection:
         """Select a database on a new connection."""
         if database:  # SELECT requires a permission, and database 0 is usable without it
             raise_errors(
-                self.node, *await self.ask("SELECT", packed(b"SELECT", b"%d" % database), 1, _MAX_LINE)
+                self.node,
+                *await self.ask("SELECT", encode_command(b"SELECT", b"%d" % database), 1, _MAX_LINE_BYTES),
             )
 
-    async def _replies(self, name: str, number: int, max_bytes: float) -> list[RawReply]:
+    async def _read_replies(self, name: str, command_count: int, max_bytes: float) -> list[RawReply]:
         replies: list[RawReply] = []
-        rest, missing, expected, received = b"", 1, number, work_counter("receive", self.node, name)
+        rest, missing, expected, on_progress = b"", 1, command_count, work_counter("receive", self.node, name)
         while len(replies) < expected:
             if not 0 < missing <= max_bytes:
                 raise ValueError("reply is too long")
-            data = await self._extended(rest, missing, received)
+            data = await self._read_more(rest, missing, on_progress)
             max_bytes -= len(data) - len(rest)
-            rest, missing, more = self._parse(name, data, replies)
-            expected += more
-        if not number <= len(replies) == expected:
+            rest, missing, extra_replies = self._parse(name, data, replies)
+            expected += extra_replies
+        if not command_count <= len(replies) == expected:
             raise ValueError("number of replies does not match number of commands")
         return replies
 
@@ -153,30 +158,30 @@ class RawConnection:
         Returns the remaining data, the minimum number of bytes needed to complete it, and how many extra
         replies to expect, since list items count as replies.
         """
-        if data.startswith(_OK) and data == _OK * (number := len(data) // len(_OK)):
-            replies += [b"OK"] * number
+        if data.startswith(_OK) and data == _OK * (ok_count := len(data) // len(_OK)):
+            replies += [b"OK"] * ok_count
             return b"", 1, 0
         # A copy spends most of its time here, and one `split` is much faster than reading reply by reply.
         *complete, last = data.split(b"\r\n")
-        lines, more = iter(complete), 0
+        lines, extra_replies = iter(complete), 0
         for line in lines:
-            if line in _COMMON:
-                replies.append(_COMMON[line])
-            elif (size := _SIZES.get(line)) is not None or line[:1] == b"$":
+            if line in _COMMON_REPLIES:
+                replies.append(_COMMON_REPLIES[line])
+            elif (size := _SIZE_BY_HEADER.get(line)) is not None or line[:1] == b"$":
                 size = size or int(line[1:])
                 if (value := next(lines, None)) is None or len(value) != size:
-                    pieces = _pieces(size, chain(() if value is None else (value,), lines))
+                    pieces = _bulk_pieces(size, chain(() if value is None else (value,), lines))
                     if not pieces or len(value := b"\r\n".join(pieces)) < size:
                         rest = b"\r\n".join([line, *pieces, last])
-                        return rest, len(line) + size + 4 - len(rest), more
+                        return rest, len(line) + size + 4 - len(rest), extra_replies
                 replies.append(value)
             elif line[:1] == b"*" and name == "SCAN":
-                more += max(0, int(line[1:])) - 1
+                extra_replies += max(0, int(line[1:])) - 1
             else:
                 replies.append(int(line[1:]) if line[:1] == b":" else self._line_reply(name, line))
-        if len(last) > _MAX_LINE:
+        if len(last) > _MAX_LINE_BYTES:
             raise ValueError("line is too long")
-        return last, 1, more
+        return last, 1, extra_replies
 
     def _line_reply(self, name: str, line: bytes) -> RawReply:
         if line[:1] == b"+":
@@ -185,48 +190,50 @@ class RawConnection:
             return Rejected(line[1:].decode(errors="replace"), self._user, name)
         raise ValueError("not a valid RESP2 reply")
 
-    async def _extended(
-        self, data: bytes, missing: int, received: Callable[[int], object] = lambda size: None
+    async def _read_more(
+        self, data: bytes, missing: int, on_progress: Callable[[int], object] = lambda size: None
     ) -> bytes:
-        """Return `data` extended by at least `missing` bytes. `received` gets the size of each piece."""
+        """Return `data` extended by at least `missing` bytes. `on_progress` gets the size of each piece."""
         parts = [data]
         while missing > 0:
-            parts.append(await self._reader.read(_CHUNK))
+            parts.append(await self._reader.read(_CHUNK_BYTES))
             if not parts[-1]:
                 raise ConnectionResetError("the stream ended in the middle of a reply")
             missing -= len(parts[-1])
-            received(len(parts[-1]))
+            on_progress(len(parts[-1]))
         return b"".join(parts)
 
     async def psync(self) -> int:
         """Request an RDB file, and return its replication offset once the server has forked."""
-        async with self._explained():
+        async with self._translate_errors():
             start = asyncio.get_running_loop().time()
-            self._writer.write(packed(b"PSYNC", b"?", b"-1"))
-            answer = await self._line()
-            if self._tap is not None:
+            self._writer.write(encode_command(b"PSYNC", b"?", b"-1"))
+            answer = await self._read_line()
+            if self._on_exchange is not None:
                 text, seconds = answer[1:].decode(errors="replace"), asyncio.get_running_loop().time() - start
-                self._tap(Exchange(self.node, "PSYNC ? -1", text, answer.startswith(b"-"), seconds))
+                self._on_exchange(Exchange(self.node, "PSYNC ? -1", text, answer.startswith(b"-"), seconds))
             self._expect(b"+FULLRESYNC", answer)
             return int(answer.split()[-1])
 
     async def rdb_file(self) -> AsyncGenerator[bytes]:
         """Yield the file that `psync` requested, in chunks."""
-        async with self._explained():
-            header = await self._line()
+        async with self._translate_errors():
+            header = await self._read_line()
             self._expect(b"$", header)
             # With repl-diskless-sync, the length is unknown and a random marker ends the file.
-            mark = header.removeprefix(b"$EOF:")
-            async for piece in self._until(mark) if mark != header else self._exactly(int(header[1:])):
+            delimiter = header.removeprefix(b"$EOF:")
+            async for piece in (
+                self._read_until(delimiter) if delimiter != header else self._read_exactly(int(header[1:]))
+            ):
                 yield piece
 
-    def _expect(self, start: bytes, line: bytes) -> None:
+    def _expect(self, prefix: bytes, line: bytes) -> None:
         if line.startswith(b"-"):
             raise_errors(self.node, self._line_reply("PSYNC", line))
-        if not line.startswith(start):
+        if not line.startswith(prefix):
             raise ValueError("not a reply to PSYNC")
 
-    async def _line(self) -> bytes:
+    async def _read_line(self) -> bytes:
         # Until the file starts, the server sends a newline every second, even if its save is stuck.
         while (line := await self._reader.readline()) == b"\n":
             pass
@@ -234,21 +241,21 @@ class RawConnection:
             raise ConnectionResetError("the stream ended before the file")
         return line[:-2]
 
-    async def _exactly(self, length: int) -> AsyncIterator[bytes]:
+    async def _read_exactly(self, length: int) -> AsyncIterator[bytes]:
         while length > 0:
-            piece = (await self._extended(b"", 1))[:length]
+            piece = (await self._read_more(b"", 1))[:length]
             length -= len(piece)
             yield piece
 
-    async def _until(self, mark: bytes) -> AsyncIterator[bytes]:
+    async def _read_until(self, delimiter: bytes) -> AsyncIterator[bytes]:
         tail = b""
-        while tail != mark:
-            data = await self._extended(tail, len(mark) + 1 - len(tail))
-            tail = data[-len(mark) :]
-            yield data[: -len(mark)]
+        while tail != delimiter:
+            data = await self._read_more(tail, len(delimiter) + 1 - len(tail))
+            tail = data[-len(delimiter) :]
+            yield data[: -len(delimiter)]
 
     @asynccontextmanager
-    async def _explained(self) -> AsyncIterator[None]:
+    async def _translate_errors(self) -> AsyncIterator[None]:
         try:
             yield
         except (OSError, ValueError) as error:

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 from typing import Self, TypeAlias
 
-from clusterboot.base.command_lines import STATUS, call
-from clusterboot.base.wording import shortened
+from clusterboot.base.command_lines import STATUS, call_line
+from clusterboot.base.wording import join_some
 from clusterboot.errors import Cause, Kind, Lasting, NodeFailed, Problem, Remedy, node_problem
-from clusterboot.wire.node_commands import name_of, rules_of
+from clusterboot.wire.node_commands import acl_rules_for, command_name
 
 Command = tuple[str, ...]
 Reply: TypeAlias = "str | int | list[Reply] | Rejected | None"
@@ -29,7 +29,7 @@ ENABLE_CLUSTER = (
 )
 # For each problem code: the pattern at the start of the reply, the message and the hint. The first match
 # wins. If the reply suggests SCRIPT KILL or FUNCTION KILL, `or_kill` adds that command to the hint.
-_KINDS = {
+_KNOWN_ERRORS = {
     "auth-required": (
         r"NOAUTH\b|ERR operation not permitted",
         "{node} requires a password, but the topology does not specify one.",
@@ -92,20 +92,20 @@ _KINDS = {
     "busy": (r"BUSY\b", "{node} is busy and accepts no other commands: {text}", "wait for it{or_kill}"),
 }
 # Shown below the hint, but not offered to scripts as a command, since it would overwrite any masterauth.
-_EXTRA_LINES = {"auth-required": (call((), 'CONFIG SET masterauth "${REDIS_PASSWORD:?}"'),)}
+_EXTRA_LINES = {"auth-required": (call_line((), 'CONFIG SET masterauth "${REDIS_PASSWORD:?}"'),)}
 # Matches NOPERM, including the form that EXEC uses: "EXECABORT Transaction discarded because of: NOPERM …".
 _DENIED = re.compile(r"(EXECABORT .*: )?NOPERM\b")
 # The parts of an error reply that must not be shown. "Unknown command" echoes the arguments, which may
 # include a password, as in 'redis-cli -a x'. ACL SETUSER echoes the word that it rejects, which may be a
 # password unless it starts like a rule. A busy server suggests SHUTDOWN NOSAVE, which would lose keys.
-_HARMFUL = re.compile(
+_UNSAFE_PARTS = re.compile(
     r", with args.*|(?<=ACL SETUSER modifier) '[^-+~&%(].*'(?=: )"
     r"| or (kill the server in a hard way using the )?SHUTDOWN NOSAVE( command)?",
     re.DOTALL,
 )
-# NOPERM can also deny access to keys, channels or databases. `_ALL` has the ACL rule that allows each kind.
-_ACCESS = re.compile(r"permissions to access .*?\b(key|channel|database)")
-_ALL = {"key": ("~*",), "channel": ("&*",), "database": ("alldbs",)}
+# NOPERM can also deny access to keys, channels or databases. `_ACCESS_RULES` has the ACL rule that allows each kind.
+_DENIED_ACCESS = re.compile(r"permissions to access .*?\b(key|channel|database)")
+_ACCESS_RULES = {"key": ("~*",), "channel": ("&*",), "database": ("alldbs",)}
 
 # Errors that may be harmless. "Unknown node" means that gossip has not arrived yet. "Already busy" and
 # "already non-zero" mean that another run made the change first. LOADING means that the node restarted.
@@ -122,7 +122,7 @@ _TRANSIENT = re.compile(
 # Errors that clear within seconds. The first means that the node is still deleting the keys of slots that it
 # exported by atomic slot migration (clusterCommand in Redis 8.4). The second means that it has not learned
 # yet that a replica was promoted.
-_PASSING = ("pending trim job", "Target node is not a master")
+_RETRYABLE = ("pending trim job", "Target node is not a master")
 
 
 class Login(str):
@@ -135,18 +135,18 @@ class Login(str):
     __slots__ = ()
 
 
-class Filtered(tuple[str, ...]):
-    """A command whose reply may have any number of lines, of which only those containing `wanted` matter.
+class FilteredCommand(tuple[str, ...]):
+    """A command whose reply may have any number of lines, of which only those containing `line_filter` matter.
 
     Short replies may be returned unfiltered. CLIENT LIST for 20,000 clients is 10 MB.
     """
 
-    wanted: str
+    line_filter: str
 
-    def __new__(cls, command: Command, wanted: str) -> Self:
+    def __new__(cls, command: Command, line_filter: str) -> Self:
         """Take the command and the text that the wanted lines contain."""
         filtered = super().__new__(cls, command)
-        filtered.wanted = wanted
+        filtered.line_filter = line_filter
         return filtered
 
 
@@ -171,12 +171,12 @@ class Rejected(str):
     @property
     def needs_login(self) -> bool:
         """Whether the node requires a password."""
-        return re.match(_KINDS["auth-required"][0], self) is not None
+        return re.match(_KNOWN_ERRORS["auth-required"][0], self) is not None
 
     @property
     def wrong_login(self) -> bool:
         """Whether the node rejected the username or password."""
-        return re.match(_KINDS["wrong-password"][0], self) is not None
+        return re.match(_KNOWN_ERRORS["wrong-password"][0], self) is not None
 
     @property
     def transient(self) -> bool:
@@ -187,50 +187,50 @@ class Rejected(str):
         return _TRANSIENT.match(self) is not None
 
     @property
-    def passes(self) -> bool:
+    def retryable(self) -> bool:
         """Whether the node will accept the same command within seconds."""
-        return any(words in self for words in _PASSING)
+        return any(words in self for words in _RETRYABLE)
 
     @property
-    def refuses_permission(self) -> bool:
+    def denied_or_unknown(self) -> bool:
         """Whether the user is not allowed to run the command, or the server does not have it."""
-        return explain(self, "").cause in Cause.FORBIDDEN
+        return explain_reply(self, "").cause in Cause.FORBIDDEN
 
     @property
     def denied_data(self) -> str:
         """The kind of data that NOPERM denies access to: "key", "channel", "database", or "" for none."""
-        access = _ACCESS.search(self)
+        access = _DENIED_ACCESS.search(self)
         return access[1] if access else ""
 
 
-def items(reply: Reply) -> list[Reply]:
+def as_list(reply: Reply) -> list[Reply]:
     """Return the reply if it is a list, otherwise an empty list."""
     return reply if isinstance(reply, list) else []
 
 
-def words(reply: Reply) -> list[str]:
+def as_strings(reply: Reply) -> list[str]:
     """Return the items of a list reply, with an empty string in place of each item that is not a string."""
-    return [item if isinstance(item, str) else "" for item in items(reply)]
+    return [item if isinstance(item, str) else "" for item in as_list(reply)]
 
 
-def settings(*replies: Reply) -> dict[str, str]:
+def parse_config(*replies: Reply) -> dict[str, str]:
     """Return the settings in replies to CONFIG GET."""
-    pairs = (zip(texts[::2], texts[1::2], strict=False) for texts in map(words, replies))
+    pairs = (zip(texts[::2], texts[1::2], strict=False) for texts in map(as_strings, replies))
     return dict(chain.from_iterable(pairs))
 
 
 def with_command(command: Command, reply: Reply) -> Reply:
     """Return the reply, with the rejected command attached if it is an error."""
-    return Rejected(reply, reply.user, name_of(command)) if isinstance(reply, Rejected) else reply
+    return Rejected(reply, reply.user, command_name(command)) if isinstance(reply, Rejected) else reply
 
 
-def explain(reply: Rejected, node: str) -> Problem:
+def explain_reply(reply: Rejected, node: str) -> Problem:
     """Explain an error reply from `node`. An unknown error is quoted along with the command."""
     if reply.denied:
-        return no_permission(node, [reply])
-    shown = harmless(reply)
+        return permission_problem(node, [reply])
+    shown = sanitize_error(reply)
     shown = shown if len(shown) <= MAX_SHOWN_LENGTH else shown[:MAX_SHOWN_LENGTH] + "…"
-    for code, (pattern, message, hint) in _KINDS.items():
+    for code, (pattern, message, hint) in _KNOWN_ERRORS.items():
         if re.match(pattern, reply):
             message = message.format(node=node, command=reply.command, text=shown)
             kill = re.search(r"\w+ KILL", reply)
@@ -245,7 +245,7 @@ def explain(reply: Rejected, node: str) -> Problem:
     setslot = Kind.SETSLOT_AT_REPLICA if "SETSLOT only with" in reply else Kind.SETSLOT_REFUSED
     kind = setslot if reply.command == "CLUSTER SETSLOT" else Kind.OTHER
     message = f"{node} refused {reply.command}: {shown}"
-    lasting = Lasting.PASSES if reply.passes else Lasting.MAY_PASS
+    lasting = Lasting.TRANSIENT if reply.retryable else Lasting.MAY_CLEAR
     return node_problem("refused", message, node, hint=hint, kind=kind, lasting=lasting)
 
 
@@ -253,75 +253,75 @@ def raise_errors(node: str, *replies: object, ignore: str = "") -> None:
     """Raise NodeFailed for the first error among `replies` that does not match the pattern `ignore`."""
     for reply in replies:
         if isinstance(reply, Rejected) and not (ignore and re.search(ignore, reply)):
-            raise NodeFailed(explain(reply, node))
+            raise NodeFailed(explain_reply(reply, node))
 
 
-def harmless(text: str) -> str:
+def sanitize_error(text: str) -> str:
     """Return an error reply without the parts that are unsafe to show."""
-    return _HARMFUL.sub("", text)
+    return _UNSAFE_PARTS.sub("", text)
 
 
-def no_permission(node: str, refused: Sequence[Rejected], rules: Iterable[str] = ()) -> Problem:
+def permission_problem(node: str, refused: Sequence[Rejected], rules: Iterable[str] = ()) -> Problem:
     """Return the problem for denied commands. Its hint grants the missing ACL rules, or `rules` if given."""
     commands = dict.fromkeys(reply.command for reply in refused if not reply.denied_data)
-    lacks = [f"run {shortened(list(commands))}"] if commands else []
+    lacks = [f"run {join_some(list(commands))}"] if commands else []
     lacks += dict.fromkeys(f"access all {reply.denied_data}s" for reply in refused if reply.denied_data)
     user = refused[0].user
     message = f"{node} does not allow the user {user} to {' or to '.join(lacks)}."
-    return node_problem("no-permission", message, node, **allow(user, rules or missing_rules(refused)))
+    return node_problem("no-permission", message, node, **acl_remedy(user, rules or missing_rules(refused)))
 
 
 def missing_rules(refused: Iterable[Rejected]) -> list[str]:
     """Return the ACL rules that allow what was refused."""
-    rules = (_ALL.get(reply.denied_data) or rules_of(reply.command) for reply in refused)
+    rules = (_ACCESS_RULES.get(reply.denied_data) or acl_rules_for(reply.command) for reply in refused)
     return list(dict.fromkeys(chain.from_iterable(rules)))
 
 
-def allow(user: str, rules: Iterable[str]) -> Remedy:
+def acl_remedy(user: str, rules: Iterable[str]) -> Remedy:
     """Return the remedy that grants `rules` to a user, quoted to work in both a shell and redis-cli."""
-    line = " ".join(["ACL SETUSER", *map(_quoted, (user, *rules))])
+    line = " ".join(["ACL SETUSER", *map(_quote, (user, *rules))])
     return {
         "hint": "run this as an administrator on each node that lacks the permission:",
         "extra_lines": (line,),
     }
 
 
-def _quoted(word: str) -> str:
+def _quote(word: str) -> str:
     if re.fullmatch(r"[\w+@=:.,/-]+", word):
         return word
     return '"' + re.sub(r'(["\\$`])', r"\\\1", word) + '"'
 
 
-def loading(node: str) -> Problem:
+def loading_problem(node: str) -> Problem:
     """Return the problem for a node that is loading its data, even if it has not replied with LOADING.
 
     While loading, Valkey 9.1 answers INFO and CLUSTER commands, but does not answer on the cluster bus.
     """
-    return explain(Rejected("LOADING"), node)
+    return explain_reply(Rejected("LOADING"), node)
 
 
-def too_long(node: str, command: str, size: str) -> Problem:
+def too_long_problem(node: str, command: str, size: str) -> Problem:
     """Return the problem for a reply that is too long. `size` is a phrase such as "more than 8 MiB"."""
     message = f"{node} sent a reply to {command} that is too long for clusterboot: {size}."
     hint = f"run {command} on it with redis-cli to see what makes the reply so long"
     return node_problem("reply-too-long", message, node, hint=hint)
 
 
-def slow(node: str) -> Problem:
+def slow_reply_problem(node: str) -> Problem:
     """Return the problem for a node that was reached but had not answered every query by the deadline."""
     message = f"{node} accepts connections but did not answer all queries in time."
     hint = "check the load on the process and its host, or allow more time with --timeout"
     return node_problem("answers-slowly", message, node, hint=hint)
 
 
-def stopped(node: str) -> Problem:
+def went_silent_problem(node: str) -> Problem:
     """Return the problem for a node that answered earlier in the run but not at the end."""
     message = f"{node} answered earlier in this run but had stopped answering by the end."
     hint = "check whether its process or host is stopped or cut off, or allow more time with --timeout"
     return node_problem("not-answering", message, node, hint=hint)
 
 
-def hide(secrets: Iterable[str], text: str) -> str:
+def hide_secrets(secrets: Iterable[str], text: str) -> str:
     """Return `text` with asterisks in place of each secret."""
     # Longest first, because a shorter secret may be part of a longer one.
     for secret in sorted(secrets, key=len, reverse=True):

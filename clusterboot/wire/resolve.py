@@ -13,13 +13,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Literal
 
-from clusterboot.base.addresses import is_loopback_address, is_numeric
+from clusterboot.base.addresses import is_ip_address, is_loopback_address
 from clusterboot.errors import NodeFailed, Problem, node_problem
 from clusterboot.topology import Announce, Node, Topology
 
 # Maximum seconds to resolve a hostname that comes from a node's settings rather than from the topology. If
 # the lookup fails, the address at which the node answered is used instead.
-_OWN_NAME_SECONDS = 2.0
+_LOOKUP_SECONDS = 2.0
 
 
 async def resolve(host: str, port: int) -> tuple[str, ...]:
@@ -34,10 +34,10 @@ async def resolve(host: str, port: int) -> tuple[str, ...]:
         try:
             infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
             deliver = partial(answer.set_result, tuple(dict.fromkeys(str(info[4][0]) for info in infos)))
-        except OSError as failed:
-            deliver = partial(answer.set_exception, failed)
-        except UnicodeError as failed:
-            deliver = partial(answer.set_exception, socket.gaierror(str(failed)))
+        except OSError as error:
+            deliver = partial(answer.set_exception, error)
+        except UnicodeError as error:
+            deliver = partial(answer.set_exception, socket.gaierror(str(error)))
         with suppress(RuntimeError):  # the loop may be closed by now
             loop.call_soon_threadsafe(lambda: answer.done() or deliver())
 
@@ -55,37 +55,39 @@ async def resolve_announced(
     time). Raises NodeFailed listing every name in the topology that does not resolve.
     """
 
-    async def resolved(node: Node) -> Node | Problem:
-        host, answered = hosts[node.name]
-        if is_numeric(host):
+    async def resolve_node(node: Node) -> Node | Problem:
+        host, reached_ip = hosts[node.name]
+        if is_ip_address(host):
             return node
         announce = node.announce or Announce(host)
-        seconds = until if node.announce else asyncio.get_running_loop().time() + _OWN_NAME_SECONDS
+        end = until if node.announce else asyncio.get_running_loop().time() + _LOOKUP_SECONDS
         try:
-            async with asyncio.timeout_at(seconds):
+            async with asyncio.timeout_at(end):
                 addresses = await resolve(host, node.port)
-        except OSError as failed:
+        except OSError as error:
             # Only a name from the topology must resolve here. If the name comes from the node's settings, it
             # is enough that the other nodes can resolve it.
             if node.announce is not None:
-                silent = isinstance(failed, TimeoutError)
-                fault = "could not be resolved in time" if silent else "does not resolve"
+                timed_out = isinstance(error, TimeoutError)
+                fault = "could not be resolved in time" if timed_out else "does not resolve"
                 message = f"other nodes cannot meet {node.name}, because its announced name {host} {fault}."
                 hint = "check announce.host in the topology, and this machine's name server"
                 return node_problem("name-not-resolved", message, node.name, hint=hint)
             addresses = ()
         # A machine may resolve its own name to a loopback address, which other nodes cannot reach.
         reachable = (ip for ip in addresses if not is_loopback_address(ip))
-        ip = answered if answered in addresses else next(reachable, answered)
+        ip = reached_ip if reached_ip in addresses else next(reachable, reached_ip)
         return node._replace(announce=announce._replace(host=ip))
 
-    results = await asyncio.gather(*map(resolved, topology.nodes))
+    results = await asyncio.gather(*map(resolve_node, topology.nodes))
     if problems := [result for result in results if isinstance(result, Problem)]:
         raise NodeFailed(*problems)
     return topology._replace(nodes=tuple(result for result in results if isinstance(result, Node)))
 
 
-async def probe(ip: str, port: int, seconds: float) -> Literal["open", "refused", "silent", "unreachable"]:
+async def probe_port(
+    ip: str, port: int, seconds: float
+) -> Literal["open", "refused", "silent", "unreachable"]:
     """Try a TCP connection to `ip` for up to `seconds`, close it immediately, and return the outcome."""
     try:
         async with asyncio.timeout(seconds):

@@ -15,8 +15,8 @@ from clusterboot.topology import Tls
 
 _MAX_FILE_BYTES = 16 * 2**20
 _VERSIONS = {"1.2": ssl.TLSVersion.TLSv1_2, "1.3": ssl.TLSVersion.TLSv1_3}
-_CERTIFICATE = b"-----BEGIN CERTIFICATE-----"
-_KEY = b"PRIVATE KEY-----"
+_PEM_CERTIFICATE = b"-----BEGIN CERTIFICATE-----"
+_PEM_KEY = b"PRIVATE KEY-----"
 
 
 def tls_context(tls: Tls) -> ssl.SSLContext:
@@ -29,43 +29,43 @@ def tls_context(tls: Tls) -> ssl.SSLContext:
     if tls.ca is None:
         context.load_default_certs()
     else:
-        _check(tls.ca, "ca", _CERTIFICATE, "certificate")
+        _check_pem_file(tls.ca, "ca", _PEM_CERTIFICATE, "certificate")
         _load(lambda: context.load_verify_locations(cafile=tls.ca), "ca", tls.ca)
     if tls.cert is not None and tls.key is not None:
         cert, key = tls.cert, tls.key
-        _check(cert, "cert", _CERTIFICATE, "certificate")
-        _check(key, "key", _KEY, "private key")
+        _check_pem_file(cert, "cert", _PEM_CERTIFICATE, "certificate")
+        _check_pem_file(key, "key", _PEM_KEY, "private key")
 
         def refuse_to_ask() -> str:  # otherwise OpenSSL would prompt for the passphrase and wait
-            raise _unusable("key", key, "it is encrypted, and passphrases are not supported")
+            raise _file_error("key", key, "it is encrypted, and passphrases are not supported")
 
         _load(lambda: context.load_cert_chain(cert, key, password=refuse_to_ask), "key", key)
     return context
 
 
-def _check(path: Path, setting: str, mark: bytes, content: str) -> None:
+def _check_pem_file(path: Path, setting: str, pem_label: bytes, content: str) -> None:
     try:
         if not path.is_file():
-            raise _unusable(setting, path, "it is not a file" if path.exists() else "it does not exist")
+            raise _file_error(setting, path, "it is not a file" if path.exists() else "it does not exist")
         with path.open("rb") as stream:
             data = stream.read(_MAX_FILE_BYTES)
-    except OSError as failed:
-        reason = "permission denied" if failed.errno == errno.EACCES else str(failed.strerror).lower()
-        raise _unusable(setting, path, reason) from None
-    if mark not in data:
-        raise _unusable(setting, path, f"it contains no {content} in PEM format")
+    except OSError as error:
+        reason = "permission denied" if error.errno == errno.EACCES else str(error.strerror).lower()
+        raise _file_error(setting, path, reason) from None
+    if pem_label not in data:
+        raise _file_error(setting, path, f"it contains no {content} in PEM format")
 
 
 def _load(load: Callable[[], None], setting: str, path: Path) -> None:
     try:
         load()
-    except ssl.SSLError as failed:
-        if failed.reason == "KEY_VALUES_MISMATCH":
-            raise _unusable(setting, path, "it does not match the certificate in tls.cert") from None
-        reason = ssl_reason(failed) or "the file is damaged"
-        raise _unusable(setting, path, f"OpenSSL rejected it ({reason})") from None
-    except OSError as failed:
-        raise _unusable(setting, path, (failed.strerror or "it cannot be read").lower()) from None
+    except ssl.SSLError as error:
+        if error.reason == "KEY_VALUES_MISMATCH":
+            raise _file_error(setting, path, "it does not match the certificate in tls.cert") from None
+        reason = ssl_reason(error) or "the file is damaged"
+        raise _file_error(setting, path, f"OpenSSL rejected it ({reason})") from None
+    except OSError as error:
+        raise _file_error(setting, path, (error.strerror or "it cannot be read").lower()) from None
 
 
 def ssl_reason(error: ssl.SSLError) -> str:
@@ -73,6 +73,6 @@ def ssl_reason(error: ssl.SSLError) -> str:
     return (error.reason or "").lower().replace("_", " ")
 
 
-def _unusable(setting: str, path: Path, reason: str) -> UsageError:
+def _file_error(setting: str, path: Path, reason: str) -> UsageError:
     hint = f"correct tls.{setting} in the topology; paths are relative to the topology file's directory"
     return UsageError.of("tls-file", f"tls.{setting} ({path}) cannot be used: {reason}.", hint=hint)

@@ -11,17 +11,17 @@ from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import NamedTuple
 
-from clusterboot.base.wording import beginning
+from clusterboot.base.wording import truncate_with_note
 from clusterboot.errors import ClusterbootError
-from clusterboot.wire.node_commands import may_be_shown, name_of
+from clusterboot.wire.node_commands import command_name, log_visibility
 from clusterboot.wire.replies import Command, Login, Rejected, Reply
 
-_SETTINGS = re.compile(r"(cluster|repl-diskless)-[a-z-]+|tls-(cluster|replication)|(tls-)?port")
-_STATES = ("OK", "QUEUED", "NOKEY")
+_PUBLIC_SETTINGS = re.compile(r"(cluster|repl-diskless)-[a-z-]+|tls-(cluster|replication)|(tls-)?port")
+_STATUS_REPLIES = ("OK", "QUEUED", "NOKEY")
 _EMPTY = '""'
 # The part of an error that is safe to show when the command is redacted. Servers echo arguments and code in
 # quotes or after a colon. MIGRATE echoes its target's error.
-_ERROR = re.compile(r"(ERR Target instance replied with error: )?((?!: )[^'\"`])*")
+_SAFE_ERROR_PREFIX = re.compile(r"(ERR Target instance replied with error: )?((?!: )[^'\"`])*")
 
 
 class Exchange(NamedTuple):
@@ -41,111 +41,117 @@ OnExchange = Callable[[Exchange], None]
 """A callback for each exchange. It must be fast and must not raise."""
 
 
-class Record:
-    """Reports each command of one request to the callback `tap` as soon as its reply arrives."""
+class Recorder:
+    """Reports each command of one request to the callback `on_exchange` as soon as its reply arrives."""
 
     def __init__(
-        self, tap: OnExchange, node: str, commands: Iterable[Command], clock: Callable[[], float]
+        self, on_exchange: OnExchange, node: str, commands: Iterable[Command], clock: Callable[[], float]
     ) -> None:
         """Take the commands in sending order, before any `Login` is filled in."""
-        self._tap = tap
+        self._on_exchange = on_exchange
         self._node = node
         self._commands = iter(commands)
         self._clock = clock
-        self._awaited: deque[tuple[Command, float]] = deque()
+        self._pending: deque[tuple[Command, float]] = deque()
 
-    def connecting(self, *where: str) -> None:
+    def on_connect(self, *where: str) -> None:
         """Record that a connection is being opened. It is logged as CONNECT, and its reply is the address."""
-        self._awaited.append((("CONNECT", *where), self._clock()))
+        self._pending.append((("CONNECT", *where), self._clock()))
 
-    def sent(self, number: int) -> None:
-        """Note that the next `number` commands are being sent."""
+    def on_send(self, count: int) -> None:
+        """Note that the next `count` commands are being sent."""
         now = self._clock()
-        self._awaited.extend((command, now) for command in islice(self._commands, number))
+        self._pending.extend((command, now) for command in islice(self._commands, count))
 
-    def heard(self, reply: Reply) -> None:
+    def on_reply(self, reply: Reply) -> None:
         """Report the oldest unanswered command with this reply."""
-        command, since = self._awaited.popleft()
-        self._tell(command, since, shown_reply(command, reply), isinstance(reply, Rejected))
+        command, sent_at = self._pending.popleft()
+        self._report(command, sent_at, redact_reply(command, reply), isinstance(reply, Rejected))
 
-    def broken(self, error: BaseException) -> None:
+    def on_failure(self, error: BaseException) -> None:
         """Report the unanswered commands, with the reason."""
-        why = error.problems[0].message if isinstance(error, ClusterbootError) else "stopped waiting"
-        for command, since in self._awaited:
-            self._tell(command, since, _error(command, why), failed=True)
+        reason = error.problems[0].message if isinstance(error, ClusterbootError) else "stopped waiting"
+        for command, sent_at in self._pending:
+            self._report(command, sent_at, _redact_error(command, reason), failed=True)
 
-    def _tell(self, command: Command, since: float, reply: str, failed: bool) -> None:
-        self._tap(Exchange(self._node, shown_command(command), reply, failed, self._clock() - since))
+    def _report(self, command: Command, sent_at: float, reply: str, failed: bool) -> None:
+        self._on_exchange(
+            Exchange(self._node, redact_command(command), reply, failed, self._clock() - sent_at)
+        )
 
 
-def shown_command(command: Command) -> str:
+def redact_command(command: Command) -> str:
     """Return a command in redacted form."""
-    title, number = name_of(command), _shown(command)
-    if title == "CONFIG SET":
-        return f"{title} {_settings(command[2:])}"
+    name, visible = command_name(command), _visible_word_count(command)
+    if name == "CONFIG SET":
+        return f"{name} {_redact_settings(command[2:])}"
     shown = [
         f"(login of {word}, if any)" if isinstance(word, Login) else word or _EMPTY
-        for word in command[:number]
+        for word in command[:visible]
     ]
-    if hidden := command[number:]:
-        if command[number - 1] == "KEYS":
-            shown.append(_size(hidden, "key"))
+    if hidden := command[visible:]:
+        if command[visible - 1] == "KEYS":
+            shown.append(_size_placeholder(hidden, "key"))
         else:
-            shown.append(_size(hidden if len(hidden) > 1 else hidden[0]))
+            shown.append(_size_placeholder(hidden if len(hidden) > 1 else hidden[0]))
     return " ".join(shown)
 
 
-def _shown(command: Command) -> int:
+def _visible_word_count(command: Command) -> int:
     """Return how many words of a command may be shown."""
-    title = name_of(command)
-    if may_be_shown(title) != "size":
+    name = command_name(command)
+    if log_visibility(name) != "size":
         return len(command)
-    if title == "MIGRATE" and "KEYS" in command:
+    if name == "MIGRATE" and "KEYS" in command:
         before = command[: command.index("KEYS")]
         if not any(word.upper() in ("AUTH", "AUTH2") for word in before if not isinstance(word, Login)):
             return len(before) + 1
-    return title.count(" ") + 1
+    return name.count(" ") + 1
 
 
-def shown_reply(command: Command, reply: Reply) -> str:
+def redact_reply(command: Command, reply: Reply) -> str:
     """Return a command's reply in redacted form."""
-    title = name_of(command)
+    name = command_name(command)
     if isinstance(reply, Rejected):
-        return _error(command, reply)
-    if may_be_shown(title) == "all" or not isinstance(reply, (str, list)) or reply in _STATES:
-        return _text(reply)
-    if title == "CONFIG GET" and isinstance(reply, list):
+        return _redact_error(command, reply)
+    if log_visibility(name) == "all" or not isinstance(reply, (str, list)) or reply in _STATUS_REPLIES:
+        return _format_reply(reply)
+    if name == "CONFIG GET" and isinstance(reply, list):
         words = [word for word in reply if isinstance(word, str)]
-        return _settings(words) if words == reply else _size(reply)
-    if title == "EXEC" and isinstance(reply, list):
+        return _redact_settings(words) if words == reply else _size_placeholder(reply)
+    if name == "EXEC" and isinstance(reply, list):
         # clusterboot uses transactions only to read and change settings.
-        return ", ".join(shown_reply(("CONFIG", "GET"), settings) for settings in reply)
-    return _size(reply, "key" if title == "CLUSTER GETKEYSINSLOT" else "item")
+        return ", ".join(redact_reply(("CONFIG", "GET"), settings) for settings in reply)
+    return _size_placeholder(reply, "key" if name == "CLUSTER GETKEYSINSLOT" else "item")
 
 
-def _error(command: Command, text: str) -> str:
+def _redact_error(command: Command, text: str) -> str:
     # A server that does not know CONFIG echoes the values of CONFIG SET.
-    whole = _shown(command) == len(command) and not (name_of(command) == "CONFIG SET" and "with args" in text)
-    part = None if whole else _ERROR.match(text)
-    return text if part is None else beginning(text, part.end())
+    whole = _visible_word_count(command) == len(command) and not (
+        command_name(command) == "CONFIG SET" and "with args" in text
+    )
+    part = None if whole else _SAFE_ERROR_PREFIX.match(text)
+    return text if part is None else truncate_with_note(text, part.end())
 
 
-def _text(reply: Reply) -> str:
+def _format_reply(reply: Reply) -> str:
     if isinstance(reply, list):
-        return f"[{', '.join(map(_text, reply))}]"
+        return f"[{', '.join(map(_format_reply, reply))}]"
     return "nil" if reply is None else str(reply)
 
 
-def _settings(words: Sequence[str]) -> str:
+def _redact_settings(words: Sequence[str]) -> str:
     """Format settings and their values: "cluster-node-timeout 15000 masterauth (hidden)"."""
     pairs = zip(words[::2], words[1::2], strict=False)
     return " ".join(
-        f"{setting} {value or _EMPTY}" if not value or _SETTINGS.fullmatch(setting) else f"{setting} (hidden)"
+        f"{setting} {value or _EMPTY}"
+        if not value or _PUBLIC_SETTINGS.fullmatch(setting)
+        else f"{setting} (hidden)"
         for setting, value in pairs
     )
 
 
-def _size(data: str | Sequence[Reply], noun: str = "item") -> str:
+def _size_placeholder(data: str | Sequence[Reply], noun: str = "item") -> str:
     """Return the placeholder for hidden data: "(64 keys)", "(1,234 bytes)"."""
     length = len(data)
     if isinstance(data, str):

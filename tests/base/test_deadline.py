@@ -6,16 +6,16 @@ import asyncio
 
 import pytest
 
-from clusterboot.base.deadline import Deadline, progress, work_counter
+from clusterboot.base.deadline import Deadline, note_progress, work_counter
 from tests.models import virtual_clock
 
 
 def test_only_a_number_higher_than_ever_before_is_progress() -> None:
     deadline = Deadline(10)
     steps = [(1, 5), (0, 5), (1, 4), (0, 6), (1, 5)]
-    assert [deadline.progress(*numbers) for numbers in steps] == [True, False, False, True, False]
-    assert [deadline.progress(1, of=node) for node in "abab"] == [True, True, False, False]
-    assert [deadline.progress(*numbers) for numbers in ((), (1, 5), (1, 6), (), (2, 6))] == [
+    assert [deadline.note_progress(*numbers) for numbers in steps] == [True, False, False, True, False]
+    assert [deadline.note_progress(1, key=node) for node in "abab"] == [True, True, False, False]
+    assert [deadline.note_progress(*numbers) for numbers in ((), (1, 5), (1, 6), (), (2, 6))] == [
         True,
         False,
         False,
@@ -29,11 +29,11 @@ def test_progress_restarts_a_limit_that_is_not_bounded(bounded: bool, left: floa
     async def main() -> None:
         deadline = Deadline(10, bounded=bounded)
         await asyncio.sleep(6)
-        assert (deadline.spent, deadline.left(), deadline.over) == (6, 4, False)
-        deadline.progress()
-        assert (deadline.spent, deadline.idle, deadline.left()) == (6, 0, left)
+        assert (deadline.elapsed, deadline.remaining(), deadline.expired) == (6, 4, False)
+        deadline.note_progress()
+        assert (deadline.elapsed, deadline.idle_seconds, deadline.remaining()) == (6, 0, left)
         await asyncio.sleep(left)
-        assert deadline.over
+        assert deadline.expired
 
     virtual_clock.run(main())
 
@@ -43,8 +43,8 @@ def test_a_pause_is_not_time_without_progress(bounded: bool, pause: float, left:
     async def main() -> None:
         deadline = Deadline(10, bounded=bounded)
         await asyncio.sleep(6)
-        deadline.skip(pause)
-        assert deadline.left() == left
+        deadline.exclude_pause(pause)
+        assert deadline.remaining() == left
 
     virtual_clock.run(main())
 
@@ -52,11 +52,11 @@ def test_a_pause_is_not_time_without_progress(bounded: bool, pause: float, left:
 def test_the_first_report_after_a_long_gap_counts_as_progress() -> None:
     async def main() -> None:
         deadline = Deadline(gap=5)
-        deadline.progress(1)
+        deadline.note_progress(1)
         for seconds, idle in ((3, 3), (4, 7), (6, 0)):
             await asyncio.sleep(seconds)
-            deadline.progress(1)
-            assert deadline.idle == idle
+            deadline.note_progress(1)
+            assert deadline.idle_seconds == idle
 
     virtual_clock.run(main())
 
@@ -73,7 +73,7 @@ def test_an_enforced_block_is_cancelled_at_the_deadline(
         async with deadline.enforced():
             with deadline.extended(extension):
                 await asyncio.sleep(1)
-                deadline.progress()
+                deadline.note_progress()
                 await asyncio.sleep(9)
 
     async def main() -> None:
@@ -81,7 +81,7 @@ def test_an_enforced_block_is_cancelled_at_the_deadline(
         await asyncio.sleep(spent)
         with pytest.raises(TimeoutError):
             await block(deadline)
-        assert deadline.spent == pytest.approx(ends)
+        assert deadline.elapsed == pytest.approx(ends)
 
     virtual_clock.run(main())
 
@@ -98,7 +98,7 @@ def test_work_counts_unless_it_is_a_mere_repeat(steps: str, bounded: bool, ends:
         async with deadline.enforced():
             for step in steps:
                 if step == "+":
-                    progress()
+                    note_progress()
                     continue
                 worked = work_counter(step)
                 for _ in range(5):
@@ -110,7 +110,7 @@ def test_work_counts_unless_it_is_a_mere_repeat(steps: str, bounded: bool, ends:
         deadline = Deadline(2.5, bounded=bounded)
         with pytest.raises(TimeoutError):
             await block(deadline)
-        assert deadline.spent == pytest.approx(ends + 0.5)
+        assert deadline.elapsed == pytest.approx(ends + 0.5)
 
     virtual_clock.run(main())
 
@@ -120,7 +120,7 @@ def test_progress_after_an_enforced_block_is_harmless() -> None:
         async with Deadline(2, bounded=False).enforced():
             worked = work_counter("a")
         worked()
-        progress()
+        note_progress()
 
     virtual_clock.run(main())
 
@@ -136,6 +136,6 @@ def test_a_late_block_is_cancelled_when_its_extension_ends() -> None:
         deadline = Deadline(2)
         with pytest.raises(TimeoutError):
             await block(deadline)
-        assert deadline.spent == pytest.approx(4)
+        assert deadline.elapsed == pytest.approx(4)
 
     virtual_clock.run(main())

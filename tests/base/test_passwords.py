@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from clusterboot.base.passwords import SECRET_SETTINGS, masked, may_be_secret
+from clusterboot.base.passwords import SECRET_SETTINGS, mask_password, may_be_secret
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,7 @@ from clusterboot.base.passwords import SECRET_SETTINGS, masked, may_be_secret
     ],
 )
 def test_only_the_password_in_an_argument_is_masked(argument: str, shown: str) -> None:
-    assert masked(argument) == shown
+    assert mask_password(argument) == shown
 
 
 def test_every_secret_setting_is_masked_in_server_logs() -> None:

@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from clusterboot.base.slots import ALL, COUNT, NONE, Slots, divide, split, union
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, SLOT_COUNT, Slots, allot_slots, split_by_weight, union
 from tests.models.world import examples
 
-RANGES = st.lists(st.tuples(st.integers(0, COUNT - 1), st.integers(0, 40)), max_size=8).map(
-    lambda starts: [(low, min(low + more, COUNT - 1)) for low, more in starts]
+RANGES = st.lists(st.tuples(st.integers(0, SLOT_COUNT - 1), st.integers(0, 40)), max_size=8).map(
+    lambda starts: [(low, min(low + more, SLOT_COUNT - 1)) for low, more in starts]
 )
 
 
@@ -27,12 +27,12 @@ def test_slots_behave_as_sets(left: list[tuple[int, int]], right: list[tuple[int
     assert list(slots) == sorted(plain(left))
     assert len(slots) == len(plain(left))
     assert bool(slots) == bool(plain(left))
-    assert {slot for slot in range(-1, COUNT + 1) if slot in slots} == plain(left)
+    assert {slot for slot in range(-1, SLOT_COUNT + 1) if slot in slots} == plain(left)
     assert set(slots | other) == plain(left) | plain(right)
     assert set(slots & other) == plain(left) & plain(right)
     assert set(slots - other) == plain(left) - plain(right)
     assert (slots == other) == (plain(left) == plain(right)), "equal sets have equal ranges"
-    assert slots.complement() == ALL - slots
+    assert slots.complement() == ALL_SLOTS - slots
     assert union([slots, other]) == slots | other
     assert Slots.parse(str(slots)) == slots
     assert Slots.from_numbers(plain(left)) == slots
@@ -40,10 +40,10 @@ def test_slots_behave_as_sets(left: list[tuple[int, int]], right: list[tuple[int
 
 def test_messages_show_only_the_first_of_many_ranges() -> None:
     few, many = Slots.of([(0, 5460), (7000, 7000)]), Slots.from_numbers(range(0, 10922, 2))
-    assert few.short == str(few) == "0-5460,7000"
-    assert many.short == "0,2,… (5461 in 5461 ranges)"
+    assert few.summary == str(few) == "0-5460,7000"
+    assert many.summary == "0,2,… (5461 in 5461 ranges)"
     assert str(many) == ",".join(map(str, many))
-    assert [slots.named for slots in (Slots.parse("5"), few)] == ["slot 5", "slots 0-5460,7000"]
+    assert [slots.phrase for slots in (Slots.parse("5"), few)] == ["slot 5", "slots 0-5460,7000"]
 
 
 @examples(100)
@@ -60,7 +60,7 @@ def test_take_returns_the_lowest_slots_and_the_rest(ranges: list[tuple[int, int]
 @given(RANGES, st.lists(st.floats(1e-6, 1e6), min_size=1, max_size=20))
 def test_split_divides_all_slots_by_weight(ranges: list[tuple[int, int]], weights: list[float]) -> None:
     whole = Slots.of(ranges)
-    parts = split(whole, weights)
+    parts = split_by_weight(whole, weights)
     assert union(parts) == whole
     assert sum(map(len, parts)) == len(whole)
     for part, weight in zip(parts, weights, strict=True):
@@ -69,19 +69,19 @@ def test_split_divides_all_slots_by_weight(ranges: list[tuple[int, int]], weight
 
 def test_slots_that_nobody_wants_are_divided_by_weight() -> None:
     half = Slots(((0, 8191),))
-    assert divide({"a": 1, "b": half, "c": 3}) == {
+    assert allot_slots({"a": 1, "b": half, "c": 3}) == {
         "a": Slots(((8192, 10239),)),
         "b": half,
         "c": Slots(((10240, 16383),)),
     }
-    assert divide({"b": half}) == {"b": half}
+    assert allot_slots({"b": half}) == {"b": half}
 
 
 @pytest.mark.parametrize(
     ("text", "expected"),
     [
-        ("", NONE),
-        ("0-16383", ALL),
+        ("", NO_SLOTS),
+        ("0-16383", ALL_SLOTS),
         ("5", Slots(((5, 5),))),
         (" 7 , 0-2,3-5 ,", Slots(((0, 5), (7, 7)))),
     ],

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from clusterboot.base.wording import agree, clause
+from clusterboot.base.wording import inflect, with_verb
 
 
 @pytest.mark.parametrize(
@@ -16,10 +16,10 @@ from clusterboot.base.wording import agree, clause
     ],
 )
 def test_verbs_and_pronouns_agree_with_their_subjects(singular: str, plural: str) -> None:
-    assert agree(singular, ["a"]) == singular
-    assert agree(singular, ["a", "b"]) == plural
+    assert inflect(singular, ["a"]) == singular
+    assert inflect(singular, ["a", "b"]) == plural
 
 
 def test_a_clause_names_its_subjects() -> None:
-    assert clause(["a"], "has lost its") == "a has lost its"
-    assert clause(["a", "b", "c"], "has lost its") == "a, b and c have lost their"
+    assert with_verb(["a"], "has lost its") == "a has lost its"
+    assert with_verb(["a", "b", "c"], "has lost its") == "a, b and c have lost their"

@@ -23,10 +23,10 @@ from clusterboot.commands import run as run_command
 from clusterboot.commands import spawn
 from clusterboot.commands import up as up_command
 from clusterboot.commands.connect import ConnectOptions, read_access
-from clusterboot.commands.process import interrupted
+from clusterboot.commands.process import interrupted_error
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import Exit, NodeFailed
-from clusterboot.local.clusters import Spawned
+from clusterboot.local.clusters import SpawnResult
 from clusterboot.operations import up as bootstrap
 from clusterboot.render import troubleshooting
 from clusterboot.results import UpResult
@@ -91,9 +91,9 @@ def test_the_default_of_timeout_bounds_a_rebalance_only_while_nothing_moves(
     timeout: float | None,
 ) -> None:
     """An explicit timeout applies to the whole run, its connections and the helper process."""
-    asked: list[bootstrap.Request] = []
+    asked: list[bootstrap.UpRequest] = []
 
-    async def up(request: bootstrap.Request) -> UpResult:
+    async def up(request: bootstrap.UpRequest) -> UpResult:
         asked.append(request)
         raise NodeFailed.of("x", "no.")
 
@@ -130,15 +130,15 @@ def test_a_user_at_a_terminal_learns_how_to_connect(
     monkeypatch.setattr(command.shutil, "which", lambda name: name if name in programs else None)
     result = formed()._replace(**changes)
     credentials = dict.fromkeys((node.name for node in result.topology.nodes), (None, None))
-    assert command._how_to_connect(result, credentials) == said
+    assert command._connect_hint(result, credentials) == said
 
 
 def test_a_run_that_failed_tells_what_it_had_moved(
     file: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async def up(request: bootstrap.Request) -> UpResult:
+    async def up(request: bootstrap.UpRequest) -> UpResult:
         failed = NodeFailed.of("x", "no.")
-        failed.outcome = rebalanced()
+        failed.partial_result = rebalanced()
         raise failed
 
     monkeypatch.setattr(bootstrap, "up", up)
@@ -238,11 +238,11 @@ def test_an_interrupt_after_spawning_says_how_to_stop_the_servers(
 
     def interrupt(work: Coroutine[object, object, object]) -> None:
         work.close()
-        raise interrupted(signal.SIGINT)
+        raise interrupted_error(signal.SIGINT)
 
     monkeypatch.setattr(command, "run_async", interrupt)
     for started, hinted in (("ab", True), ("", False)):
-        monkeypatch.setattr(spawn, "start_servers", lambda *_, names=started: Spawned((*names,)))
+        monkeypatch.setattr(spawn, "start_servers", lambda *_, names=started: SpawnResult((*names,)))
         assert command.up(Shell(json=True), file, ConnectOptions(), spawn=True) == Exit.SIGINT
         [error] = json.loads(capsys.readouterr().out)["errors"]
         assert (f"'clusterboot down {file}' stops the local servers" in error["hint"]) == hinted
@@ -354,7 +354,7 @@ def test_the_examples_of_the_help_are_command_lines(monkeypatch: pytest.MonkeyPa
     begun = []
     monkeypatch.setattr(Shell, "guard", lambda _, name, __: begun.append(name))
     monkeypatch.setattr(run_command, "run", lambda *_, **options: begun.append("run"))
-    monkeypatch.setattr("clusterboot.cli.app.leave", lambda _: None)
+    monkeypatch.setattr("clusterboot.cli.app.flush_and_exit", lambda _: None)
     every = get_command(flags.app)
     for name, command in every.commands.items():  # type: ignore[attr-defined]
         examples = command.epilog.partition("Examples:\n")[2].splitlines()
@@ -477,7 +477,7 @@ def test_a_code_is_explained_with_the_entry_of_the_docs() -> None:
     listed = clusterboot("explain").out
     [explained] = clusterboot("explain", "keys-unserved", "-o", "json").json()["entries"]
     assert "(values-kept ('clusterboot explain values-kept'))" in explained["text"]
-    entries = troubleshooting.read()
+    entries = troubleshooting.read_entries()
     assert {entry.code for entry in entries} - {"topology-…"} == {code for code, _, _ in ENTRIES}
     for entry in entries:
         assert f"  {entry.code}," in listed or f" {entry.code}" in listed

@@ -35,7 +35,7 @@ def test_every_form_works_in_every_position(
 ) -> None:
     calls, shell = [], Shell()
     monkeypatch.setattr(cli, "shell", shell)
-    monkeypatch.setattr(cli, "leave", calls.append)
+    monkeypatch.setattr(cli, "flush_and_exit", calls.append)
     monkeypatch.setattr(Shell, "guard", lambda _, name, work: (name, *work()))
     monkeypatch.setattr(call, "call", lambda _, file, words, __, nodes, **___: (file, nodes, words))
     app(f"{line.format(options)} --node --debug -- ECHO -v -- x".split(), standalone_mode=False)

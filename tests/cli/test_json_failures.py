@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from clusterboot.commands.process import interrupted
+from clusterboot.commands.process import interrupted_error
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import node_problem
 from tests.harness.cli import run
@@ -42,7 +42,7 @@ def test_success_prints_nothing_on_stderr_even_with_warnings() -> None:
 
 
 def test_an_interrupted_command_says_so(capsys: pytest.CaptureFixture[str]) -> None:
-    Shell(json=True).fail("up", interrupted(signal.SIGTERM).problems)
+    Shell(json=True).fail("up", interrupted_error(signal.SIGTERM).problems)
     line = "error: stopped by SIGTERM; no node settings were left changed. [interrupted]\n"
     assert capsys.readouterr().err == line
 

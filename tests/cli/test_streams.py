@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from clusterboot.commands import connect, process
-from clusterboot.commands.process import reader_gone
+from clusterboot.commands.process import is_reader_gone
 from clusterboot.commands.shell import Shell
 from clusterboot.disk import topology_file
 from clusterboot.errors import Exit, OutOfTime
@@ -68,14 +68,14 @@ def test_only_a_closed_pipe_has_lost_its_reader(
         gone = []
         for stream in (pipe, file, null):
             monkeypatch.setattr("sys.stdout", stream)
-            gone.append(reader_gone())
+            gone.append(is_reader_gone())
         monkeypatch.setattr("sys.stdout", pipe)
         os.set_blocking(writer, False)
         while os.write(writer, b"x" * 4096) == 4096 and select.select([], [writer], [], 0)[1]:
             pass
-        gone.append(reader_gone())  # the reader is asleep
+        gone.append(is_reader_gone())  # the reader is asleep
         os.close(reader)
-        assert (gone, reader_gone()) == ([False] * 4, True)
+        assert (gone, is_reader_gone()) == ([False] * 4, True)
 
 
 def test_watching_ends_when_its_reader_has_gone(file: Path) -> None:
@@ -136,13 +136,13 @@ def test_without_a_limit_a_result_waits_for_its_reader(
     (tmp_path / "topology.yaml").write_text(NODES)
     reader, writer = os.pipe()
     fcntl.fcntl(writer, fcntl.F_SETPIPE_SZ, 4096)
-    monkeypatch.setattr(connect.ConnectOptions, "seconds", lambda *_: 0.0)  # the default has expired
+    monkeypatch.setattr(connect.ConnectOptions, "time_limit", lambda *_: 0.0)  # the default has expired
     with os.fdopen(writer, "w") as stream, os.fdopen(reader, "rb") as result:
-        monkeypatch.setattr(sys, "stdout", process._output(stream))
+        monkeypatch.setattr(sys, "stdout", process._with_time_limit(stream))
         connect.read_access(tmp_path / "topology.yaml", connect.ConnectOptions())
         late = threading.Timer(1.5, lambda: result.read(4096))
         late.start()
-        Shell(json=True).result(lambda: {"ok": True, "long": "x" * 5_000}, lambda _: None)
+        Shell(json=True).print_result(lambda: {"ok": True, "long": "x" * 5_000}, lambda _: None)
         late.join()
 
 
@@ -163,7 +163,7 @@ def test_a_certificate_on_a_hanging_file_system_ends_at_the_time_limit(
     there = threading.Event()
     monkeypatch.setattr(Path, "read_bytes", lambda _: there.wait())
     with pytest.raises(OutOfTime, match=r"timed out while reading .*ca\.pem"):
-        topology_file.read_passwords(topology, left=lambda: 0.1)
+        topology_file.read_passwords(topology, time_left=lambda: 0.1)
     there.set()
 
 
@@ -171,7 +171,7 @@ def test_a_topology_on_a_hanging_file_system_ends_at_the_time_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     there = threading.Event()
-    monkeypatch.setattr(topology_file, "_read", lambda _: there.wait())
+    monkeypatch.setattr(topology_file, "_read_file", lambda _: there.wait())
     with pytest.raises(OutOfTime, match=r"timed out while reading the topology file t\.yaml"):
         topology_file.read("t.yaml", 0.1)
     there.set()

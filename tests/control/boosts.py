@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from clusterboot.control.boost import Boost
 from clusterboot.nodes.borrowed import (
-    TIMEOUT,
+    NODE_TIMEOUT,
 )
 from clusterboot.nodes.views import Views
 from clusterboot.observe.look import look_at
@@ -25,4 +25,4 @@ async def boosted(fleet: Fleet, helper: Helper | None = None) -> Boost:
 
 def timeouts(fleet: Fleet, name: str) -> list[str]:
     """The timeouts that a node was given, in order."""
-    return [value for _, node, key, value in fleet.settings if (node, key) == (name, TIMEOUT)]
+    return [value for _, node, key, value in fleet.settings if (node, key) == (name, NODE_TIMEOUT)]

@@ -13,12 +13,12 @@ from clusterboot.base.deadline import Deadline
 from clusterboot.base.slots import Slots
 from clusterboot.control.act import Actor
 from clusterboot.diagnosis.verdict import Judge
-from clusterboot.events import Done, Event, Looked, Moved, Note, Phase
-from clusterboot.forming.request import Request
+from clusterboot.events import Event, Looked, MoveProgress, Note, Phase, StepDone
+from clusterboot.forming.request import UpRequest
 from clusterboot.forming.run import Run
-from clusterboot.keys.unserved_keys import keys_elsewhere
+from clusterboot.keys.unserved_keys import keys_elsewhere_problems
 from clusterboot.observe.look import look_at
-from clusterboot.plan.placement import place
+from clusterboot.plan.placement import place_nodes
 from clusterboot.plan.steps import AddSlots, Meet, Replicate
 from clusterboot.wire.replies import Command, Reply
 from tests.forming.model import NAMES, Fleet, topology_of, up
@@ -62,7 +62,7 @@ async def test_keys_in_a_slot_that_another_node_is_to_get(
     fleet.keys = keys
     fleet.sent.clear()
     fleet.instead = lambda name, command: count
-    problems = await keys_elsewhere(fleet, steps, keys, hidden)
+    problems = await keys_elsewhere_problems(fleet, steps, keys, hidden)
     keys_of_a = ["keys-elsewhere", "a", "b"]
     assert [[problem.code, problem.node, problem.peer] for problem in problems] == [keys_of_a] * lost
     assert not (lost and hidden) or "--rebalance" in str(problems[0].hint)
@@ -156,11 +156,14 @@ ATTACH = Replicate("b", "a")
 @pytest.mark.parametrize(
     ("events", "nearer"),
     [
-        ([Done(MEET), Done(OTHER)], [True, True]),
-        ([Done(MEET), Done(MEET), Done(MEET, again=True)], [True, False, False]),
-        ([Done(MEET, extra=True), Done(OTHER, again=True)], [False, False]),
-        ([Done(ATTACH), Done(ATTACH)], [True, False]),
-        ([Moved(1, 9, 0, 0, 1), Moved(1, 9, 0, 0, 2), Moved(1, 9, 5, 9, 3)], [True, False, True]),
+        ([StepDone(MEET), StepDone(OTHER)], [True, True]),
+        ([StepDone(MEET), StepDone(MEET), StepDone(MEET, resent=True)], [True, False, False]),
+        ([StepDone(MEET, extra=True), StepDone(OTHER, resent=True)], [False, False]),
+        ([StepDone(ATTACH), StepDone(ATTACH)], [True, False]),
+        (
+            [MoveProgress(1, 9, 0, 0, 1), MoveProgress(1, 9, 0, 0, 2), MoveProgress(1, 9, 5, 9, 3)],
+            [True, False, True],
+        ),
         ([100, 100, 200, 0, 150, 201], [True, False, True, False, False, True]),
         ([Phase("meet"), Note("waiting")], [False, False]),
     ],
@@ -170,18 +173,18 @@ async def test_events_that_count_as_progress(events: Sequence[Event | int], near
     """A number stands for a look at a replica that has received that many bytes of its sync."""
     top = topology("a", "b", "c")
     world = fresh(top)
-    judge = Judge(place(top), world.views().ids)
+    judge = Judge(place_nodes(top), world.views().ids)
 
-    run = Run(Request(top, Fleet("abc"), lambda event: None, Deadline(60, bounded=False)))
+    run = Run(UpRequest(top, Fleet("abc"), lambda event: None, Deadline(60, bounded=False)))
     progress = []
     for event in events:
         if isinstance(event, int):
             view = replace(world.view("b"), info={"master_sync_read_bytes": str(event)})
-            run.looked(world.views().updated({"b": view}), {})
+            run.record_look(world.views().with_views({"b": view}), {})
             event = Looked(judge.verdict(run.views))
         await asyncio.sleep(1)
         run.report(event)
-        progress.append(run.deadline.idle == 0)
+        progress.append(run.deadline.idle_seconds == 0)
     assert progress == nearer
 
 
@@ -209,4 +212,4 @@ def test_only_lost_meets_are_sent_again() -> None:
         "OK" if command[:2] == ("CLUSTER", "MEET") and lost.pop(command[2], None) else None
     )
     steps = up(fleet, topology_of("abcdef"), timeout=60.0).result.steps
-    assert [(done.step.node, done.step.peer) for done in steps if done.again] == [("a", "c"), ("a", "e")]
+    assert [(done.step.node, done.step.peer) for done in steps if done.resent] == [("a", "c"), ("a", "e")]

@@ -30,9 +30,9 @@ def test_dismissing_ends_a_helper_even_if_it_is_stopped(monkeypatch: pytest.Monk
     asyncio.run(helper.start())
     (process,) = started
     os.kill(process.pid, signal.SIGSTOP)
-    helper.dismiss()
+    helper.stop()
     assert process.returncode == -signal.SIGKILL
-    helper.dismiss()  # a second call does nothing
+    helper.stop()  # a second call does nothing
 
 
 def test_calling_off_ends_only_a_helper_that_has_not_started(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -41,13 +41,13 @@ def test_calling_off_ends_only_a_helper_that_has_not_started(monkeypatch: pytest
     monkeypatch.setattr(helper_client, "_popen", lambda: next(processes))
     helper = HelperClient(TOPOLOGY, {"127.0.0.1:1": (None, None)}, 60.0)
     helper.launch()
-    helper.call_off()
+    helper.kill_if_unused()
     assert started[0].returncode == -signal.SIGKILL
     helper.launch()
     asyncio.run(helper.start())
-    helper.call_off()
+    helper.kill_if_unused()
     assert started[1].poll() is None
-    helper.dismiss()
+    helper.stop()
 
 
 @pytest.mark.parametrize("beats", [True, False])
@@ -59,7 +59,7 @@ def test_a_helper_waits_as_long_as_it_gets_beats(beats: bool) -> None:
         topology = load(f"version: 1\nnodes: [127.0.0.1:{port}]\n", "t.yaml")
 
         async def held_up() -> None:
-            helper = HelperClient(topology, {f"127.0.0.1:{port}": (None, None)}, 0.8, beats=beats)
+            helper = HelperClient(topology, {f"127.0.0.1:{port}": (None, None)}, 0.8, heartbeats=beats)
             await helper.start()
             try:
                 loop = asyncio.get_running_loop()
@@ -73,6 +73,6 @@ def test_a_helper_waits_as_long_as_it_gets_beats(beats: bool) -> None:
                     connected, _ = await asyncio.wait_for(loop.sock_accept(node), 30)
                     connected.close()
             finally:
-                helper.dismiss()
+                helper.stop()
 
         asyncio.run(held_up())

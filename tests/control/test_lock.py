@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from clusterboot.control.lock import hold
+from clusterboot.control.lock import cluster_lock
 from clusterboot.errors import Refused
 from tests.harness.asking import asking
 from tests.models.fake_node import Fake, bulk
@@ -18,7 +18,7 @@ OTHER = "id=4 addr=10.0.0.4:40000 name=clusterboot:{}:beef age=7 idle=0 flags=N 
 @pytest.mark.parametrize("state", ["wants", "moves", None])
 def test_another_run_is_seen_among_any_number_of_clients(state: str | None) -> None:
     async def run(address: str) -> None:
-        async with asking([address]) as (fleet, views), hold(fleet, views):
+        async with asking([address]) as (fleet, views), cluster_lock(fleet, views):
             pass
 
     other = "" if state is None else OTHER.format(state)

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from clusterboot.control import lock as module
-from clusterboot.control.lock import Lock, hold
+from clusterboot.control.lock import Lock, cluster_lock
 from clusterboot.errors import Interrupted, NodeFailed, Problem, Refused
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View, Views
@@ -94,7 +94,7 @@ class World:
                 await lock.acquire()
                 self.inside += 1
                 assert self.inside == 1, "two at once"
-                await lock.keep()
+                await lock.renew()
                 self.inside -= 1
             except Refused:
                 self.refused += 1
@@ -131,10 +131,10 @@ def test_two_runs_never_hold_a_cluster_at_once(
     async def running(lock: Lock, node: str, rival: module.Client) -> Problem:
         return Problem("rebalance-running", node)  # its queries for the hint cannot change the outcome
 
-    monkeypatch.setattr(Lock, "_running", running)
+    monkeypatch.setattr(Lock, "_rival_refusal", running)
     monkeypatch.setattr(module.asyncio, "sleep", pause)
     monkeypatch.setattr(module.asyncio, "gather", in_turn)
-    monkeypatch.setattr(module, "_LOOKS", looks)
+    monkeypatch.setattr(module, "_ATTEMPTS", looks)
     seen, refused, todo = set(), set(), [()]
     while todo:
         path: tuple[int, ...] = todo.pop()
@@ -162,7 +162,7 @@ def test_a_delayed_run_notices_that_another_run_has_taken_its_place() -> None:
         taking = asyncio.ensure_future(second.acquire())
         while "moves" not in nodes["a"].get(2, ""):  # noqa: ASYNC110
             await asyncio.sleep(0)
-        await first.keep()
+        await first.renew()
         nodes["b"].clear()
         await taking
 
@@ -174,7 +174,7 @@ def test_the_refusal_names_the_run_that_holds_the_cluster() -> None:
     names = {3: "clusterboot:moves:other", 4: "clusterboot:odd", 5: "app"}
 
     async def run() -> None:
-        async with hold(Fleet(dict.fromkeys("abc", names), 9), views("abc")):
+        async with cluster_lock(Fleet(dict.fromkeys("abc", names), 9), views("abc")):
             raise AssertionError
 
     with pytest.raises(Refused) as refused:
@@ -192,7 +192,7 @@ def test_a_run_keeps_its_name_at_three_nodes_until_another_run_has_taken_it() ->
     ended = []
 
     async def run() -> None:
-        async with hold(Fleet(nodes, 1), views("dcba")) as lock:
+        async with cluster_lock(Fleet(nodes, 1), views("dcba")) as lock:
             assert [list(nodes[name]) for name in "abcd"] == [[], [1], [1], [1]]
             nodes["b"].clear()  # it has restarted
             nodes["c"] = {2: "clusterboot:moves:other"}  # which is refused at d
@@ -217,9 +217,9 @@ def test_a_run_that_knows_only_the_staying_members_is_refused_too() -> None:
     before = views("abcde")
 
     async def run() -> None:
-        async with hold(Fleet(nodes, 1), before, leaving="abc"):
+        async with cluster_lock(Fleet(nodes, 1), before, leaving="abc"):
             with pytest.raises(Refused):
-                async with hold(Fleet(nodes, 2), Views({name: before[name] for name in "de"})):
+                async with cluster_lock(Fleet(nodes, 2), Views({name: before[name] for name in "de"})):
                     raise AssertionError
 
     virtual_clock.run(run())
@@ -228,7 +228,7 @@ def test_a_run_that_knows_only_the_staying_members_is_refused_too() -> None:
 def test_silent_nodes_do_not_hold_up_the_end() -> None:
     async def run() -> None:
         fleet = Fleet({name: {} for name in "abc"}, 1)
-        async with hold(fleet, views("abc")):
+        async with cluster_lock(fleet, views("abc")):
             fleet.silent = True
             await asyncio.sleep(5)
             before = asyncio.get_running_loop().time()
@@ -241,7 +241,7 @@ def test_a_signal_is_not_replaced_by_the_loss_of_the_name() -> None:
     nodes: dict[str, Names] = {"a": {}}
 
     async def run() -> None:
-        async with hold(Fleet(nodes, 1), views("a")):
+        async with cluster_lock(Fleet(nodes, 1), views("a")):
             nodes["a"] = {2: "clusterboot:moves:other"}
             try:
                 await asyncio.sleep(1e9)
@@ -257,7 +257,7 @@ def test_the_loss_of_the_name_is_reported_with_the_problems_of_the_run() -> None
     nodes: dict[str, Names] = {"a": {}}
 
     async def run() -> None:
-        async with hold(Fleet(nodes, 1), views("a")):
+        async with cluster_lock(Fleet(nodes, 1), views("a")):
             nodes["a"] = {2: "clusterboot:moves:other"}
             try:
                 await asyncio.sleep(1e9)
@@ -274,7 +274,7 @@ def test_a_user_that_may_not_see_connections_is_warned(forbidden: str) -> None:
     warned: list[Problem] = []
 
     async def run() -> None:
-        async with hold(Fleet({"a": {}}, 1, forbidden), views("a"), warned.extend):
+        async with cluster_lock(Fleet({"a": {}}, 1, forbidden), views("a"), warned.extend):
             await asyncio.sleep(5)
 
     virtual_clock.run(run())

@@ -11,19 +11,19 @@ from contextlib import suppress
 
 import pytest
 
-from clusterboot.control.revert import CALM_SECONDS, Configurator, Restoring
+from clusterboot.control.revert import STABLE_WAIT_SECONDS, Configurator, Reverter
 from clusterboot.nodes.borrowed import (
+    ALLOW_MIGRATION,
     BARRIER,
-    DELAY,
-    LOAD,
-    MIGRATION,
+    DISKLESS_LOAD,
     NO_FAILOVER,
+    NODE_TIMEOUT,
     SETTINGS,
-    TIMEOUT,
+    SYNC_DELAY,
     decode_mark,
-    own_to_hold,
-    to_hold,
-    to_lower,
+    lowered_values,
+    originals_to_pin,
+    pinned_values,
 )
 from clusterboot.wire.ask import now
 from clusterboot.wire.replies import Command, Rejected, Reply
@@ -31,12 +31,12 @@ from tests.forming.model import Fleet
 from tests.models import virtual_clock
 from tests.models.scripted import Act, FakeNode
 
-OWN = {TIMEOUT: "5000", DELAY: "5", LOAD: "disabled", NO_FAILOVER: "no", BARRIER: "1"}
-LOW = to_lower(OWN, 537) or {}
+OWN = {NODE_TIMEOUT: "5000", SYNC_DELAY: "5", DISKLESS_LOAD: "disabled", NO_FAILOVER: "no", BARRIER: "1"}
+LOW = lowered_values(OWN, 537) or {}
 PRIMARIES = {"a": None, "b": None, "c": None, "d": "a", "e": "b", "f": "c"}
 ALWAYS = (0.0, float("inf"))
 # Twice the original timeout plus a second, counted from when timeouts are restored.
-BOUND = CALM_SECONDS + 2 * 5 + 1
+BOUND = STABLE_WAIT_SECONDS + 2 * 5 + 1
 
 Spans = Mapping[str, tuple[float, float]]
 """By node, since when and until when something is so, in seconds since the start."""
@@ -100,18 +100,18 @@ def restore(
     *,
     linger: float = 0.0,
     within: float = 200.0,
-    calm: float = CALM_SECONDS,
+    calm: float = STABLE_WAIT_SECONDS,
     lowered: Mapping[str, Mapping[str, str]] | None = None,
     by_hand: tuple[float, Mapping[str, str]] = (0.0, {}),
-) -> Restoring:
-    """Run a `Restoring`, canceled after `within` seconds. A user sets something on d at some moment."""
+) -> Reverter:
+    """Run a `Reverter`, canceled after `within` seconds. A user sets something on d at some moment."""
 
-    async def work() -> Restoring:
+    async def work() -> Reverter:
         asyncio.get_running_loop().call_later(by_hand[0], fleet.nodes["d"].config.update, by_hand[1])
-        restoring = Restoring(fleet, PRIMARIES, lowered)
+        restoring = Reverter(fleet, PRIMARIES, lowered)
         with suppress(TimeoutError):
             async with asyncio.timeout(within):
-                await restoring.run(calm=calm, linger=linger)
+                await restoring.run(stable_wait=calm, retry_seconds=linger)
         fleet.ended = now() - 1000
         return restoring
 
@@ -123,13 +123,13 @@ def test_without_trouble_all_is_restored_at_once_and_elections_after_every_timeo
     fleet = Cluster(old=old)
     restoring = restore(fleet)
     assert fleet.configs == dict.fromkeys(PRIMARIES, OWN)
-    assert (sorted(restoring.restored), restoring.not_restored, restoring.waited) == ([*PRIMARIES], {}, False)
+    assert (sorted(restoring.reverted), restoring.not_reverted, restoring.waited) == ([*PRIMARIES], {}, False)
     looks = [sent.command for sent in fleet.sent]
     assert ("CLUSTER", "NODES") not in looks, "a long reply, and of no use in calm"
     assert fleet.ended < 0.2
     first = {(name, key): time for time, name, key, _ in reversed(fleet.settings)}
     elections = [first[name, NO_FAILOVER] for name in PRIMARIES]
-    assert max(first[name, TIMEOUT] for name in PRIMARIES) < min(elections)
+    assert max(first[name, NODE_TIMEOUT] for name in PRIMARIES) < min(elections)
 
 
 @pytest.mark.parametrize(("trouble", "until"), [("failing", 0.7), ("odd", 0.7), ("silent", 1.05)])
@@ -151,9 +151,9 @@ def test_a_run_that_does_not_wait_for_calm_still_restores_elections_last() -> No
 def test_a_slow_answer_counts_and_restoring_ends_soon_when_no_node_answers() -> None:
     slow = Cluster()
     slow.then("a", *[Act(after=0.5)] * 99)
-    assert restore(slow).not_restored == {}
+    assert restore(slow).not_reverted == {}
     nobody = Cluster(silent=dict.fromkeys(PRIMARIES, ALWAYS))
-    assert sorted(restore(nobody).not_restored) == list(PRIMARIES)
+    assert sorted(restore(nobody).not_reverted) == list(PRIMARIES)
     assert nobody.ended < 3.0
 
 
@@ -167,9 +167,9 @@ def test_only_replicas_of_a_failing_primary_wait_until_no_node_finds_it_failing(
     restore(fleet)
     assert fleet.configs == dict.fromkeys(PRIMARIES, OWN)
     for name in "abcef":
-        assert CALM_SECONDS <= fleet.when(name, NO_FAILOVER) < CALM_SECONDS + 0.3
+        assert STABLE_WAIT_SECONDS <= fleet.when(name, NO_FAILOVER) < STABLE_WAIT_SECONDS + 0.3
     assert 8.0 <= fleet.when("d", NO_FAILOVER) < 8.3
-    assert fleet.when("d", TIMEOUT) >= fleet.when("d", NO_FAILOVER), "in one step with the rest"
+    assert fleet.when("d", NODE_TIMEOUT) >= fleet.when("d", NO_FAILOVER), "in one step with the rest"
 
 
 def test_a_node_whose_primary_is_unknown_waits_as_long_as_any_node_fails() -> None:
@@ -180,7 +180,7 @@ def test_a_node_whose_primary_is_unknown_waits_as_long_as_any_node_fails() -> No
 
 def test_a_node_that_fell_silent_is_read_again_before_it_is_restored() -> None:
     """It was restarted, or its values were set by hand, while it was silent."""
-    own = {**OWN, TIMEOUT: "7000"}
+    own = {**OWN, NODE_TIMEOUT: "7000"}
     # It answers again right after a look that it has missed.
     fleet = Cluster(failing={"a": (0.0, 5.0)}, silent={"d": (1.45, 2.45)})
     restore(fleet, by_hand=(2.0, own))
@@ -197,30 +197,30 @@ def test_the_replica_of_a_dead_primary_waits_for_twice_the_timeout_and_no_longer
 
 def test_a_node_that_answers_late_is_restored_if_the_caller_lingers() -> None:
     fleet = Cluster(silent={"a": (0.0, 40.0)})
-    assert restore(fleet, linger=60).not_restored == {}
+    assert restore(fleet, linger=60).not_reverted == {}
     assert fleet.nodes["a"].config == OWN
     again = Cluster(silent={"a": (0.0, 40.0)})
-    assert list(restore(again).not_restored) == ["a"]
+    assert list(restore(again).not_reverted) == ["a"]
     assert again.ended < BOUND + 1
     assert {name for name, config in again.configs.items() if config == OWN} == {*"bcdef"}
 
 
-@pytest.mark.parametrize(("how", "most"), [("silent", CALM_SECONDS + 1.5), ("deaf", 1.5)])
+@pytest.mark.parametrize(("how", "most"), [("silent", STABLE_WAIT_SECONDS + 1.5), ("deaf", 1.5)])
 def test_a_node_that_does_not_answer_delays_no_other_node(how: str, most: float) -> None:
     fleet = Cluster(**{how: {"a": ALWAYS}})
-    assert list(restore(fleet).not_restored) == ["a"]
+    assert list(restore(fleet).not_reverted) == ["a"]
     assert max(fleet.when(name, NO_FAILOVER) for name in "bcdef") < most
 
 
 def test_a_node_without_a_mark_is_not_touched() -> None:
     fleet = Cluster()
-    fleet.nodes["b"].config = own = {**OWN, NO_FAILOVER: "yes", TIMEOUT: "2037"}
+    fleet.nodes["b"].config = own = {**OWN, NO_FAILOVER: "yes", NODE_TIMEOUT: "2037"}
     restore(fleet)
     assert fleet.nodes["b"].config == own
     assert "b" not in {name for _, name, *_ in fleet.settings}
 
 
-@pytest.mark.parametrize(("by_hand", "then"), [({DELAY: "2"}, OWN | {DELAY: "2"}), (LOW, OWN)])
+@pytest.mark.parametrize(("by_hand", "then"), [({SYNC_DELAY: "2"}, OWN | {SYNC_DELAY: "2"}), (LOW, OWN)])
 def test_settings_that_a_user_changes_before_they_are_restored_stay(
     by_hand: Mapping[str, str], then: Mapping[str, str]
 ) -> None:
@@ -231,7 +231,12 @@ def test_settings_that_a_user_changes_before_they_are_restored_stay(
 
 @pytest.mark.parametrize(
     "by_hand",
-    [{BARRIER: "3"}, {BARRIER: "3", TIMEOUT: "8000"}, {NO_FAILOVER: "no", TIMEOUT: "8000"}, dict(OWN)],
+    [
+        {BARRIER: "3"},
+        {BARRIER: "3", NODE_TIMEOUT: "8000"},
+        {NO_FAILOVER: "no", NODE_TIMEOUT: "8000"},
+        dict(OWN),
+    ],
     ids=["mark", "mark and timeout", "all but the mark", "started again"],
 )
 def test_the_run_that_lowered_a_node_restores_it_without_its_mark(by_hand: dict[str, str]) -> None:
@@ -240,20 +245,20 @@ def test_the_run_that_lowered_a_node_restores_it_without_its_mark(by_hand: dict[
     fleet.nodes["d"].config |= by_hand
     restoring = restore(fleet, lowered=dict.fromkeys(PRIMARIES, OWN))
     assert fleet.configs == dict.fromkeys(PRIMARIES, OWN) | {"d": {**OWN, **by_hand}}
-    assert (sorted(restoring.restored), restoring.not_restored) == ([*PRIMARIES], {})
+    assert (sorted(restoring.reverted), restoring.not_reverted) == ([*PRIMARIES], {})
     assert NO_FAILOVER in by_hand or fleet.when("d", NO_FAILOVER) >= 8.0
 
 
 @pytest.mark.parametrize("old", [False, True])
-@pytest.mark.parametrize("key", [TIMEOUT, DELAY, NO_FAILOVER, BARRIER])
+@pytest.mark.parametrize("key", [NODE_TIMEOUT, SYNC_DELAY, NO_FAILOVER, BARRIER])
 def test_a_node_that_refuses_is_named_and_stays_marked(old: bool, key: str) -> None:
     fleet = Cluster(old=old)
     fleet.instead = lambda name, command: (
         Rejected("ERR no") if (name, command[1]) == ("c", "SET") and key in command else None
     )
     restoring = restore(fleet)
-    assert list(restoring.not_restored) == ["c"]
-    assert restoring.not_restored["c"].startswith("c rejected CONFIG SET ")
+    assert list(restoring.not_reverted) == ["c"]
+    assert restoring.not_reverted["c"].startswith("c rejected CONFIG SET ")
     assert all(fleet.nodes[name].config == OWN for name in "abdef")
     assert decode_mark(fleet.nodes["c"].config) == OWN, "the next run can still restore it"
 
@@ -263,12 +268,12 @@ def test_a_node_whose_mark_is_gone_and_that_refuses_is_named() -> None:
     fleet.nodes["c"].config[BARRIER] = "3"
     fleet.refuse("c", "CONFIG", "SET")
     restoring = restore(fleet, lowered=dict.fromkeys(PRIMARIES, OWN))
-    assert list(restoring.not_restored) == ["c"]
-    assert restoring.not_restored["c"].startswith("c rejected CONFIG SET ")
-    assert sorted(restoring.restored) == list("abdef")
+    assert list(restoring.not_reverted) == ["c"]
+    assert restoring.not_reverted["c"].startswith("c rejected CONFIG SET ")
+    assert sorted(restoring.reverted) == list("abdef")
 
 
-OWN_HELD = {**OWN, MIGRATION: "yes"}
+OWN_HELD = {**OWN, ALLOW_MIGRATION: "yes"}
 
 
 def holding(names: str, *, only_migration: str = "", old: bool = False, **spans: Spans) -> Cluster:
@@ -277,8 +282,8 @@ def holding(names: str, *, only_migration: str = "", old: bool = False, **spans:
     for name, node in fleet.nodes.items():
         node.config = dict(OWN_HELD)
         if name in names + only_migration:
-            own = own_to_hold(OWN_HELD, elections=name in names, migration=True, counting=False)
-            node.config |= to_hold(own, OWN_HELD, "") or {}
+            own = originals_to_pin(OWN_HELD, elections=name in names, migration=True, slot_stats=False)
+            node.config |= pinned_values(own, OWN_HELD, "") or {}
     return fleet
 
 
@@ -287,8 +292,8 @@ def test_held_settings_are_restored_at_once(old: bool) -> None:
     fleet = holding("ad", old=old)
     restoring = restore(fleet)
     assert fleet.configs == dict.fromkeys(PRIMARIES, OWN_HELD)
-    assert (sorted(restoring.restored), restoring.not_restored, restoring.waited) == (["a", "d"], {}, False)
-    assert {key for _, _, key, _ in fleet.settings} == {NO_FAILOVER, MIGRATION, BARRIER}
+    assert (sorted(restoring.reverted), restoring.not_reverted, restoring.waited) == (["a", "d"], {}, False)
+    assert {key for _, _, key, _ in fleet.settings} == {NO_FAILOVER, ALLOW_MIGRATION, BARRIER}
     assert fleet.ended < 0.2
 
 
@@ -305,7 +310,7 @@ def test_held_elections_wait_for_a_sync_no_longer_than_for_a_failing_primary() -
     fleet = holding("d", syncing={"d": ALWAYS})
     restore(fleet)
     assert 2 * 5 + 1 <= fleet.when("d", NO_FAILOVER) < 2 * 5 + 1.3
-    reasons = restore(holding("d", syncing={"d": ALWAYS}), within=2.0).not_restored
+    reasons = restore(holding("d", syncing={"d": ALWAYS}), within=2.0).not_reverted
     assert reasons == {"d": "d has not finished its sync"}
 
 
@@ -318,9 +323,9 @@ def test_restoring_that_is_cancelled_names_the_nodes_that_are_still_lowered(
     within: float, lowered: str
 ) -> None:
     restoring = restore(Cluster(failing={"a": ALWAYS}), within=within)
-    assert sorted(restoring.not_restored) == [*lowered]
-    assert "failing" in restoring.not_restored["d"]
-    assert sorted(restoring.restored) == sorted({*PRIMARIES} - {*lowered})
+    assert sorted(restoring.not_reverted) == [*lowered]
+    assert "failing" in restoring.not_reverted["d"]
+    assert sorted(restoring.reverted) == sorted({*PRIMARIES} - {*lowered})
 
 
 class Redis6:

@@ -14,7 +14,7 @@ from clusterboot.diagnosis.verdict import Judge
 from clusterboot.errors import Exit
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import Peer, View, Views
-from clusterboot.plan.placement import place
+from clusterboot.plan.placement import place_nodes
 from clusterboot.topology import Topology, load
 from tests.harness.problem_cases import sections
 
@@ -62,7 +62,7 @@ def diagnosed(
 ) -> list[tuple[str, str]]:
     """The code and the message of each problem; `met` are the nodes that were told to meet."""
     top = topology(len(views))
-    judge = Judge(place(top), views.ids, mesh_only=True)
+    judge = Judge(place_nodes(top), views.ids, mesh_only=True)
     findings = Findings(judge.verdict(views), judge, views)
     problems = diagnose(BusView(top, views, met), findings, evidence or Evidence())
     assert all(problem.exit is Exit.NOT_READY for problem in problems)

@@ -46,7 +46,7 @@ def test_all_nodes_on_their_old_bus_port_are_named_at_once() -> None:
         "because tls-cluster was changed without a restart."
     )
     assert sent(problem) == ["--node a --node b -- CONFIG SET cluster-announce-bus-port 16379"]
-    assert problem.lasting is Lasting.SETTING
+    assert problem.lasting is Lasting.UNTIL_FIXED
 
 
 @pytest.mark.parametrize(
@@ -72,7 +72,7 @@ def test_an_old_bus_port_needs_evidence(
 def test_nodes_keep_their_bus_ports_when_they_switch_together(version: str, replication: bool) -> None:
     """Node b switched while running, so its port is not the next obstacle."""
     problem = explained(cluster(OFF, ON, version), tls={"a": False, "b": True})
-    assert (problem.code, problem.unless) == ("bus-tls-differs", None)
+    assert (problem.code, problem.server_steps) == ("bus-tls-differs", None)
     assert sent(problem) == [
         "--node a --node b -- CONFIG SET cluster-announce-bus-port 16379",
         *["--node a --node b -- CONFIG SET tls-replication yes"] * replication,
@@ -82,4 +82,4 @@ def test_nodes_keep_their_bus_ports_when_they_switch_together(version: str, repl
 
 def test_a_node_without_a_tls_port_gets_one_first() -> None:
     problem = explained(cluster(OFF | {"tls-port": "0"}, ON), tls={"a": False, "b": True})
-    assert "tls-ca-cert-file and tls-port on a, " in str(problem.unless)
+    assert "tls-ca-cert-file and tls-port on a, " in str(problem.server_steps)

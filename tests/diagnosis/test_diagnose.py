@@ -7,17 +7,17 @@ from typing import Any
 
 import pytest
 
-from clusterboot.base.slots import ALL, NONE, Slots
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, Slots
 from clusterboot.diagnosis.bus import BusView, Evidence
 from clusterboot.diagnosis.diagnose import diagnose
-from clusterboot.diagnosis.lasting import one_stays_after
+from clusterboot.diagnosis.lasting import seconds_to_confirm_any
 from clusterboot.diagnosis.reasons import Findings
-from clusterboot.diagnosis.replica_buffer import Buffer
-from clusterboot.diagnosis.replicas import ended, unsynced
+from clusterboot.diagnosis.replica_buffer import BufferStats
+from clusterboot.diagnosis.replicas import sync_problems, with_sync_crash_advice
 from clusterboot.diagnosis.verdict import Judge, NodeHealth, Verdict
 from clusterboot.errors import Exit, Problem, Urgency, refusal
 from clusterboot.nodes.views import Views
-from clusterboot.plan.placement import Placement, Spot, place
+from clusterboot.plan.placement import Place, Placement, place_nodes
 from tests.diagnosis.broken_meshes import (
     NAMES,
     NO_LINK,
@@ -131,7 +131,7 @@ def test_a_node_that_has_just_come_back_is_not_reported_as_blocked() -> None:
 def test_a_node_that_does_not_answer_is_the_only_problem_if_the_others_miss_it() -> None:
     nodes = views(3, a={"b": "fail?"}, c={"b": "fail?"})
     top = topology(3)
-    judge = Judge(place(top), nodes.ids, mesh_only=True)
+    judge = Judge(place_nodes(top), nodes.ids, mesh_only=True)
     refused = Problem("connection-refused", "b cannot be reached.", node="b", exit=Exit.NODE)
     del nodes["b"]
     findings = Findings(judge.verdict(nodes, ["b"]), judge, nodes, (refused,))
@@ -144,26 +144,31 @@ def test_a_handshake_with_a_forgotten_node_is_not_reported_in_addition() -> None
     handshake = nodes["b"].peers[-1]._replace(id="f" * 40, flags=frozenset({"handshake"}))
     nodes["b"] = replace(nodes["b"], peers=(*nodes["b"].peers, handshake))
     assert [code for code, _ in diagnosed(nodes)] == ["handshake"]
-    dropped = Evidence(forgot={"a"}, dropped={("a", "b")})
+    dropped = Evidence(ran_forget={"a"}, dropped={("a", "b")})
     assert [code for code, _ in diagnosed(nodes, dropped)] == ["forgotten"]
 
 
 @pytest.mark.parametrize("lists", [{"c": {"b": "handshake"}}, {"b": {"c": "down"}}])
 def test_a_node_that_briefly_lists_a_forgotten_node_is_not_blocked(lists: dict[str, Any]) -> None:
     nodes, links = views(4, a={"b": ""}, **lists), {"c": {B: False}}
-    assert [code for code, _ in diagnosed(nodes, Evidence(forgot={"a", "c"}, links=links))] == ["forgotten"]
-    silent = Evidence(forgot={"a", "c"}, links=links, ports={C: "silent"})
+    assert [code for code, _ in diagnosed(nodes, Evidence(ran_forget={"a", "c"}, links=links))] == [
+        "forgotten"
+    ]
+    silent = Evidence(ran_forget={"a", "c"}, links=links, ports={C: "silent"})
     assert "bus-unreachable" in [code for code, _ in diagnosed(nodes, silent)]
 
 
 @pytest.mark.parametrize(
     ("state", "evidence"),
     [
-        ("", Evidence(forgot={"c"})),  # before 7.2, Redis does not gossip which nodes it was told to forget
-        ("", Evidence(forgot={"a"}, ports={B: "silent"})),
-        ("", Evidence(forgot={"a"}, closed={("a", "b")})),
-        ("handshake", Evidence(forgot={"a"}, links={"a": {B: False}})),
-        ("fail?", Evidence(forgot={"a"})),
+        (
+            "",
+            Evidence(ran_forget={"c"}),
+        ),  # before 7.2, Redis does not gossip which nodes it was told to forget
+        ("", Evidence(ran_forget={"a"}, ports={B: "silent"})),
+        ("", Evidence(ran_forget={"a"}, healed={("a", "b")})),
+        ("handshake", Evidence(ran_forget={"a"}, links={"a": {B: False}})),
+        ("fail?", Evidence(ran_forget={"a"})),
         ("", Evidence()),
     ],
 )
@@ -208,7 +213,7 @@ def readings(limit: str, syncs: tuple[int, int], closed: tuple[int, int] | None)
     for fields, number in zip(stats, closed or (), strict=False):
         fields["client_output_buffer_limit_disconnections"] = str(number)
     setting = limit and f"normal 0 0 0 slave {limit} pubsub 33554432 8388608 60"
-    before, after = (Buffer.of("a", fields, setting) for fields in stats)
+    before, after = (BufferStats.parse("a", fields, setting) for fields in stats)
     return Evidence(syncs={"a": after.syncs - before.syncs}, buffers={"a": (before, after)})
 
 
@@ -265,11 +270,11 @@ def test_a_lost_owner_of_served_slots_is_forgotten(gone: bool, follows_it: bool,
     """Only b still lists c, the former owner of a's slots."""
     nodes = views(3, a={"c": ""}, b={"c": "fail"})
     lost_id = nodes.pop("c").id
-    nodes["a"] = with_own_line(nodes["a"], slots=ALL)
-    peers = (peer._replace(slots=ALL) if peer.id == lost_id else peer for peer in nodes["b"].peers)
+    nodes["a"] = with_own_line(nodes["a"], slots=ALL_SLOTS)
+    peers = (peer._replace(slots=ALL_SLOTS) if peer.id == lost_id else peer for peer in nodes["b"].peers)
     primary = lost_id if follows_it else nodes["a"].id
     nodes["b"] = with_own_line(replace(nodes["b"], peers=tuple(peers)), primary=primary)
-    target = Placement({"a": Spot("primary", None, ALL), "b": Spot("replica", "a")})
+    target = Placement({"a": Place("primary", None, ALL_SLOTS), "b": Place("replica", "a")})
     judge = Judge(target, nodes.ids, gone=frozenset([lost_id] * gone))
     problems = diagnose(BusView(topology(2), nodes), Findings(judge.verdict(nodes), judge, nodes), Evidence())
     commands = [problem.commands for problem in problems if problem.code == "old-slot-owner"]
@@ -279,7 +284,7 @@ def test_a_lost_owner_of_served_slots_is_forgotten(gone: bool, follows_it: bool,
 @pytest.mark.parametrize("config", [{}, {"repl-diskless-sync-delay": "5"}])
 def test_a_primary_that_refuses_config_may_hold_its_copies_unseen(config: dict[str, str]) -> None:
     both = views(2)
-    both = both.updated({"a": replace(both["a"], config=config)})
+    both = both.with_views({"a": replace(both["a"], config=config)})
     evidence = Evidence(replication={"a": {"slave0": "ip=10.0.0.2,port=6379,state=wait_bgsave"}})
     problem = behind(both, {"master_host": "10.0.0.1", "master_port": "6379"}, evidence)
     assert ("back up the data directory of b, then stop a" in problem.advice) == (not config)
@@ -287,9 +292,9 @@ def test_a_primary_that_refuses_config_may_hold_its_copies_unseen(config: dict[s
 
 @pytest.mark.parametrize(("syncs", "passes"), [(1, True), (2, False)])
 def test_a_failed_save_may_succeed_next_time_unless_syncs_keep_failing(syncs: int, passes: bool) -> None:
-    problem = behind(views(2), {}, Evidence(unsaved={"a": True}, syncs={"a": syncs}))
+    problem = behind(views(2), {}, Evidence(failed_saves={"a": True}, syncs={"a": syncs}))
     assert "a cannot save its data" in problem.message
-    assert problem.passes == passes
+    assert problem.transient == passes
 
 
 WAITING = "b is not in sync with a yet. It is waiting (state=wait_bgsave"
@@ -339,7 +344,7 @@ def test_a_replica_takes_over_from_a_primary_that_left_the_topology() -> None:
     )
     assert "in a little over 15 s" in str(problem.hint)
     # No new node gets its slots.
-    problems = diagnose(BusView(topology(2), nodes), lagging(nodes, ALL), Evidence())
+    problems = diagnose(BusView(topology(2), nodes), lagging(nodes, ALL_SLOTS), Evidence())
     assert codes_of(problems) == ["replica-waits"]
 
 
@@ -357,44 +362,44 @@ def test_no_command_speeds_up_the_sync_of_a_replica_with_more_keys_than_its_prim
         nodes["a"] = replace(nodes["a"], config={"repl-diskless-sync-delay": "3600"})
         problem = behind(nodes, {}, replace(evidence, sync_delay={"a": 3600}))
         assert bool(problem.commands) == hurry
-        assert one_stays_after([problem]) == 2
+        assert seconds_to_confirm_any([problem]) == 2
 
 
 def test_missing_connections_to_a_node_with_a_clone_are_not_reported() -> None:
     """Only the missing connection between c and d is reported besides the clone."""
     nodes = views(4, b={"a": "down"}, c={"a": "fail?", "d": "down"}, d={"a": "down"})
     top = topology(4)
-    judge = Judge(place(top), nodes.ids)
+    judge = Judge(place_nodes(top), nodes.ids)
     clone = refusal("same-id", "a and x have the same node ID.", "a", "x", urgency=Urgency.CLONE)
     findings = Findings(judge.verdict(nodes), judge, nodes, (clone,))
-    first, *others = diagnose(BusView(top, findings.there), findings, Evidence())
+    first, *others = diagnose(BusView(top, findings.usable_views), findings, Evidence())
     assert first == clone
     assert [{problem.node, problem.peer} for problem in others] == [{"c", "d"}]
 
 
 def test_a_replica_out_of_sync_is_not_reported_if_its_primary_cannot_save() -> None:
     nodes = views(2)
-    nodes["a"] = replace(with_own_line(nodes["a"], slots=ALL), misconf="MISCONF")
+    nodes["a"] = replace(with_own_line(nodes["a"], slots=ALL_SLOTS), misconf="MISCONF")
     nodes["b"] = replace(nodes["b"], info={"role": "slave", "master_link_status": "down"})
     for unsaved, codes in (
         ({"a": False}, ["writes-refused"]),
         ({"a": True}, ["writes-refused", "replica-out-of-sync"]),  # the next save may succeed
     ):
-        problems = diagnose(BusView(topology(2), nodes), lagging(nodes), Evidence(unsaved=unsaved))
+        problems = diagnose(BusView(topology(2), nodes), lagging(nodes), Evidence(failed_saves=unsaved))
         assert codes_of(problems) == codes
 
 
-def lagging(nodes: Views, unserved: Slots = NONE) -> Findings:
+def lagging(nodes: Views, unserved: Slots = NO_SLOTS) -> Findings:
     """The findings if b is a replica of a that is out of sync, and all nodes are connected."""
-    judge = Judge(Placement({"a": Spot("primary", None, unserved), "b": Spot("replica", "a")}), nodes.ids)
+    judge = Judge(Placement({"a": Place("primary", None, unserved), "b": Place("replica", "a")}), nodes.ids)
     health = {name: NodeHealth(in_sync=name == "a") for name in nodes}
-    return Findings(Verdict(False, True, health, 2, 2, NONE), judge, nodes)
+    return Findings(Verdict(False, True, health, 2, 2, NO_SLOTS), judge, nodes)
 
 
 def behind(nodes: Views, info: dict[str, str], evidence: Evidence) -> Problem:
     """The problem of b, a replica of a that is out of sync and has this INFO."""
     nodes["b"] = replace(nodes["b"], info={"role": "slave", "master_link_status": "down", **info})
-    (problem,) = unsynced(lagging(nodes), evidence, ())
+    (problem,) = sync_problems(lagging(nodes), evidence, ())
     return problem
 
 
@@ -436,6 +441,6 @@ def test_a_first_sync_may_stop_a_replica(code: str, flags: str, info: dict[str, 
     me = nodes["b"].me._replace(flags=frozenset({"myself", flags}))
     nodes["b"] = replace(nodes["b"], peers=(me,), info=info)
     problem = Problem(code, "b cannot be reached: nothing listens.", "b", hint="start it", exit=Exit.NODE)
-    explained = ended(problem, nodes)
+    explained = with_sync_crash_advice(problem, nodes)
     assert explained.message.endswith(words)
     assert (explained == problem) == (words == "nothing listens.")

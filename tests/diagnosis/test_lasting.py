@@ -7,7 +7,7 @@ from math import inf
 
 import pytest
 
-from clusterboot.diagnosis.lasting import all_stay_after, one_stays_after
+from clusterboot.diagnosis.lasting import seconds_to_confirm_all, seconds_to_confirm_any
 from clusterboot.errors import Lasting, node_problem, not_ready, refusal
 
 PASSES, MAY_PASS, FOR_UP, NETWORK, SETTING, COSTS_KEYS = Lasting
@@ -33,15 +33,15 @@ def test_up_waits_while_any_reason_may_pass_and_status_until_one_stays(
     reasons: list[Lasting], up: float, status: float
 ) -> None:
     problems = [reason(lasting=lasting) for lasting in reasons]
-    assert all_stay_after(problems, handshake=1.0) == up
-    assert one_stays_after(problems) == status
+    assert seconds_to_confirm_all(problems, meet_retry=1.0) == up
+    assert seconds_to_confirm_any(problems) == status
 
 
 def test_a_sync_may_end_and_a_replica_may_take_over() -> None:
     sync = reason(lasting=PASSES)
-    assert all_stay_after([sync]) == one_stays_after([sync]) == inf
-    assert one_stays_after([reason(lasting=FOR_UP), node_problem("loading", "a: no.", "a")]) == inf
+    assert seconds_to_confirm_all([sync]) == seconds_to_confirm_any([sync]) == inf
+    assert seconds_to_confirm_any([reason(lasting=FOR_UP), node_problem("loading", "a: no.", "a")]) == inf
 
 
 def test_what_up_refuses_does_not_pass() -> None:
-    assert one_stays_after([refusal("stranger", "a lists x.")]) == 2
+    assert seconds_to_confirm_any([refusal("stranger", "a lists x.")]) == 2

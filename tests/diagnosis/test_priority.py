@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from clusterboot.base.command_lines import UP
-from clusterboot.diagnosis.priority import in_order
+from clusterboot.diagnosis.priority import prioritize
 from clusterboot.errors import Exit, Urgency, node_problem, not_ready, refusal, warning
 
 DOWN = node_problem("connection-refused", "a cannot be reached.", "a", hint="start it")
@@ -19,27 +19,27 @@ def test_the_most_urgent_problem_is_first_and_equal_ones_keep_their_order() -> N
     clone = refusal("same-id", "d is there twice.", "d", urgency=Urgency.CLONE)
     other = refusal("ghost", "a knows e.", "a")
     told = warning("failed-over", "b is a replica now.", "b")
-    assert in_order([told, UNSEEN, DOWN, other, clone, MISSING]) == (
+    assert prioritize([told, UNSEEN, DOWN, other, clone, MISSING]) == (
         *(clone, other, DOWN, UNSEEN),
-        *(MISSING._replace(unless="correct the problems above first"), told),
+        *(MISSING._replace(server_steps="correct the problems above first"), told),
     )
-    assert in_order([MISSING, UNSEEN, MISSING]) == (MISSING, UNSEEN)
+    assert prioritize([MISSING, UNSEEN, MISSING]) == (MISSING, UNSEEN)
 
 
 def test_beside_keys_in_danger_nothing_else_is_advised() -> None:
-    first, other = in_order([DOWN, EMPTIED])
+    first, other = prioritize([DOWN, EMPTIED])
     assert first == EMPTIED
     assert other == DOWN._replace(hint=None)
-    unless = DOWN._replace(commands=("x",), unless="look", retire=("id",))
-    assert in_order([EMPTIED, unless])[1] == DOWN._replace(hint=None)
+    unless = DOWN._replace(commands=("x",), server_steps="look", retire=("id",))
+    assert prioritize([EMPTIED, unless])[1] == DOWN._replace(hint=None)
     # Of two servers with the same ID, the one that gets stopped may be the one that still has the keys.
     clone = refusal("same-id", "d is there twice.", "d", hint="stop it", urgency=Urgency.CLONE)
-    assert in_order([clone, EMPTIED]) == (EMPTIED, clone._replace(hint=None))
+    assert prioritize([clone, EMPTIED]) == (EMPTIED, clone._replace(hint=None))
 
 
 def test_a_problem_replaces_only_less_urgent_ones_that_it_names() -> None:
-    assert in_order([STATE, DOWN, UNSEEN]) == (DOWN, UNSEEN)
-    assert in_order([STATE, UNSEEN]) == (STATE, UNSEEN)
+    assert prioritize([STATE, DOWN, UNSEEN]) == (DOWN, UNSEEN)
+    assert prioritize([STATE, UNSEEN]) == (STATE, UNSEEN)
     for names, shown in (
         ({"not-seen"}, [STATE]),
         ({("not-seen", "c"), ("state-fail", "x")}, [STATE]),
@@ -47,5 +47,5 @@ def test_a_problem_replaces_only_less_urgent_ones_that_it_names() -> None:
         ({Exit.NOT_READY}, []),
         ({"connection-refused"}, [STATE, UNSEEN]),  # the problem itself
     ):
-        cause = DOWN._replace(replaces=frozenset(names))
-        assert in_order([STATE, cause, UNSEEN]) == (cause, *shown)
+        cause = DOWN._replace(hides=frozenset(names))
+        assert prioritize([STATE, cause, UNSEEN]) == (cause, *shown)

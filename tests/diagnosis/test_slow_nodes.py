@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from clusterboot.diagnosis.slow_nodes import Timing, slow_nodes, suspects
+from clusterboot.diagnosis.slow_nodes import Timing, nodes_to_resample, slow_node_warnings
 from clusterboot.errors import Exit
 
 
@@ -52,22 +52,22 @@ SUSPECTS = {
 @pytest.mark.parametrize("case", VERDICTS)
 def test_a_node_is_slow_if_several_replies_are_far_later_than_usual(case: str) -> None:
     timings, slow = VERDICTS[case]
-    assert [warning.node for warning in slow_nodes(named(timings))] == [*slow]
+    assert [warning.node for warning in slow_node_warnings(named(timings))] == [*slow]
 
 
 @pytest.mark.parametrize("case", SUSPECTS)
 def test_only_suspects_get_more_samples(case: str) -> None:
     timings, expected = SUSPECTS[case]
-    assert [*suspects(named(timings))] == [*expected]
+    assert [*nodes_to_resample(named(timings))] == [*expected]
 
 
 def test_of_many_suspects_the_slowest_are_sampled() -> None:
     timings = {f"n{index}": took(index, logged=True) for index in range(40)}
-    assert [*suspects(timings)] == [f"n{index}" for index in range(39, 23, -1)]
+    assert [*nodes_to_resample(timings)] == [f"n{index}" for index in range(39, 23, -1)]
 
 
 def test_the_warning_has_both_times_and_the_next_command() -> None:
-    [warning] = slow_nodes(named([SLOW, FAST]))
+    [warning] = slow_node_warnings(named([SLOW, FAST]))
     assert (warning.code, warning.exit) == ("node-slow", Exit.DONE)
     assert warning.message == "a answers much more slowly than the other nodes: 190 ms instead of 0.3 ms."
     assert warning.hint == "check for slow commands with 'clusterboot call TOPOLOGY --node a -- SLOWLOG GET'"

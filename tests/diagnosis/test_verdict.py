@@ -9,26 +9,26 @@ from typing import Any
 import pytest
 
 from clusterboot.base.addresses import Endpoint
-from clusterboot.base.slots import NONE, Slots
-from clusterboot.diagnosis.reasons import Findings, symptoms
-from clusterboot.diagnosis.verdict import Judge, NodeHealth, answers, served_slots
+from clusterboot.base.slots import NO_SLOTS, Slots
+from clusterboot.diagnosis.reasons import Findings, find_symptoms
+from clusterboot.diagnosis.verdict import Judge, NodeHealth, served_slots, served_suffix
 from clusterboot.errors import Exit, Problem
-from clusterboot.goal.adopt import adopt
-from clusterboot.nodes.clones import same_id
+from clusterboot.goal.adopt import adopt_cluster
+from clusterboot.nodes.clones import same_id_refusal
 from clusterboot.nodes.views import Peer, View, Views
-from clusterboot.plan.placement import Spot, place
-from clusterboot.plan.steps import AddSlots, Meet, Replicate, plan
+from clusterboot.plan.placement import Place, place_nodes
+from clusterboot.plan.steps import AddSlots, Meet, Replicate, plan_steps
 from tests.harness.problem_cases import codes_of, sections, shown
 from tests.models.world import Server, World, fresh, judged, slots, stranger, topology
 
 NAMES = "abcdef"
 TOP = topology(*NAMES, replicas=1)
-TARGET = place(TOP)
+TARGET = place_nodes(TOP)
 
 
 def ready() -> World:
     world = fresh(TOP)
-    world.do(*plan(TOP, TARGET).steps)
+    world.do(*plan_steps(TOP, TARGET).steps)
     return world
 
 
@@ -40,7 +40,12 @@ def test_a_cluster_is_ready_after_all_steps_of_its_plan() -> None:
     views = ready().views()
     verdict = judged(judge(views), views)
     assert (verdict.ready, verdict.mesh, verdict.reasons) == (True, True, ())
-    assert (verdict.links, verdict.total, verdict.complete, len(verdict.covered)) == (30, 30, 6, 16384)
+    assert (verdict.links, verdict.total_links, verdict.ready_count, len(verdict.covered)) == (
+        30,
+        30,
+        6,
+        16384,
+    )
 
 
 def relist(view: View, name: str, **changes: Any) -> View:
@@ -126,7 +131,7 @@ def test_each_change_makes_a_cluster_not_ready_for_its_reason(name: str) -> None
 
 def test_a_primary_without_slots_and_a_user_without_permission_do_not_mean_that_writes_are_refused() -> None:
     world = ready()
-    world["a"].slots = NONE
+    world["a"].slots = NO_SLOTS
     views = world.views()
     assert replace(views["a"], misconf=MISCONF).writable
     assert replace(views["f"], misconf=DENIED).writable
@@ -141,10 +146,10 @@ def test_refused_writes_are_reported_along_with_other_problems_unless_only_a_mes
     reasons = judged(judge(views, mesh_only=True), answering, away).reasons
     assert codes_of(reasons)[:2] == ["connection-refused", "writes-refused"]
     assert reasons[1].commands == ("clusterboot call TOPOLOGY --node a -- BGSAVE SCHEDULE",)
-    assert answers(served_slots(views, {}, {})) == "", "clients can still read"
+    assert served_suffix(served_slots(views, {}, {})) == "", "clients can still read"
     views = ready().views()
     says("a", info={**views["a"].info, "min_slaves_good_slaves": "0"}, config={})(views)
-    assert answers(served_slots(views, {}, {})) == "", "also if it lacks replicas"
+    assert served_suffix(served_slots(views, {}, {})) == "", "also if it lacks replicas"
 
 
 def test_a_node_with_a_clone_still_counts_as_a_replica_and_may_be_unable_to_save() -> None:
@@ -152,8 +157,8 @@ def test_a_node_with_a_clone_still_counts_as_a_replica_and_may_be_unable_to_save
     primary = TARGET.primary_of["f"]
     says(primary, info={**views[primary].info, "min_slaves_good_slaves": "0"}, config={})(views)
     says("f", info=DOWN, misconf=MISCONF)(views)
-    clone = same_id(views["f"], {Endpoint("10.0.0.9", 7009): views["f"]})
-    unsaved, too_few = symptoms(Findings(judge(views).verdict(views), judge(views), views, (clone,)))
+    clone = same_id_refusal(views["f"], {Endpoint("10.0.0.9", 7009): views["f"]})
+    unsaved, too_few = find_symptoms(Findings(judge(views).verdict(views), judge(views), views, (clone,)))
     assert (unsaved.code, unsaved.node) == ("writes-refused", "f")
     assert (too_few.hint, too_few.commands) == ("wait until its replicas are in sync", ())
 
@@ -162,7 +167,7 @@ def halfway(*undone: str) -> World:
     """A mesh after all steps of the plan, but without the REPLICATE or the slots of these nodes."""
     world = fresh(TOP)
     world.join(*NAMES)
-    steps = [step for step in plan(TOP, TARGET).steps if isinstance(step, AddSlots | Replicate)]
+    steps = [step for step in plan_steps(TOP, TARGET).steps if isinstance(step, AddSlots | Replicate)]
     world.do(*(step for step in steps if step.node not in undone))
     return world
 
@@ -180,7 +185,7 @@ def test_a_planned_primary_that_is_a_replica_is_reported_along_with_its_missing_
     views = ready().views()
     for name in NAMES:
         me = {"myself"} if name == "a" else set()
-        views[name] = relist(views[name], "a", flags=frozenset({"slave"} | me), slots=NONE)
+        views[name] = relist(views[name], "a", flags=frozenset({"slave"} | me), slots=NO_SLOTS)
     messages = [reason.message for reason in judged(judge(views), views).reasons]
     assert "a lists roles or slots for itself that differ from the plan." in messages
     assert "no node serves slots 0-5460 (5461 of 16384)." in messages
@@ -232,7 +237,7 @@ def test_a_missing_replica_that_does_not_see_its_primary_is_reported_as_not_seei
 def test_a_mesh_is_ready_without_roles_slots_and_sync() -> None:
     views = fresh(TOP).views()
     verdict = judged(judge(views, mesh_only=True), views)
-    assert (verdict.mesh, verdict.links, verdict.total) == (False, 0, 30)
+    assert (verdict.mesh, verdict.links, verdict.total_links) == (False, 0, 30)
     assert {*codes_of(verdict.reasons)} == {"not-seen"}
     world = fresh(TOP)
     world.join(*NAMES)
@@ -269,10 +274,10 @@ def test_the_replica_of_a_dead_primary_keeps_its_keys_and_takes_over(file: str, 
     for newcomer in ("", "g"):
         world.join(*"bcdef", *replicas[1:], *newcomer)
         views = world.views({node.name for node in top.nodes})
-        target = adopt(top, views).target
-        assert Spot("primary", None, slots("0-5460")) in [target.spots[name] for name in replicas]
+        target = adopt_cluster(top, views).target
+        assert Place("primary", None, slots("0-5460")) in [target.places[name] for name in replicas]
         assert not {"primaries-differ", "primary-without-slots"} & {*codes_of(target.warnings)}
-        steps = plan(top, target, views).steps
+        steps = plan_steps(top, target, views).steps
         assert [step.node for step in steps if not isinstance(step, Meet)] == ["g"], steps
         assert all(isinstance(step, Meet | Replicate) for step in steps)
         verdict = Judge(target, {name: view.id for name, view in views.items()}).verdict(views)
@@ -283,7 +288,7 @@ def test_a_former_primary_that_has_just_come_back_is_not_counted_as_a_primary() 
     """It has not heard yet that its replica has taken over."""
     world = ready()
     world["d"].primary, world["d"].slots = None, world["a"].slots
-    assert {*codes_of(adopt(TOP, world.views()).target.warnings)} <= {"replica-same-host"}
+    assert {*codes_of(adopt_cluster(TOP, world.views()).target.warnings)} <= {"replica-same-host"}
 
 
 ALL, SOME, NOTHING = ", all slots served", ", 5,461 slots not served", ", no slots served"
@@ -305,7 +310,7 @@ def unserved_text(world: World, away: str = "", *, deaf: bool = False, unseen: s
     """The text about unserved slots if the nodes `away` do not answer and the others do not see `unseen`."""
     views = world.views(set("abcd") - set(away))
     nodes = {name: NodeHealth(unseen=tuple(set(unseen) - {name})) for name in views}
-    return answers(served_slots(views, nodes, {world[name].id: deaf for name in away}))
+    return served_suffix(served_slots(views, nodes, {world[name].id: deaf for name in away}))
 
 
 @pytest.mark.parametrize(
@@ -344,8 +349,8 @@ def test_slots_do_not_count_as_served_if_the_nodes_do_not_see_each_other() -> No
 
 def test_an_unlisted_node_may_serve_slots_unless_nothing_listens_there() -> None:
     views = World(Server("a")).views()
-    assert [answers(served_slots(views, {}, {"b": deaf})) for deaf in (False, True)] == ["", NOTHING]
+    assert [served_suffix(served_slots(views, {}, {"b": deaf})) for deaf in (False, True)] == ["", NOTHING]
 
 
 def test_a_single_slot_is_written_in_the_singular() -> None:
-    assert answers(Slots.of([(1, 16383)])) == ", 1 slot not served"
+    assert served_suffix(Slots.of([(1, 16383)])) == ", 1 slot not served"

@@ -16,14 +16,14 @@ import pytest
 
 from clusterboot.disk import records
 from clusterboot.disk.kept_values import KeptValues
-from clusterboot.disk.records import folder
+from clusterboot.disk.records import state_directory
 from clusterboot.errors import Exit, Refused, UsageError
 from clusterboot.topology import load
 from tests.harness.cli import environment
 
 
 def put(key: str, data: dict[str, object]) -> None:
-    with records.locked(key, wait=5) as record:
+    with records.lock_record(key, wait=5) as record:
         record.write(data)
 
 
@@ -43,7 +43,7 @@ def test_the_environment_says_where_the_state_folder_is(
         monkeypatch.delenv(name, raising=False)
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    assert str(folder()) == expected
+    assert str(state_directory()) == expected
 
 
 def test_each_key_has_its_own_record_and_reading_creates_nothing(state_folder: Path) -> None:
@@ -54,7 +54,7 @@ def test_each_key_has_its_own_record_and_reading_creates_nothing(state_folder: P
         put(key, {"who": key})
     assert records.read_all() == ({key: {"who": key} for key in keys}, ())
     for key in keys:
-        with records.locked(key, wait=0) as record:
+        with records.lock_record(key, wait=0) as record:
             assert records.read(key) == {"who": key}
             record.delete()
             record.delete()
@@ -65,10 +65,10 @@ def test_each_key_has_its_own_record_and_reading_creates_nothing(state_folder: P
 def test_everything_is_private_whatever_the_umask(state_folder: Path) -> None:
     umask = os.umask(0)
     try:
-        with records.locked("x", wait=0) as record:
+        with records.lock_record("x", wait=0) as record:
             record.write({})
             modes = {path.name: stat.S_IMODE(path.stat().st_mode) for path in state_folder.rglob("*.*")}
-        records.make_servers_folder("x")
+        records.make_servers_directory("x")
     finally:
         os.umask(umask)
     assert list(modes.values()) == [0o600] * 2, "the record and its lock"
@@ -116,7 +116,7 @@ def test_a_kill_at_any_moment_leaves_the_old_record_or_the_new_and_no_obstacle(s
     """The lock is released when the process dies."""
     run = subprocess.run([sys.executable, "-c", KILLS], env=environment(), capture_output=True, text=True)
     assert (run.stdout, run.stderr) == ("True new old\n", "")
-    assert [path.name for path in (state_folder / "spawned").iterdir()] == [records.path("x").name]
+    assert [path.name for path in (state_folder / "spawned").iterdir()] == [records.record_path("x").name]
 
 
 def test_a_full_disk_loses_nothing_and_is_reported(
@@ -127,8 +127,8 @@ def test_a_full_disk_loses_nothing_and_is_reported(
 
     put("x", {"value": "old"})
     values = KeptValues()
-    file = Path(values.keep({"key": "a"}))
-    for write in (lambda: put("x", {"value": "new"}), lambda: values.keep({"key": "b"})):
+    file = Path(values.save({"key": "a"}))
+    for write in (lambda: put("x", {"value": "new"}), lambda: values.save({"key": "b"})):
         with monkeypatch.context() as patch:
             patch.setattr(os, "fsync", full)
             with pytest.raises(UsageError) as caught:
@@ -137,17 +137,17 @@ def test_a_full_disk_loses_nothing_and_is_reported(
         assert str(caught.value) == message
     assert records.read("x") == {"value": "old"}
     assert list(state_folder.rglob("*.tmp")) == []
-    assert values.keep({"key": "c"}) == str(file)
+    assert values.save({"key": "c"}) == str(file)
     assert [json.loads(line)["key"] for line in file.read_text().splitlines()] == ["a", "c"]
 
 
 def test_each_value_that_gave_way_is_a_line_of_one_private_file(state_folder: Path) -> None:
     values = KeptValues()
-    assert (state_folder.exists(), values.earlier()) == (False, ())
-    [file] = {Path(values.keep({"dump": "eA==", "key": key})) for key in ("a", 'b"\n\udcff')}
+    assert (state_folder.exists(), values.old_file_warnings()) == (False, ())
+    [file] = {Path(values.save({"dump": "eA==", "key": key})) for key in ("a", 'b"\n\udcff')}
     assert file.parent == state_folder / "kept"
     assert [stat.S_IMODE(path.stat().st_mode) for path in (file, file.parent)] == [0o600, 0o700]
-    [warning] = KeptValues().earlier()
+    [warning] = KeptValues().old_file_warnings()
     assert str(file.parent) in warning.message
     assert [json.loads(line)["key"] for line in file.read_text().splitlines()] == ["a", 'b"\n\udcff']
 
@@ -162,7 +162,7 @@ def test_the_state_folder_may_be_behind_a_link_but_not_a_file(
     monkeypatch.setenv("CLUSTERBOOT_STATE", str(tmp_path / "link" / "state"))
     put("x", {"a": 1})
     assert (tmp_path / "real" / "state" / "spawned").is_dir()
-    assert records.make_servers_folder("x").is_relative_to(tmp_path / "real")
+    assert records.make_servers_directory("x").is_relative_to(tmp_path / "real")
     for unusable in ("circle", "file/state"):
         monkeypatch.setenv("CLUSTERBOOT_STATE", str(tmp_path / unusable))
         with pytest.raises(UsageError, match="cannot be used"):
@@ -189,7 +189,7 @@ def test_a_link_in_place_of_a_folder_inside_is_refused(name: str, state_folder: 
     (tmp_path / "target").mkdir()
     (state_folder / name).symlink_to(tmp_path / "target")
     with pytest.raises(Refused, match="is a link or a file, not a directory"):
-        put("x", {}) if name == "spawned" else records.make_servers_folder("x")
+        put("x", {}) if name == "spawned" else records.make_servers_directory("x")
     assert list((tmp_path / "target").iterdir()) == []
 
 
@@ -198,7 +198,7 @@ def test_a_link_in_the_place_of_a_record_is_neither_read_nor_written_through(tmp
     target = tmp_path / "target"
     target.write_text('{"schema": 1, "key": "x", "data": {"planted": true}}')
     for ending in (".json", ".tmp"):
-        planted = records.path("x").with_suffix(ending)
+        planted = records.record_path("x").with_suffix(ending)
         planted.unlink(missing_ok=True)
         planted.symlink_to(target)
         if ending == ".json":
@@ -239,7 +239,7 @@ def test_an_open_folder_is_closed_unless_it_holds_files_of_others(state_folder: 
 )
 def test_an_unreadable_record_is_reported_with_the_next_step(content: bytes | None, why: str) -> None:
     put("good", {"a": 1})
-    record = records.path("x")
+    record = records.record_path("x")
     if content is None:
         os.mkfifo(record)
     else:
@@ -255,21 +255,21 @@ def test_an_unreadable_record_is_reported_with_the_next_step(content: bytes | No
 def test_the_lock_has_one_holder_at_a_time_though_its_file_is_removed_each_time(state_folder: Path) -> None:
     def work(_: int) -> None:
         for _ in range(15):
-            with records.locked("x", wait=60) as record:
+            with records.lock_record("x", wait=60) as record:
                 record.write({"count": (records.read("x") or {"count": 0})["count"] + 1})
 
     with ThreadPoolExecutor(3) as threads:
         list(threads.map(work, range(3)))
     assert records.read("x") == {"count": 45}
-    with records.locked("x", wait=0), records.locked("y", wait=0):
+    with records.lock_record("x", wait=0), records.lock_record("y", wait=0):
         message = rf"x is in use by another clusterboot process \({os.getpid()}\)"
-        with pytest.raises(Refused, match=message), records.locked("x", wait=0.05):
+        with pytest.raises(Refused, match=message), records.lock_record("x", wait=0.05):
             pass
     assert len(list((state_folder / "spawned").iterdir())) == 1
 
 
 def test_a_lock_file_that_was_removed_is_not_the_lock(monkeypatch: pytest.MonkeyPatch) -> None:
-    lock = records.path("x").with_suffix(".lock")
+    lock = records.record_path("x").with_suffix(".lock")
     flock, calls = fcntl.flock, []
 
     def flock_after_release(fd: int, operation: int) -> None:
@@ -281,15 +281,15 @@ def test_a_lock_file_that_was_removed_is_not_the_lock(monkeypatch: pytest.Monkey
         flock(fd, operation)
 
     monkeypatch.setattr(fcntl, "flock", flock_after_release)
-    with records.locked("x", wait=5):
+    with records.lock_record("x", wait=5):
         assert len(calls) == 2
-        with pytest.raises(Refused, match="is in use by another"), records.locked("x", wait=0):
+        with pytest.raises(Refused, match="is in use by another"), records.lock_record("x", wait=0):
             pass
 
 
 @pytest.mark.parametrize("damaged", ["537", ["537"], None])
 def test_a_damaged_entry_in_the_record_of_an_early_version_is_ignored(damaged: Any) -> None:
-    with records.locked("key", "borrowed", wait=1) as record:
+    with records.lock_record("key", "borrowed", wait=1) as record:
         record.write({"127.0.0.1:7001": damaged, "127.0.0.1:7002": {"cluster-node-timeout": 7000}})
     topology = load("version: 1\nnodes: [127.0.0.1:7001, 127.0.0.1:7002]\n", "topology.yaml")
     assert records.lowered_settings(topology) == {"127.0.0.1:7002": {"cluster-node-timeout": "7000"}}

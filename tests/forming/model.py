@@ -10,7 +10,7 @@ from typing import Any
 from clusterboot.base.deadline import Deadline
 from clusterboot.errors import ClusterbootError, Problem
 from clusterboot.events import Event, Note, Warned
-from clusterboot.nodes.borrowed import to_lower
+from clusterboot.nodes.borrowed import lowered_values
 from clusterboot.operations import up as bootstrap
 from clusterboot.results import UpResult
 from clusterboot.topology import Node, Topology
@@ -77,7 +77,7 @@ class Fleet(ScriptedFleet):
     def low(self) -> None:
         """Leave all nodes lowered, as a killed run does."""
         for node in self.nodes.values():
-            node.config |= to_lower(DEFAULT_SETTINGS, 337) or {}
+            node.config |= lowered_values(DEFAULT_SETTINGS, 337) or {}
 
     @property
     def changes(self) -> list[Command]:
@@ -115,7 +115,7 @@ class Helper:
             raise OSError(11, "Resource temporarily unavailable")
         self.started.append(len(self.fleet.sent))
 
-    def dismiss(self) -> None:
+    def stop(self) -> None:
         self.dismissed.append(len(self.fleet.sent))
 
 
@@ -177,6 +177,6 @@ def up(
     limit = {"seconds": options.pop("timeout", 12.0), "bounded": options.pop("bounded", True)}
 
     def work(report: Tell) -> Coroutine[Any, Any, UpResult]:
-        return begin(bootstrap.Request(topology, fleet, report, Deadline(**limit), **options))
+        return begin(bootstrap.UpRequest(topology, fleet, report, Deadline(**limit), **options))
 
     return play(work, cancelled)

@@ -10,8 +10,8 @@ from clusterboot.diagnosis.bus import BusView
 from clusterboot.diagnosis.verdict import Judge
 from clusterboot.forming import extra_meets
 from clusterboot.forming.extra_meets import MAX_MEETS_PER_ROUND
-from clusterboot.plan.placement import Spot, place
-from clusterboot.plan.steps import Meet, plan
+from clusterboot.plan.placement import Place, place_nodes
+from clusterboot.plan.steps import Meet, plan_steps
 from clusterboot.topology import Announce, Topology
 from tests.models.world import World, build, fresh, node, topology
 
@@ -23,15 +23,15 @@ def grown(count: int) -> tuple[World, list[str]]:
     names = [f"n{index}" for index in range(count)]
     small = topology(*names[:3])
     world = fresh(topology(*names))
-    world.do(*plan(small, place(small)).steps)
+    world.do(*plan_steps(small, place_nodes(small)).steps)
     return world, names
 
 
-def extra(world: World, joining: Sequence[str], spots: dict[str, Spot] | None = None, **keys: Any) -> Pairs:
+def extra(world: World, joining: Sequence[str], spots: dict[str, Place] | None = None, **keys: Any) -> Pairs:
     """The MEETs, as (sender, receiver), for nodes that join; `spots` differ from the placement."""
     top, views = topology(*world.servers), world.views()
-    target = place(top)
-    target = target._replace(spots={**target.spots, **(spots or {})})
+    target = place_nodes(top)
+    target = target._replace(places={**target.places, **(spots or {})})
     judge = Judge(target, {name: view.id for name, view in views.items()}, mesh_only=spots is None)
     nodes = {node.name: node for node in top.nodes}
     meets = extra_meets.newcomer_meets(nodes, joining, judge.verdict(views), views, **keys)
@@ -41,16 +41,18 @@ def extra(world: World, joining: Sequence[str], spots: dict[str, Spot] | None = 
 
 def test_nodes_that_know_no_other_or_fewer_than_the_serving_ones_are_newcomers() -> None:
     world, names = grown(5)
-    assert extra_meets.newcomers(world.views()) == {"n3", "n4"}
+    assert extra_meets.joining_nodes(world.views()) == {"n3", "n4"}
     world["n4"].knows.add("n0")
-    assert extra_meets.newcomers(world.views()) == {"n3", "n4"}, "cut off in the middle"
+    assert extra_meets.joining_nodes(world.views()) == {"n3", "n4"}, "cut off in the middle"
     world["n4"].knows.update(names)
-    assert extra_meets.newcomers(world.views()) == {"n3"}
+    assert extra_meets.joining_nodes(world.views()) == {"n3"}
     two = build(topology(*"abc"), "a:0-8191 b:8192-16383", "ab")
     two["c"].knows.add("a")
-    assert extra_meets.newcomers(two.views()) == frozenset(), "it knows as many as they do"
+    assert extra_meets.joining_nodes(two.views()) == frozenset(), "it knows as many as they do"
     half = build(topology(*"abc"), "a:0-5")
-    assert extra_meets.newcomers(half.views()) == frozenset(), "half-built: a owns slots and serves nothing"
+    assert extra_meets.joining_nodes(half.views()) == frozenset(), (
+        "half-built: a owns slots and serves nothing"
+    )
 
 
 def test_a_node_that_does_not_list_the_other_receives_the_meet() -> None:
@@ -62,7 +64,7 @@ def test_a_node_that_does_not_list_the_other_receives_the_meet() -> None:
     assert extra(world, ["n3"]) == []
     world["n3"].knows.discard("n1")
     assert extra(world, ["n3"]) == [("n1", "n3")]
-    assert extra(world, ["n3"], resting={("n1", "n3")}) == []
+    assert extra(world, ["n3"], delayed={("n1", "n3")}) == []
     two, _ = grown(5)
     two.join("n0", "n1", "n3", "n4")
     assert extra(two, ["n3", "n4"]) == [("n3", "n2"), ("n4", "n2")]
@@ -73,7 +75,9 @@ def test_nodes_are_met_at_the_address_that_they_announce() -> None:
     views = world.views()
     views["n1"] = replace(views["n1"], config={"cluster-announce-ip": "192.0.2.1"})
     nodes = {name: node(name) for name in names}
-    judge = Judge(place(topology(*names)), {name: view.id for name, view in views.items()}, mesh_only=True)
+    judge = Judge(
+        place_nodes(topology(*names)), {name: view.id for name, view in views.items()}, mesh_only=True
+    )
     meets = extra_meets.newcomer_meets(nodes, ["n3"], judge.verdict(views), views)
     assert [meet.host for meet in meets if meet.peer == "n1"] == ["192.0.2.1"]
 
@@ -81,7 +85,7 @@ def test_nodes_are_met_at_the_address_that_they_announce() -> None:
 def test_a_newcomer_to_a_large_cluster_sends_a_batch_at_a_time_and_leaves_out_pairs_that_rest() -> None:
     world, _ = grown(40)
     first = extra(world, ["n39"])
-    second = extra(world, ["n39"], resting=first)
+    second = extra(world, ["n39"], delayed=first)
     assert len({*first, *second}) == 2 * MAX_MEETS_PER_ROUND
 
 
@@ -95,11 +99,20 @@ def test_there_is_no_meet_about_a_role_that_the_node_itself_does_not_have() -> N
     """After a failover it is the plan that is outdated, so MEETs would cut links and change nothing."""
     world, names = grown(4)
     world.join(*names)
-    assert extra(world, ["n3"], {"n3": Spot("replica", "n0"), "n1": Spot("replica", "n2")}) == []
+    assert extra(world, ["n3"], {"n3": Place("replica", "n0"), "n1": Place("replica", "n2")}) == []
 
 
 def test_extra_meets_of_a_pair_become_rarer_where_they_do_not_help() -> None:
-    assert [extra_meets.pause(0.5, count) for count in range(12)] == [*[0.5] * 5, 1, 2, 4, 8, 16, 16, 16]
+    assert [extra_meets.backoff_seconds(0.5, count) for count in range(12)] == [
+        *[0.5] * 5,
+        1,
+        2,
+        4,
+        8,
+        16,
+        16,
+        16,
+    ]
 
 
 def test_a_node_that_does_not_list_others_is_met_by_one_of_them_at_its_announced_address() -> None:
@@ -109,7 +122,7 @@ def test_a_node_that_does_not_list_others_is_met_by_one_of_them_at_its_announced
     def meets() -> tuple[Meet, ...]:
         views = world.views()
         views["a"] = replace(views["a"], config={"cluster-announce-ip": "192.0.2.1"})
-        return extra_meets.one_sided_meets(top, views, BusView(top, views).unlisted())
+        return extra_meets.one_sided_meets(top, views, BusView(top, views).one_sided_pairs())
 
     assert meets() == ()
     world["a"].knows -= {"b", "c", "d"}
@@ -140,7 +153,7 @@ def pairs(top: Topology, world: World, at: dict[str, int]) -> list[tuple[str, st
         views[name] = replace(views[name], peers=(me, *views[name].peers[1:]))
     return [
         (meet.node, meet.peer, meet.port)
-        for meet in extra_meets.moved_meets({n.name: n for n in top.nodes}, views)
+        for meet in extra_meets.new_address_meets({n.name: n for n in top.nodes}, views)
     ]
 
 
@@ -177,7 +190,7 @@ def test_a_node_that_is_listed_under_the_name_that_it_announces_has_not_moved() 
     views["a"] = replace(views["a"], peers=(views["a"].me, listed))
     nodes = {node.name: node for node in top.nodes}
     nodes["b"] = nodes["b"]._replace(announce=Announce("10.0.0.1"))
-    assert extra_meets.moved_meets(nodes, views) == ()
+    assert extra_meets.new_address_meets(nodes, views) == ()
 
 
 def test_one_node_sends_a_batch_at_most() -> None:

@@ -11,7 +11,7 @@ import pytest
 from clusterboot.diagnosis.verdict import NodeHealth
 from clusterboot.errors import NodeFailed
 from clusterboot.forming.nudges import Nudges
-from clusterboot.nodes.borrowed import TIMEOUT, decode_mark
+from clusterboot.nodes.borrowed import NODE_TIMEOUT, decode_mark
 from clusterboot.nodes.timeouts import NUDGE_SECONDS
 from tests.control.boosts import boosted, new_boost, timeouts
 from tests.forming.model import Fleet, topology_of, up
@@ -22,17 +22,17 @@ MANY = [f"n{number}" for number in range(100)]
 
 async def test_many_nodes_get_the_high_timeout_even_above_their_own_and_get_their_own_back() -> None:
     fleet = Fleet(MANY)
-    fleet.nodes["n5"].config[TIMEOUT] = "2000"
+    fleet.nodes["n5"].config[NODE_TIMEOUT] = "2000"
     boost, views = await new_boost(fleet)
     assert (await boost.nudge(MANY)) is None, "before anything is lowered"
     assert (await boost.lower(views)) == 14.037
     assert await boost.nudge(["n4", "n5"]) == pytest.approx(NUDGE_SECONDS, abs=0.01)
-    assert (await boost.ease()) is None, "only low timeouts are eased"
-    await boost.restore()
+    assert (await boost.relax_timeouts()) is None, "only low timeouts are eased"
+    await boost.revert()
     assert timeouts(fleet, "n3")[:2] == ["14037", "15000"]
     assert timeouts(fleet, "n4")[:4] == ["14037", "1037", "14037", "15000"]
     assert timeouts(fleet, "n5")[:4] == ["14037", "1037", "14037", "2000"]
-    assert boost.high == 0, "a node that joins later in this run keeps its own timeout"
+    assert boost.high_timeout_ms == 0, "a node that joins later in this run keeps its own timeout"
 
 
 async def test_a_node_that_misses_the_end_of_its_nudge_gets_the_high_timeout_when_it_answers_again() -> None:
@@ -40,25 +40,25 @@ async def test_a_node_that_misses_the_end_of_its_nudge_gets_the_high_timeout_whe
     boost = await boosted(fleet)
     fleet.then("n1", Act(), Act(), Act("silence"))
     await boost.nudge(["n1", "n2"])
-    await boost.keep_up(0.01, away=["n1"])
-    assert [fleet.nodes[name].config[TIMEOUT] for name in ("n1", "n2")] == ["1037", "14037"]
-    await boost.keep_up(0.01, away=[])
-    assert fleet.nodes["n1"].config[TIMEOUT] == "14037"
+    await boost.adapt_timeouts(0.01, away=["n1"])
+    assert [fleet.nodes[name].config[NODE_TIMEOUT] for name in ("n1", "n2")] == ["1037", "14037"]
+    await boost.adapt_timeouts(0.01, away=[])
+    assert fleet.nodes["n1"].config[NODE_TIMEOUT] == "14037"
     fleet.sent.clear()
-    await boost.keep_up(0.01, away=[])
+    await boost.adapt_timeouts(0.01, away=[])
     assert fleet.sent == []
 
 
 async def test_few_nodes_get_the_high_timeout_once_they_are_busy_unless_another_run_restores_them() -> None:
     fleet = Fleet("abc")
     boost = await boosted(fleet)
-    await boost.keep_up(0.9, away=[])
+    await boost.adapt_timeouts(0.9, away=[])
     assert (await boost.nudge(["a"])) is None, "a low timeout needs no nudge"
-    fleet.nodes["c"].config[TIMEOUT] = "15000"
-    await boost.keep_up(1.5, away=[])
-    assert [node.config[TIMEOUT] for node in fleet.nodes.values()] == ["14037", "14037", "15000"]
+    fleet.nodes["c"].config[NODE_TIMEOUT] = "15000"
+    await boost.adapt_timeouts(1.5, away=[])
+    assert [node.config[NODE_TIMEOUT] for node in fleet.nodes.values()] == ["14037", "14037", "15000"]
     assert all(decode_mark(node.config) for node in fleet.nodes.values())
-    assert boost.report().settings[TIMEOUT] == "14037"
+    assert boost.report().settings[NODE_TIMEOUT] == "14037"
     assert (await boost.nudge(["a"])) is not None
 
 
@@ -73,10 +73,10 @@ async def test_nodes_start_with_the_high_timeout_if_most_are_slow_to_lower(slow:
 
 async def test_a_busy_node_whose_own_timeout_is_low_gets_the_high_one_too() -> None:
     fleet = Fleet(MANY[:30])
-    fleet.nodes["n1"].config[TIMEOUT] = "500"
+    fleet.nodes["n1"].config[NODE_TIMEOUT] = "500"
     boost = await boosted(fleet)
     assert boost.handshake_seconds(1.3) == 1.3
-    await boost.keep_up(1.5, away=[])
+    await boost.adapt_timeouts(1.5, away=[])
     assert timeouts(fleet, "n1") == ["500", "14037"]
     assert boost.handshake_seconds(1.3) == pytest.approx(14.337)
 
@@ -89,13 +89,13 @@ async def test_many_nodes_that_were_reset_get_a_low_timeout() -> None:
 async def test_a_held_node_that_was_away_is_no_problem_once_it_is_restored() -> None:
     fleet = Fleet("ab")
     boost, _ = await new_boost(fleet)
-    await boost.hold("a", elections=True)
+    await boost.borrow("a", elections=True)
     fleet.then("a", *[Act("silence")] * 999)
     with pytest.raises(NodeFailed):
-        await boost.release("a")
+        await boost.revert_borrowed("a")
     fleet.forget_the_script()
-    await boost.restore()
-    assert (boost.not_restored, fleet.lowered) == (None, [])
+    await boost.revert()
+    assert (boost.revert_problem, fleet.lowered) == (None, [])
 
 
 def test_a_run_raises_the_timeouts_of_nodes_that_become_busy_and_restores_them() -> None:

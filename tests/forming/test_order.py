@@ -10,7 +10,7 @@ import asyncio
 
 import pytest
 
-from clusterboot.control.revert import Restoring
+from clusterboot.control.revert import Reverter
 from clusterboot.errors import Interrupted, NodeFailed, Problem, Refused
 from clusterboot.forming import form
 from clusterboot.nodes.borrowed import BARRIER, NO_FAILOVER
@@ -129,14 +129,14 @@ def test_the_error_of_a_run_has_the_steps_that_were_done() -> None:
     fleet.low()
     fleet.refuse("abcd", "CLUSTER", "MEET", text=_ODD)
     run = up(fleet)
-    assert {done.step.kind for done in run.ended.outcome.steps} == {"epoch", "slots"}
-    assert not run.ended.outcome.ready
-    assert run.ended.warnings == run.ended.outcome.warnings == tuple(run.warned.values())
+    assert {done.step.kind for done in run.ended.partial_result.steps} == {"epoch", "slots"}
+    assert not run.ended.partial_result.ready
+    assert run.ended.warnings == run.ended.partial_result.warnings == tuple(run.warned.values())
 
 
 def test_a_run_that_did_nothing_has_no_outcome() -> None:
     run = up(_refused("stranger"), warnings=(Problem("tls-unverified", "told before."),))
-    assert run.ended.outcome is None
+    assert run.ended.partial_result is None
     assert [*run.warned] == ["tls-unverified"]
     assert run.ended.warnings == tuple(run.warned.values())
 
@@ -214,31 +214,31 @@ def test_a_large_cluster_is_ready_in_one_snapshot_only() -> None:
 
 
 def test_a_signal_while_a_failed_run_restores_keeps_what_was_done(monkeypatch: pytest.MonkeyPatch) -> None:
-    run = Restoring.run
+    run = Reverter.run
 
-    async def slowly(self: Restoring, **options: float) -> None:
+    async def slowly(self: Reverter, **options: float) -> None:
         await asyncio.sleep(1)
         await run(self, **options)
 
     async def refused(*args: object) -> None:
         raise NodeFailed.of("refused", "a refused a step.")
 
-    monkeypatch.setattr(Restoring, "run", slowly)
-    monkeypatch.setattr("clusterboot.forming.form.follow", refused)
+    monkeypatch.setattr(Reverter, "run", slowly)
+    monkeypatch.setattr("clusterboot.forming.form.follow_plan", refused)
     fleet = Fleet()
     ended = up(fleet, cancelled=0.9).ended
     assert isinstance(ended, Interrupted)
-    assert ended.outcome.steps
+    assert ended.partial_result.steps
     assert fleet.lowered == []
 
 
 def test_a_cluster_that_is_ready_too_late_is_reported_as_such(monkeypatch: pytest.MonkeyPatch) -> None:
-    follow = form.follow
+    follow = form.follow_plan
 
     async def late(*args: object) -> None:
         await follow(*args)
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(form, "follow", late)
+    monkeypatch.setattr(form, "follow_plan", late)
     [problem] = up(Fleet()).ended.problems
     assert problem.message == "the cluster became Ready, but only after the 12 s timeout."

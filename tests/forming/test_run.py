@@ -8,8 +8,8 @@ import pytest
 
 from clusterboot.base.deadline import Deadline
 from clusterboot.errors import Refused
-from clusterboot.forming.request import Request
-from clusterboot.forming.run import Run, assess, examined
+from clusterboot.forming.request import UpRequest
+from clusterboot.forming.run import Run, accept_goal, goal_for
 from tests.forming.model import Fleet
 from tests.models.world import build, node, topology
 
@@ -21,10 +21,10 @@ async def test_a_run_that_is_stuck_sends_no_meet_to_a_loopback_address() -> None
     world["c"].ip = "127.0.0.1"
     world["c"].knows = {"a"}
     views = world.views()
-    views = views.updated({"c": replace(views["c"], ip="127.0.0.1")})
-    run = Run(Request(top, Fleet("abc"), lambda event: None, Deadline(10)))
-    goal = examined(run, views)
+    views = views.with_views({"c": replace(views["c"], ip="127.0.0.1")})
+    run = Run(UpRequest(top, Fleet("abc"), lambda event: None, Deadline(10)))
+    goal = goal_for(run, views)
     assert (goal.plan.groups, goal.plan.meets) == (1, ())
     with pytest.raises(Refused) as refused:
-        assess(run, goal, stuck=True)
+        accept_goal(run, goal, stuck=True)
     assert [problem.code for problem in refused.value.problems] == ["loopback-among-others"]

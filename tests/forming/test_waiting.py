@@ -12,7 +12,7 @@ from types import ModuleType
 import pytest
 
 from clusterboot.base.deadline import Deadline
-from clusterboot.commands.connect import Access, ConnectOptions, connected
+from clusterboot.commands.connect import Access, ConnectOptions, open_fleet
 from clusterboot.errors import Exit, Lasting, NodeFailed, Problem, not_ready, refusal
 from clusterboot.events import Event, Note
 from clusterboot.observe.investigate import find_away
@@ -56,7 +56,7 @@ class Late(Fleet):
 
 def run(fleet: Late, wait: float, *, timeout: float | None = None, command: str = "up") -> Run:
     """Run a command that waits up to `wait` seconds for nodes."""
-    seconds = ConnectOptions(timeout, wait=wait).seconds(TOPOLOGY)
+    seconds = ConnectOptions(timeout, wait=wait).time_limit(TOPOLOGY)
     if command == "up":
         return up(fleet, timeout=seconds, wait=wait)
     return play(lambda report: status(TOPOLOGY, fleet, seconds, wait=wait, report=report))
@@ -143,8 +143,8 @@ async def test_connections_outlast_wait_but_not_the_run(wait: float, monkeypatch
             return lambda *given: deadlines.append(given[2]) or Fleet()
 
     monkeypatch.setitem(sys.modules, client.__name__, Slow(client.__name__))
-    seconds = ConnectOptions(wait=wait).seconds(TOPOLOGY)
-    async with connected(Access(TOPOLOGY, {}, Deadline(seconds)), seconds, tap=None):
+    seconds = ConnectOptions(wait=wait).time_limit(TOPOLOGY)
+    async with open_fleet(Access(TOPOLOGY, {}, Deadline(seconds)), seconds, tap=None):
         assert wait + client.CONNECT_SECONDS < deadlines[0] - 1000 < seconds
 
 
@@ -160,8 +160,8 @@ def test_a_start_that_takes_all_the_time_does_not_blame_the_nodes(monkeypatch: p
     async def work(report: Callable[[Event], None]) -> object:
         access = Access(named, dict.fromkeys(NAMES, (None, None)), Deadline(2.0))
         await asyncio.sleep(5)
-        async with connected(access, 0.1, tap=None) as fleet:
-            return await bootstrap.up(bootstrap.Request(named, fleet, report, access.deadline))
+        async with open_fleet(access, 0.1, tap=None) as fleet:
+            return await bootstrap.up(bootstrap.UpRequest(named, fleet, report, access.deadline))
 
     monkeypatch.setattr(client, "resolve", resolve)
     assert play(work).codes == ["name-not-resolved"] * 4
@@ -176,7 +176,7 @@ def test_status_waits_for_nodes_and_a_moment_for_an_up_that_may_begin_then() -> 
 
 
 async def test_waiting_for_a_node_stops_while_keys_are_being_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    emptied = refusal("primary-emptied", "a has no data.", "a", lasting=Lasting.COSTS_KEYS)
+    emptied = refusal("primary-emptied", "a has no data.", "a", lasting=Lasting.RISKS_KEYS)
     monkeypatch.setattr(rescue, "urgent_problems", lambda views, names: (emptied,))
     fleet = Late({"b": [(20, REFUSED)]})
     look = await look_at(fleet, NAMES, wait=60, until=FOREVER)
@@ -200,7 +200,7 @@ def test_nodes_that_answer_only_after_seconds_are_named_at_the_deadline(command:
     for name in "bcd":
         fleet.then(name, *[Act(after=1.3)] * 99)
     works = {
-        "up": lambda report: bootstrap.up(bootstrap.Request(TOPOLOGY, fleet, report, Deadline(2.0))),
+        "up": lambda report: bootstrap.up(bootstrap.UpRequest(TOPOLOGY, fleet, report, Deadline(2.0))),
         "status": lambda report: status(TOPOLOGY, fleet, 2.0, report=report),
         "reset": lambda report: reset(TOPOLOGY, fleet, report, None, flush=False, timeout=2.0),
     }
@@ -224,7 +224,7 @@ async def test_a_node_that_answers_while_it_loads_is_named_at_the_beginning_and_
 
 
 _STAYS, _PASSES, _BROKEN = "replica-turned-away", "replica-waits", "replica-out-of-sync"
-_LASTING = {_STAYS: Lasting.SETTING, _PASSES: Lasting.MAY_PASS, _BROKEN: Lasting.NETWORK}
+_LASTING = {_STAYS: Lasting.UNTIL_FIXED, _PASSES: Lasting.MAY_CLEAR, _BROKEN: Lasting.NETWORK}
 
 
 def not_in_sync(code: str) -> Problem:
@@ -247,7 +247,7 @@ def test_up_stops_some_seconds_after_the_last_change_if_the_reason_lasts(
         await asyncio.sleep(1)
         return [*map(not_in_sync, codes)]
 
-    monkeypatch.setattr("clusterboot.forming.standstill.why", why)
+    monkeypatch.setattr("clusterboot.forming.standstill.find_reasons", why)
     fleet = Fleet()
     # No replica is ever in sync.
     fleet.instead = lambda name, command: (

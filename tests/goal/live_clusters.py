@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from clusterboot.base.slots import ALL, Slots, split
-from clusterboot.goal.adopt import Adopted, adopt
+from clusterboot.base.slots import ALL_SLOTS, Slots, split_by_weight
+from clusterboot.goal.adopt import Adoption, adopt_cluster
 from clusterboot.nodes.views import Views
 from clusterboot.plan.contents import Contents
-from clusterboot.plan.steps import Forget, MoveSlots, Reset, Step, plan
-from clusterboot.safety.leaving import Leaving, find_leaving, nodes_to_ask
-from clusterboot.topology import Node, Retire, Topology
+from clusterboot.plan.steps import Forget, MoveSlots, Reset, Step, plan_steps
+from clusterboot.safety.leaving import Leaving, find_leaving, retiring_nodes
+from clusterboot.topology import Node, RetireEntry, Topology
 from tests.harness.problem_cases import sections
 from tests.models.world import Server, World, topology
 
@@ -21,7 +21,7 @@ REFUSALS = sections("refusals.txt")
 def running(primaries: int, replicas: int) -> World:
     """A live cluster: primaries p1, p2, …, with p1-1, p1-2, … as replicas of p1."""
     world = World()
-    for index, part in enumerate(split(ALL, [1.0] * primaries), 1):
+    for index, part in enumerate(split_by_weight(ALL_SLOTS, [1.0] * primaries), 1):
         world.add(Server(f"p{index}", port=7000 + index, epoch=index, slots=part))
         for number in range(1, replicas + 1):
             world.add(Server(f"p{index}-{number}", port=7000 + 100 * number + index, primary=f"p{index}"))
@@ -43,8 +43,8 @@ def file(world: World, names: Iterable[str], *, leave: str = "", **keys: dict[st
     return topology(*nodes, replicas=1, retire=tuple(retire_entry(world, name) for name in leave.split()))
 
 
-def retire_entry(world: World, name: str) -> Retire:
-    return Retire(name, node=listed(world, name))
+def retire_entry(world: World, name: str) -> RetireEntry:
+    return RetireEntry(name, node=listed(world, name))
 
 
 def add(world: World, *names: str) -> None:
@@ -54,18 +54,18 @@ def add(world: World, *names: str) -> None:
 
 def look(world: World, top: Topology) -> tuple[Topology, Views, Leaving]:
     views = world.views([node.name for node in top.nodes])
-    answers = world.views([node.name for node in nodes_to_ask(top, views) if node.name in world.servers])
+    answers = world.views([node.name for node in retiring_nodes(top, views) if node.name in world.servers])
     leaving = find_leaving(top, views, answers, {})
     extended = leaving.extend(top)
-    return extended, views.updated(answers.only(extended.leaving)), leaving
+    return extended, views.with_views(answers.only(extended.leaving)), leaving
 
 
 def assess(
     world: World, top: Topology, contents: Contents | None = None, *, rebalance: bool = True
-) -> tuple[Adopted, tuple[Step, ...]]:
+) -> tuple[Adoption, tuple[Step, ...]]:
     extended, views, leaving = look(world, top)
-    adopted = adopt(extended, views, leaving.leavers, contents, rebalance=rebalance)
-    return adopted, plan(extended, adopted.target, views).steps
+    adopted = adopt_cluster(extended, views, leaving.leavers, contents, rebalance=rebalance)
+    return adopted, plan_steps(extended, adopted.target, views).steps
 
 
 def live(world: World, top: Topology, *, most: int = 60, cut_off: bool = False) -> list[Step]:

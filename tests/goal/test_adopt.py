@@ -10,13 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from clusterboot.base.command_lines import REBALANCE
-from clusterboot.base.slots import ALL, NONE, split
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, split_by_weight
 from clusterboot.diagnosis.verdict import lost_slots
-from clusterboot.goal.adopt import adopt
-from clusterboot.goal.differences import fewer_replicas, roles_differ
+from clusterboot.goal.adopt import adopt_cluster
+from clusterboot.goal.differences import replica_count_warnings, role_warnings
 from clusterboot.nodes.views import Views
-from clusterboot.plan.placement import Placement, Spot, place
-from clusterboot.plan.steps import AddSlots, Meet, MoveSlots, Replicate, SetEpoch, Step, plan
+from clusterboot.plan.placement import Place, Placement, place_nodes
+from clusterboot.plan.steps import AddSlots, Meet, MoveSlots, Replicate, SetEpoch, Step, plan_steps
 from clusterboot.topology import Topology
 from tests.harness.problem_cases import brief, codes_of, sections, shown
 from tests.models.world import Server, World, build, examples, node, sketch, slots, stranger, topology
@@ -74,14 +74,14 @@ CASES = {
 @pytest.mark.parametrize("name", CASES)
 def test_the_refusals_and_warnings_of_every_case(name: str) -> None:
     top, text, joined = CASES[name]
-    adopted = adopt(top, build(top, text, joined).views())
+    adopted = adopt_cluster(top, build(top, text, joined).views())
     assert shown((*adopted.refusals, *adopted.target.warnings)) == sections("adopt.txt").get(name)
 
 
 def steps_of(top: Topology, world: World) -> tuple[Step, ...]:
-    adopted = adopt(top, world.views())
+    adopted = adopt_cluster(top, world.views())
     assert adopted.refusals == ()
-    return plan(top, adopted.target, world.views()).steps
+    return plan_steps(top, adopted.target, world.views()).steps
 
 
 @pytest.mark.parametrize(
@@ -114,40 +114,40 @@ def test_a_replica_is_refused_unless_it_lists_its_primary() -> None:
     views = world.views()
     me = views["c"].me._replace(primary=stranger(1).id)
     views["c"] = replace(views["c"], peers=(me, stranger(1)))
-    assert adopt(THREE, views).refusals == ()
+    assert adopt_cluster(THREE, views).refusals == ()
     views["c"] = replace(views["c"], peers=(me._replace(primary=None),))
-    [refusal] = adopt(THREE, views).refusals
+    [refusal] = adopt_cluster(THREE, views).refusals
     assert refusal.message == "c is a replica but has no known primary."
     assert refusal.hint == "reset c, which has 0 keys:"
     assert refusal.commands[0].endswith("--node c -- CLUSTER RESET HARD")
 
 
 def test_only_refusals_that_a_failover_may_resemble_need_a_second_look() -> None:
-    adopted = adopt(SIX, build(SIX, f"{FORMED} d>e e>d", "abcdef").views())
+    adopted = adopt_cluster(SIX, build(SIX, f"{FORMED} d>e e>d", "abcdef").views())
     assert codes_of(adopted.refusals) == ["replica-without-primary"]
-    assert adopted.doubtful == {*adopted.refusals}
-    adopted = adopt(THREE, build(THREE, "a:0-5460 b:0-10922").views())
+    assert adopted.unconfirmed == {*adopted.refusals}
+    adopted = adopt_cluster(THREE, build(THREE, "a:0-5460 b:0-10922").views())
     assert adopted.refusals
-    assert not adopted.doubtful
+    assert not adopted.unconfirmed
 
 
 @pytest.mark.parametrize("layout", ["auto", "none"])
 def test_no_rebalance_joins_a_node_that_would_lose_its_keys_to_a_higher_epoch(layout: str) -> None:
     world = restored_shard()
     world["c"].epoch = 1
-    adopted = adopt(THREE._replace(slots=layout), world.views(), rebalance=True)
-    assert brief(adopted.refusals) == brief(adopted.doubtful) == ["slots-held a c"]
+    adopted = adopt_cluster(THREE._replace(slots=layout), world.views(), rebalance=True)
+    assert brief(adopted.refusals) == brief(adopted.unconfirmed) == ["slots-held a c"]
 
 
 def test_a_node_under_retire_that_owns_slots_apart_from_the_others_is_refused() -> None:
     views = build(THREE, "a:0-99 c:200-299").views()
     top = THREE._replace(leaving=frozenset("c"))
-    assert brief(adopt(top, views).refusals) == ["two-clusters c"]
+    assert brief(adopt_cluster(top, views).refusals) == ["two-clusters c"]
 
 
 def test_of_replicas_that_follow_each_other_the_one_with_most_keys_is_to_be_promoted() -> None:
     views = build(SIX, f"{FORMED} d>e e>d f>e d*3 e*5", "abcdef").views()
-    [refusal] = adopt(SIX, views).refusals
+    [refusal] = adopt_cluster(SIX, views).refusals
     assert refusal.hint == "promote e, which has 5 keys:"
     assert refusal.commands[0].endswith("--node e -- CLUSTER FAILOVER TAKEOVER")
 
@@ -155,7 +155,7 @@ def test_of_replicas_that_follow_each_other_the_one_with_most_keys_is_to_be_prom
 def test_one_replica_takes_over_from_a_dead_primary_and_the_others_follow_it() -> None:
     world = build(SIX, f"{FORMED} d>a e>a f>a d*3 e*5 f*4", "abcdef")
     living = [node for node in SIX.nodes if node.name != "a"]
-    spots = adopt(SIX._replace(nodes=tuple(living)), world.views("bcdef")).target.spots
+    spots = adopt_cluster(SIX._replace(nodes=tuple(living)), world.views("bcdef")).target.places
     [heir] = [name for name in "def" if spots[name].role == "primary"]
     assert spots[heir].slots == slots("0-5460")
     assert {spots[name].primary for name in "def" if name != heir} == {heir}
@@ -163,7 +163,7 @@ def test_one_replica_takes_over_from_a_dead_primary_and_the_others_follow_it() -
 
 def test_a_replica_with_keys_stays_a_replica_in_a_rebalance() -> None:
     views = build(SIX, f"{FORMED} a*10 d*10", "abcdef").views()
-    assert adopt(SIX, views, rebalance=True).target.spots["d"].primary == "a"
+    assert adopt_cluster(SIX, views, rebalance=True).target.places["d"].primary == "a"
 
 
 def test_a_node_that_imports_its_first_slots_does_not_become_a_replica() -> None:
@@ -171,7 +171,7 @@ def test_a_node_that_imports_its_first_slots_does_not_become_a_replica() -> None
     views = build(SPELLED, FORMED.replace("d>a ", ""), "abcdef").views()
     me = views["d"].me._replace(importing=((1, "x"),))
     views["d"] = replace(views["d"], peers=(me, *views["d"].peers[1:]), databases={0: 3})
-    refusals = adopt(SPELLED, views).refusals
+    refusals = adopt_cluster(SPELLED, views).refusals
     assert brief(refusals) == ["resharding d a"]
     assert str(refusals[0].hint).startswith("wait for the move to finish")
 
@@ -181,25 +181,25 @@ def test_slots_that_their_owner_has_lost_are_refused_unless_another_node_imports
     views = world.views()
     old = views["b"].me._replace(slots=slots("0-10922"), flags=frozenset({"master"}))
     views["a"] = replace(views["a"], peers=(views["a"].me, world.peer("c", "a"), old))
-    [refusal] = adopt(THREE, views).refusals
+    [refusal] = adopt_cluster(THREE, views).refusals
     assert brief([refusal]) == ["slots-held a b"]
     clear = "clear them with CLUSTER DELSLOTS on a, then retry"
     assert refusal.hint == f"assign them to b again with CLUSTER ADDSLOTS, or {clear}"
-    assert "slots-held" not in codes_of(adopt(THREE, views, rebalance=True).refusals)
+    assert "slots-held" not in codes_of(adopt_cluster(THREE, views, rebalance=True).refusals)
     moved = replace(views["b"], peers=(*views["b"].peers, stranger(1, slots=old.slots)))
-    refusals = adopt(THREE, Views({**views, "b": moved})).refusals
+    refusals = adopt_cluster(THREE, Views({**views, "b": moved})).refusals
     assert [refusal.hint for refusal in refusals if refusal.code == "slots-held"] == [clear]
     for imported, count in ((5460, 1), (5461, 0)):
         me = views["c"].me._replace(importing=tuple((slot, "x") for slot in range(imported)))
         views["c"] = replace(views["c"], peers=(me, *views["c"].peers[1:]))
-        refusals = adopt(THREE, views).refusals
+        refusals = adopt_cluster(THREE, views).refusals
         assert ["should own slot 5460," in refusal.message for refusal in refusals] == [True] * count
 
 
 def test_nodes_that_all_own_the_same_slots_are_only_compared_with_the_first() -> None:
     top = file("a b c d e f g h i j k l")
     world = build(top, " ".join(f"{node.name}:0-16383" for node in top.nodes))
-    refusals = brief(adopt(top, world.views()).refusals)
+    refusals = brief(adopt_cluster(top, world.views()).refusals)
     assert [line for line in refusals if line.startswith("slots-overlap")] == [
         f"slots-overlap a {name}" for name in "bcdefghijkl"
     ]
@@ -209,7 +209,7 @@ def test_a_cluster_with_data_is_not_refused_though_its_nodes_lost_every_connecti
     world = build(THREE, "a:0-5460 b:5461-10922 c:10923-16383 a*5 b*5 c*5", "abc")
     for name in "abc":
         world[name].cut = set("abc") - {name}
-    assert adopt(THREE, world.views()).refusals == ()
+    assert adopt_cluster(THREE, world.views()).refusals == ()
 
 
 def test_a_cluster_of_mixed_versions_is_compared_with_the_placement_that_differs_less() -> None:
@@ -222,7 +222,7 @@ def test_a_cluster_of_mixed_versions_is_compared_with_the_placement_that_differs
         world = build(top, text, "abcdef" if failed_over else "")
         for name in old:
             world[name].info["redis_version"] = "6.2.14"
-        adopted = adopt(top, world.views())
+        adopted = adopt_cluster(top, world.views())
         assert adopted.refusals == ()
         assert codes_of(adopted.target.warnings).count("failed-over") == failed_over
 
@@ -230,26 +230,28 @@ def test_a_cluster_of_mixed_versions_is_compared_with_the_placement_that_differs
 def test_slots_on_another_node_than_planned_cause_a_warning_and_only_a_rebalance_moves_them() -> None:
     top = file("a:0-9 b:10-19 c:20-16383")
     views = build(top, "a:10-19 b:0-9 c:20-16383", "abc").views()
-    adopted = adopt(top, views)
+    adopted = adopt_cluster(top, views)
     assert (adopted.refusals, adopted.stages) == ((), ())
     assert codes_of(adopted.target.warnings) == ["shares-differ"]
-    assert adopted.target.spots["a"].slots == slots("10-19")
-    [moves] = adopt(top, views, rebalance=True).stages
+    assert adopted.target.places["a"].slots == slots("10-19")
+    [moves] = adopt_cluster(top, views, rebalance=True).stages
     assert moves == (MoveSlots("a", "b", slots("10-19")), MoveSlots("b", "a", slots("0-9")))
 
 
 def test_keys_of_a_member_without_slots_are_refused_except_by_a_rebalance() -> None:
     views = build(THREE, "a:0-8191 b:8192-16383 c*3", "abc").views()
-    [refusal] = adopt(THREE, views).refusals
+    [refusal] = adopt_cluster(THREE, views).refusals
     assert refusal.code == "keys-without-slots"
     assert "up TOPOLOGY --rebalance" in str(refusal.hint)
-    assert (refusal.unless, refusal.commands) == (None, (REBALANCE,))
-    assert adopt(THREE, views, rebalance=True).refusals == ()
+    assert (refusal.server_steps, refusal.commands) == (None, (REBALANCE,))
+    assert adopt_cluster(THREE, views, rebalance=True).refusals == ()
     # A node that joins with keys becomes a primary: as a replica it would lose them.
     four = file("a b c d", replicas=1)
     for keys, role in (("", "replica"), (" d*3", "primary")):
-        adopted = adopt(four, build(four, f"a:0-8191 b:8192-16383 c>a{keys}", "abc").views(), rebalance=True)
-        assert (adopted.refusals, adopted.target.spots["d"].role) == ((), role)
+        adopted = adopt_cluster(
+            four, build(four, f"a:0-8191 b:8192-16383 c>a{keys}", "abc").views(), rebalance=True
+        )
+        assert (adopted.refusals, adopted.target.places["d"].role) == ((), role)
 
 
 def test_a_rebalance_does_not_warn_about_what_it_changes() -> None:
@@ -259,8 +261,8 @@ def test_a_rebalance_does_not_warn_about_what_it_changes() -> None:
         ("a:0-8191 b:8192-16383 d>a e>b f>a", "abcdef", "primary-without-slots"),
     ):
         views = build(SPELLED, text, joined).views()
-        assert code in codes_of(adopt(SPELLED, views).target.warnings)
-        adopted = adopt(SPELLED, views, rebalance=True)
+        assert code in codes_of(adopt_cluster(SPELLED, views).target.warnings)
+        adopted = adopt_cluster(SPELLED, views, rebalance=True)
         assert (adopted.refusals, adopted.target.warnings, bool(adopted.stages)) == ((), (), True)
 
 
@@ -269,8 +271,8 @@ def test_a_primary_that_cannot_read_the_others_data_is_upgraded_before_it_gets_s
     old: int, upgrades: bool
 ) -> None:
     shares = ("0-5460", "5461-10922", "10923-16383")
-    pins = {name: Spot("primary", None, slots(share)) for name, share in zip("abc", shares, strict=True)}
-    [warning] = place(file("a b c d"), pins, dict.fromkeys("abc", 13) | {"d": old}).warnings
+    pins = {name: Place("primary", None, slots(share)) for name, share in zip("abc", shares, strict=True)}
+    [warning] = place_nodes(file("a b c d"), pins, dict.fromkeys("abc", 13) | {"d": old}).warnings
     assert warning.code == "primary-without-slots"
     hint = "run 'clusterboot up TOPOLOGY --rebalance' to move slots there"
     first = "upgrade d, which cannot read the other nodes' data; then "
@@ -282,35 +284,35 @@ def test_a_failing_member_forbids_only_a_rebalance_that_would_change_something()
         for text, refusals in ((FORMED, ""), (SWAPPED, sections("refusals.txt")["a member is failing"])):
             world = build(SPELLED, text, "abcdef")
             world["f"].flags = frozenset({flag})
-            assert shown(adopt(SPELLED, world.views(), rebalance=True).refusals) == refusals
+            assert shown(adopt_cluster(SPELLED, world.views(), rebalance=True).refusals) == refusals
 
 
 def test_without_a_rebalance_a_leaving_primary_still_counts_as_a_primary() -> None:
     top = file("a b c d e f g", replicas=1)._replace(leaving=frozenset("a"))
-    [warning] = adopt(top, build(top, f"{FORMED} g>b", "abcdefg").views()).target.warnings
+    [warning] = adopt_cluster(top, build(top, f"{FORMED} g>b", "abcdefg").views()).target.warnings
     assert warning.message.startswith("there are 2 primaries, but the topology calls for 3")
 
 
 def test_a_failover_from_an_older_node_to_a_newer_one_causes_no_warning() -> None:
     """Node d has taken over from a. The numbers are their data formats."""
-    pins = {name: Spot("primary", None, slots(f"{index}")) for index, name in enumerate("dbc")}
-    pins["a"] = Spot("replica", "d")
+    pins = {name: Place("primary", None, slots(f"{index}")) for index, name in enumerate("dbc")}
+    pins["a"] = Place("replica", "d")
     for old, new, nodes in ((9, 10, []), (10, 9, ["a"]), (9, 9, ["a"])):
-        warnings = roles_differ(SIX, place(SIX), pins, {"a": old, "d": new})
+        warnings = role_warnings(SIX, place_nodes(SIX), pins, {"a": old, "d": new})
         assert [warning.node for warning in warnings if warning.code == "failed-over"] == nodes
 
 
 def test_a_leaving_replica_of_a_primary_without_slots_does_not_affect_the_other_replicas() -> None:
     """Node a has no slots left, and its replica d is retiring."""
     top = SIX._replace(leaving=frozenset("d"))
-    adopted = adopt(top, build(SIX, "b:0-8191 c:8192-16383 d>a e>c f>b", "abcdef").views())
-    assert {name: adopted.target.spots[name].primary for name in "ef"} == {"e": "c", "f": "b"}
+    adopted = adopt_cluster(top, build(SIX, "b:0-8191 c:8192-16383 d>a e>c f>b", "abcdef").views())
+    assert {name: adopted.target.places[name].primary for name in "ef"} == {"e": "c", "f": "b"}
 
 
 def test_a_replica_of_a_member_that_leaves_can_be_spared_for_another_primary() -> None:
     top = file("a b", replicas=1)
-    pins = {"a": Spot("primary", None, slots("0-16383")), "b": Spot("replica", "gone")}
-    [warning] = fewer_replicas(top, place(top), Placement(pins), pins)
+    pins = {"a": Place("primary", None, slots("0-16383")), "b": Place("replica", "gone")}
+    [warning] = replica_count_warnings(top, place_nodes(top), Placement(pins), pins)
     assert (warning.node, warning.peer) == ("a", "b")
 
 
@@ -337,7 +339,7 @@ def test_most_primaries_in_one_place_cause_a_warning_if_a_failover_spreads_them(
         places[name] |= {"zone": zone} if zone != "-" else {}
     top = topology(*(node(name, **place, **keys.get(name, {})) for name, place in places.items()), replicas=1)
     world = build(top, "a:0-5460 b:5461-10922 e:10923-16383 c>e d>b f>a", "abcdef")
-    warnings = adopt(top, world.views()).target.warnings
+    warnings = adopt_cluster(top, world.views()).target.warnings
     assert [
         (warning.node, warning.peer, warning.message.partition(". ")[0])
         for warning in warnings
@@ -347,7 +349,7 @@ def test_most_primaries_in_one_place_cause_a_warning_if_a_failover_spreads_them(
     assert all(hint.endswith("roles back" if expected else " (optional)") for hint in swaps)
     # A failover is not suggested if the old primary could not read the data of the new one.
     world["c"].info["redis_version"] = "8.6.0"
-    assert "majority-at-risk" not in codes_of(adopt(top, world.views()).target.warnings)
+    assert "majority-at-risk" not in codes_of(adopt_cluster(top, world.views()).target.warnings)
 
 
 @pytest.mark.parametrize(
@@ -369,14 +371,14 @@ def test_a_suggested_failover_spreads_the_primaries(primaries: str, replicas: st
     }
     top = topology(*(node(name, host=host) for name, host in hosts.items()), replicas=1)
     pins = {
-        name: Spot("replica", f"p{name[1]}")
+        name: Place("replica", f"p{name[1]}")
         if name[0] == "r"
-        else Spot("primary", None, NONE if letter == "v" else slots(name[1]))
+        else Place("primary", None, NO_SLOTS if letter == "v" else slots(name[1]))
         for name, letter in letters.items()
     }
     assert [
         f"{warning.message.partition('. ')[0]} → {str(warning.hint).removeprefix('run CLUSTER FAILOVER on ')}"
-        for warning in roles_differ(top, place(top), pins, {})
+        for warning in role_warnings(top, place_nodes(top), pins, {})
         if warning.code == "majority-at-risk"
     ] == ([f"{expected} to spread the primaries out again"] if expected else [])
 
@@ -393,10 +395,10 @@ def restored_shard() -> World:
 def test_a_node_with_the_backup_of_a_lost_node_gets_all_its_slots_and_a_higher_epoch() -> None:
     views = restored_shard().views()
     leaves = THREE._replace(gone=frozenset({stranger(1).id}))
-    assert codes_of(adopt(leaves, views).refusals) == ["two-clusters-with-keys"]
-    adopted = adopt(leaves, views, rebalance=True)
+    assert codes_of(adopt_cluster(leaves, views).refusals) == ["two-clusters-with-keys"]
+    adopted = adopt_cluster(leaves, views, rebalance=True)
     assert adopted.refusals == ()
-    steps = plan(THREE, adopted.target, views).steps
+    steps = plan_steps(THREE, adopted.target, views).steps
     assert steps[:2] == (SetEpoch("c", 10), AddSlots("c", slots("10923-10999,11001-11999,12001-16383")))
     assert [type(step) for step in steps[2:]] == [Meet]
 
@@ -408,15 +410,15 @@ def test_all_slots_of_a_lost_node_stay_together() -> None:
     assert lost_slots(world.views()) == lost
     world.add(Server("d", "10.0.0.4", 7004))
     four = file("a b c d")._replace(gone=frozenset({stranger(1).id}))
-    spots = adopt(four, world.views(), rebalance=True).target.spots
-    assert (spots["c"].slots, spots["d"].slots) == (slots("10923-16383"), NONE)
+    spots = adopt_cluster(four, world.views(), rebalance=True).target.places
+    assert (spots["c"].slots, spots["d"].slots) == (slots("10923-16383"), NO_SLOTS)
 
 
 def test_a_node_with_the_backup_of_a_node_that_is_back_is_refused() -> None:
     world = restored_shard()
     for name in "ab":
         world[name].lines = (stranger(1, slots=slots("10923-16383")),)
-    [refusal] = adopt(THREE, world.views()).refusals
+    [refusal] = adopt_cluster(THREE, world.views()).refusals
     assert brief([refusal]) == ["slots-overlap 10.9.9.9:6379 c"]
     assert str(refusal.hint).startswith("remove c from 'nodes'")
 
@@ -426,7 +428,7 @@ def test_a_node_with_a_backup_does_not_join_if_its_epoch_cannot_be_raised(epoch:
     """SET-CONFIG-EPOCH works only on a node with epoch 0."""
     world = restored_shard()
     world["c"].epoch = epoch
-    [refusal] = adopt(THREE, world.views(), rebalance=True).refusals
+    [refusal] = adopt_cluster(THREE, world.views(), rebalance=True).refusals
     assert brief([refusal]) == ["slots-held a c"]
     forget = f"clusterboot call TOPOLOGY --node a --node b -- CLUSTER FORGET {stranger(1).id}"
     assert refusal.commands == (forget, "clusterboot up TOPOLOGY --rebalance")
@@ -443,19 +445,19 @@ def test_a_node_with_a_backup_does_not_join_if_its_epoch_cannot_be_raised(epoch:
 )
 def test_a_rebalance_joins_parts_of_a_cluster(text: str, joined: str, node: str, peer: str | None) -> None:
     views = build(THREE, f"{text} a*30 b*30 c*30", joined).views()
-    [refusal] = adopt(THREE, views).refusals
+    [refusal] = adopt_cluster(THREE, views).refusals
     code = "slots-overlap" if peer else "two-clusters-with-keys"
     assert (refusal.code, refusal.node, refusal.peer) == (code, node, peer)
-    assert peer or str(refusal.unless).startswith("make sure that these nodes belong to one cluster")
-    assert codes_of(adopt(THREE, views, rebalance=True).refusals) == [code] * bool(peer)
+    assert peer or str(refusal.server_steps).startswith("make sure that these nodes belong to one cluster")
+    assert codes_of(adopt_cluster(THREE, views, rebalance=True).refusals) == [code] * bool(peer)
 
 
 def test_a_node_without_keys_is_not_to_be_reset_if_it_is_a_member_of_another_cluster() -> None:
     world = build(THREE, "a:0-16383 c:0-5460 a*1")
-    [refusal] = adopt(THREE, world.views()).refusals
+    [refusal] = adopt_cluster(THREE, world.views()).refusals
     assert "CLUSTER RESET HARD on c" in str(refusal.hint)
     world["c"].lines = (stranger(1, slots=slots("5461-16383")),)
-    [refusal] = adopt(THREE, world.views()).refusals
+    [refusal] = adopt_cluster(THREE, world.views()).refusals
     assert refusal.hint == "remove it from 'nodes'"
 
 
@@ -464,7 +466,7 @@ def test_a_node_without_keys_is_not_to_be_reset_if_it_is_a_member_of_another_clu
 def test_no_other_node_gets_the_slots_of_a_dead_primary(data: st.DataObject) -> None:
     """Its replicas may have the last copy of its keys, so they do not sync from another primary either."""
     primaries, replicas = "abcde"[: data.draw(st.integers(2, 5))], "fghijk"
-    shares = split(ALL, [1.0] * len(primaries))
+    shares = split_by_weight(ALL_SLOTS, [1.0] * len(primaries))
     world = World(*(Server(name, port=7001 + n) for n, name in enumerate(primaries + replicas + "xy")))
     for name, share in zip(primaries, shares, strict=True):
         world[name].slots = share
@@ -476,8 +478,8 @@ def test_no_other_node_gets_the_slots_of_a_dead_primary(data: st.DataObject) -> 
     top = topology(*living, replicas=data.draw(st.integers(0, 2)))
     views = world.views(living)
     for rebalance in (False, True):
-        adopted = adopt(top, views, rebalance=rebalance)
+        adopted = adopt_cluster(top, views, rebalance=rebalance)
         assert not adopted.refusals
-        for step in plan(top, adopted.target, views).steps:
+        for step in plan_steps(top, adopted.target, views).steps:
             assert not (isinstance(step, Replicate) and world[step.node].primary in dead), step
             assert not (isinstance(step, AddSlots) and any(step.slots & world[d].slots for d in dead)), step

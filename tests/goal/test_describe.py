@@ -11,12 +11,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from clusterboot.base.addresses import Endpoint
-from clusterboot.base.slots import ALL, split
-from clusterboot.goal.adopt import adopt
-from clusterboot.goal.describe import Answers, describe
+from clusterboot.base.slots import ALL_SLOTS, split_by_weight
+from clusterboot.goal.adopt import adopt_cluster
+from clusterboot.goal.describe import Answers, describe_cluster
 from clusterboot.nodes.views import Views
 from clusterboot.topology import Announce, Node, Topology, load
-from clusterboot.topology.writer import described
+from clusterboot.topology.writer import live_cluster_yaml
 from tests.harness.problem_cases import codes_of
 from tests.models.world import Server, World, examples, slots, stranger
 
@@ -41,7 +41,7 @@ def answers(world: World, names: Sequence[str] | None = None, **changes: object)
 
 def written(topology: Topology) -> Topology:
     """Write the topology to a file, read it back, and check for the same nodes and no warnings."""
-    loaded = load(described(topology, "10.0.0.1:7001"), "t.yaml")
+    loaded = load(live_cluster_yaml(topology, "10.0.0.1:7001"), "t.yaml")
     assert loaded.warnings == ()
     fields = ("name", "host", "port", "bus_port", "replica_of", "slots", "announce")
 
@@ -50,7 +50,7 @@ def written(topology: Topology) -> Topology:
 
     assert values(loaded.nodes) == values(topology.nodes)
     assert loaded.retire == ()
-    text = re.sub("^# (?=retire:|  - )", "", described(topology, "10.0.0.1:7001"), flags=re.MULTILINE)
+    text = re.sub("^# (?=retire:|  - )", "", live_cluster_yaml(topology, "10.0.0.1:7001"), flags=re.MULTILINE)
     assert [entry.id for entry in load(text, "t.yaml").retire] == [entry.id for entry in topology.retire]
     return loaded
 
@@ -75,7 +75,7 @@ def shape(topology: Topology) -> list[tuple[int, int | None, str | None]]:
 )
 def test_a_cluster_matches_its_own_file(replicas: list[int], weights: list[int], random: object) -> None:
     """Whatever slots and replicas it has, nothing is refused, and `--rebalance` has no stages."""
-    shares = split(ALL, weights[: len(replicas)])
+    shares = split_by_weight(ALL_SLOTS, weights[: len(replicas)])
     servers = [Server(f"p{index}", slots=share) for index, share in enumerate(shares)]
     servers += [
         Server(f"r{index}-{n}", primary=f"p{index}")
@@ -84,13 +84,13 @@ def test_a_cluster_matches_its_own_file(replicas: list[int], weights: list[int],
     ]
     random.shuffle(servers)  # type: ignore[attr-defined]
     replies = answers(cluster(*servers))
-    topology = written(describe(replies))
+    topology = written(describe_cluster(replies))
     views: Views = Views({view.name: view for _, view in replies.values()})
     for rebalance in (False, True):
-        adopted = adopt(topology, views, rebalance=rebalance)
+        adopted = adopt_cluster(topology, views, rebalance=rebalance)
         assert (adopted.refusals, adopted.stages) == ((), ())
         assert {*codes_of(adopted.target.warnings)} <= {"few-primaries", "replica-same-host"}
-        assert all(spot.slots == views[name].me.slots for name, spot in adopted.target.spots.items())
+        assert all(spot.slots == views[name].me.slots for name, spot in adopted.target.places.items())
 
 
 def test_primaries_are_in_the_order_of_their_slots_and_followed_by_their_replicas() -> None:
@@ -101,7 +101,7 @@ def test_primaries_are_in_the_order_of_their_slots_and_followed_by_their_replica
         Server("d"),
         Server("e", primary="b"),  # a replica of a replica gets the primary's data
     )
-    assert shape(written(describe(answers(world)))) == [
+    assert shape(written(describe_cluster(answers(world)))) == [
         (7003, None, None),
         (7002, 7003, None),
         (7005, 7003, None),
@@ -113,7 +113,7 @@ def test_primaries_are_in_the_order_of_their_slots_and_followed_by_their_replica
 def test_slots_are_written_only_if_they_differ_from_even_shares() -> None:
     def written_slots(*served: str) -> list[str | None]:
         world = cluster(*(Server(name, slots=slots(text)) for name, text in zip("abc", served, strict=False)))
-        return [text for _, _, text in shape(written(describe(answers(world))))]
+        return [text for _, _, text in shape(written(describe_cluster(answers(world))))]
 
     assert written_slots("0-8250", "8251-16383") == [None, None]
     assert written_slots("0-99,200-16383", "100-199") == ["0-99,200-16383", "100-199"]
@@ -131,7 +131,7 @@ def test_a_silent_member_is_a_node_and_an_id_that_cannot_come_back_is_under_reti
     )
     old_ids = [stranger(number, flags=("fail",)) for number in (3, 4)]  # old IDs of one server at one address
     world["a"].lines = (stranger(1, ip="", flags=("noaddr",)), stranger(2, flags=("handshake",)), *old_ids)
-    topology = describe(answers(world, ["a"]))
+    topology = describe_cluster(answers(world, ["a"]))
     assert shape(written(topology)) == [
         (7001, None, None),
         (7004, 7001, None),
@@ -154,10 +154,10 @@ def test_a_silent_member_is_a_node_and_an_id_that_cannot_come_back_is_under_reti
     ],
 )
 def test_the_file_has_the_announced_address(config: dict[str, str], expected: Announce | None) -> None:
-    world = cluster(Server("a", slots=ALL))
+    world = cluster(Server("a", slots=ALL_SLOTS))
     ((id_, (_, view)),) = answers(world, config=config).items()
     outside = Endpoint("203.0.113.7", 7001)
-    topology = written(describe({id_: (outside, replace(view, name=str(outside), ip=outside.host))}))
+    topology = written(describe_cluster({id_: (outside, replace(view, name=str(outside), ip=outside.host))}))
     assert [(node.address, node.announce) for node in topology.nodes] == [("203.0.113.7:7001", expected)]
 
 
@@ -166,9 +166,9 @@ def test_a_failed_primary_without_slots_is_a_replica_unless_it_still_has_a_repli
         Server("a", flags=frozenset({"fail"})),
         Server("b", flags=frozenset({"fail"})),
         Server("c", primary="b"),
-        Server("d", slots=ALL),
+        Server("d", slots=ALL_SLOTS),
     )
-    topology = written(describe(answers(world, ["c", "d"])))
+    topology = written(describe_cluster(answers(world, ["c", "d"])))
     assert [(node.port, node.role, node.replica_of) for node in topology.nodes] == [
         (7004, "primary", None),
         (7001, "replica", None),
@@ -180,4 +180,4 @@ def test_a_failed_primary_without_slots_is_a_replica_unless_it_still_has_a_repli
 def test_slots_that_no_node_serves_yet_are_not_written_if_shares_are_even() -> None:
     """A standalone server that has just become a cluster node serves the slots of its keys only."""
     world = cluster(Server("a", slots=slots("0-99,200-16383")))
-    assert [node.slots for node in written(describe(answers(world))).nodes] == [None]
+    assert [node.slots for node in written(describe_cluster(answers(world))).nodes] == [None]

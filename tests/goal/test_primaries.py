@@ -9,12 +9,12 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from clusterboot.base.slots import COUNT, NONE
-from clusterboot.goal.adopt import adopt
+from clusterboot.base.slots import NO_SLOTS, SLOT_COUNT
+from clusterboot.goal.adopt import adopt_cluster
 from clusterboot.nodes.views import Views
-from clusterboot.plan.placement import place, spelled_role
+from clusterboot.plan.placement import declared_role, place_nodes
 from clusterboot.plan.restart_order import with_emptied_primary
-from clusterboot.plan.steps import Detach, Failover, MoveSlots, detaching
+from clusterboot.plan.steps import Detach, Failover, MoveSlots, detach_step
 from tests.goal.live_clusters import (
     REFUSALS,
     P,
@@ -44,8 +44,8 @@ def replica_counts(world):
 
 def test_fresh_nodes_get_the_number_of_primaries_and_an_empty_one_does_not_count():
     world = running(4, 1)
-    top = resized(world, 3, p4={"slots": NONE})
-    spots = place(top).spots.values()
+    top = resized(world, 3, p4={"slots": NO_SLOTS})
+    spots = place_nodes(top).places.values()
     assert Counter((spot.role, bool(spot.slots)) for spot in spots) == {
         ("primary", True): 3,
         ("primary", False): 1,
@@ -57,7 +57,7 @@ def test_replicas_become_primaries_and_get_half_of_the_slots():
     world = running(3, 1)
     steps = live(world, resized(world, 6))
     assert kinds(steps) == ["detach", "slots-move"]
-    assert (len(owners(world)), moved(steps)) == (6, COUNT // 2)
+    assert (len(owners(world)), moved(steps)) == (6, SLOT_COUNT // 2)
 
 
 def test_new_nodes_become_primaries_before_any_replica_does():
@@ -153,7 +153,7 @@ def test_the_nodes_of_a_shard_without_slots_swap_roles_without_an_election(prima
     for number in range(1, siblings + 2):
         world.add(Server(f"e-{number}", port=7900 + number, primary="e"))
     world.join(*world.servers)
-    steps = live(world, resized(world, primaries, 1, e=role, e_1={"slots": NONE}))
+    steps = live(world, resized(world, primaries, 1, e=role, e_1={"slots": NO_SLOTS}))
     assert [step.node for step in steps if isinstance(step, Detach | Failover)] == ["e-1"]
     assert (world["e-1"].primary, moved(steps)) == (None, 0)
     assert world["e"].primary is not None
@@ -204,8 +204,8 @@ def test_new_primaries_get_no_slots_if_they_would_refuse_writes():
     add(world, "n1", "n2")
     config = {"min-replicas-to-write": "1"}
     views = Views({name: replace(view, config=config) for name, view in world.views().items()})
-    assert adopt(resized(world, 3), views, rebalance=True).refusals == ()
-    assert codes_of(adopt(resized(world, 4), views, rebalance=True).refusals) == ["writes-would-stop"]
+    assert adopt_cluster(resized(world, 3), views, rebalance=True).refusals == ()
+    assert codes_of(adopt_cluster(resized(world, 4), views, rebalance=True).refusals) == ["writes-would-stop"]
 
 
 def test_a_shard_may_not_be_without_the_replicas_that_it_needs_even_for_a_while():
@@ -215,15 +215,18 @@ def test_a_shard_may_not_be_without_the_replicas_that_it_needs_even_for_a_while(
     views = Views({name: replace(view, config=config) for name, view in world.views().items()})
     views["n1"] = world.view("n1")
     top = resized(world, 5, p1_1=P, p1_2=P)
-    assert shown(adopt(top, views, rebalance=True).refusals) == REFUSALS["a shard loses all its replicas"]
+    assert (
+        shown(adopt_cluster(top, views, rebalance=True).refusals)
+        == REFUSALS["a shard loses all its replicas"]
+    )
 
 
 def test_replicas_stay_if_their_primaries_would_refuse_writes_without_them():
     world = running(3, 2)
     config = {"min-replicas-to-write": "1"}
     views = Views({name: replace(view, config=config) for name, view in world.views().items()})
-    assert adopt(resized(world, 4), views, rebalance=True).refusals == ()
-    assert codes_of(adopt(resized(world, 5), views, rebalance=True).refusals) == ["writes-would-stop"]
+    assert adopt_cluster(resized(world, 4), views, rebalance=True).refusals == ()
+    assert codes_of(adopt_cluster(resized(world, 5), views, rebalance=True).refusals) == ["writes-would-stop"]
 
 
 @pytest.mark.parametrize(
@@ -239,7 +242,7 @@ def test_replicas_stay_if_their_primaries_would_refuse_writes_without_them():
 def test_a_replica_is_detached_by_a_command_that_gives_it_a_shard_of_its_own(replica, other, by):
     world = running(1, 1)
     world["p1-1"].info, world["p1"].info = replica, other
-    assert detaching("p1-1", "p1", world.views()).by == by
+    assert detach_step("p1-1", "p1", world.views()).by == by
 
 
 @st.composite
@@ -255,7 +258,7 @@ def resizes(draw):
     zones = st.sampled_from("xyz") if draw(st.booleans()) else st.none()
     staying = [name for name in draw(st.permutations([*world.servers])) if name not in leaving]
     nodes = [listed(world, name, zone=draw(zones), **draw(roles)) for name in staying]
-    spelled = Counter(map(spelled_role, nodes))
+    spelled = Counter(map(declared_role, nodes))
     least, most = max(1, spelled["primary"]), len(nodes) - spelled["replica"]
     assume(least <= most)
     retire = tuple(retire_entry(world, name) for name in sorted(leaving))
@@ -271,12 +274,12 @@ def test_a_rebalance_reaches_the_number_however_often_it_is_interrupted(case, cu
     assert len(owners(world)) == top.primaries
     assert sum(world[node.name].primary is None for node in top.nodes) == top.primaries
     for node in top.nodes:
-        assert spelled_role(node) in (None, "replica" if world[node.name].primary else "primary"), steps
+        assert declared_role(node) in (None, "replica" if world[node.name].primary else "primary"), steps
     counts = replica_counts(world)
     assert counts[-1] - counts[0] <= 1
     times = Counter(slot for step in steps if isinstance(step, MoveSlots) for slot in step.slots)
     assert max(times.values(), default=0) <= 1
-    if not top.retire and not any(map(spelled_role, top.nodes)):
+    if not top.retire and not any(map(declared_role, top.nodes)):
         assert sum(isinstance(step, Detach) for step in steps) <= max(0, top.primaries - before)
         assert not any(isinstance(step, Failover) for step in steps)
     assert live(world, top) == []

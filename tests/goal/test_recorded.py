@@ -13,12 +13,12 @@ from typing import Any
 
 import pytest
 
-from clusterboot.control.act import command
+from clusterboot.control.act import command_for
 from clusterboot.diagnosis.verdict import Judge
-from clusterboot.goal.adopt import adopt
+from clusterboot.goal.adopt import adopt_cluster
 from clusterboot.nodes.parsing import parse_fields, parse_info, parse_nodes
 from clusterboot.nodes.views import View, Views
-from clusterboot.plan.steps import plan
+from clusterboot.plan.steps import plan_steps
 from clusterboot.safety import preflight
 from clusterboot.topology import load
 from tests.harness.problem_cases import brief
@@ -47,16 +47,18 @@ def outcome(situation: str) -> dict[str, Any]:
     """
     topology = load((DATA / situation / "topology.yaml").read_text(), "topology.yaml")
     views = recorded(situation)
-    adopted = adopt(topology, views)
-    missing = plan(topology, adopted.target, views)
+    adopted = adopt_cluster(topology, views)
+    missing = plan_steps(topology, adopted.target, views)
     verdict = judged(Judge(adopted.target, views.ids), views)
     refusals = (*preflight.node_refusals(topology, views), *adopted.refusals)
     return {
         "refusals": brief(refusals),
-        "warnings": brief((*preflight.warnings(views, adopted.target.primary_of), *adopted.target.warnings)),
+        "warnings": brief(
+            (*preflight.node_warnings(views, adopted.target.primary_of), *adopted.target.warnings)
+        ),
         "groups": missing.groups,
         "commands": [
-            " ".join([step.node + ":", *_shortened(command(step, views))])
+            " ".join([step.node + ":", *_shortened(command_for(step, views))])
             for step in missing.steps
             if not refusals
         ],

@@ -8,12 +8,12 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from clusterboot.base.slots import ALL, COUNT, NONE, Slots, split
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, SLOT_COUNT, Slots, split_by_weight
 from clusterboot.plan.contents import Contents
-from clusterboot.plan.placement import spelled_role
-from clusterboot.plan.shares import shares, wants_of
+from clusterboot.plan.placement import declared_role
+from clusterboot.plan.shares import slot_shares, slots_or_weights
 from clusterboot.plan.steps import Failover, Forget, MoveSlots, Replicate, Reset, Step
-from clusterboot.topology import Retire, Topology
+from clusterboot.topology import RetireEntry, Topology
 from tests.goal.live_clusters import (
     REFUSALS,
     P,
@@ -65,7 +65,7 @@ def test_a_load_that_a_primary_cannot_count_is_refused_along_with_other_problems
     world["p1"].keys = 5
     world["p2"].info = {"redis_version": "8.2.0"}
     # Two replicas that replicate each other.
-    world["p3"].slots, world["p3"].primary = NONE, "p3-1"
+    world["p3"].slots, world["p3"].primary = NO_SLOTS, "p3-1"
     refusals = assess(world, file(world, world.servers)._replace(balance="load", replicas=2))[0].refusals
     assert [(refusal.code, refusal.node) for refusal in refusals] == [
         ("replica-without-primary", "p3"),
@@ -116,7 +116,7 @@ def test_a_dead_member_is_forgotten_by_its_id_and_a_newcomer_takes_its_place() -
     for server in world.servers.values():
         server.knows.discard("p1-1")
     top = topology(
-        *(listed(world, name) for name in world.servers), replicas=1, retire=(Retire(dead.id, dead.id),)
+        *(listed(world, name) for name in world.servers), replicas=1, retire=(RetireEntry(dead.id, dead.id),)
     )
     adopted, _ = assess(world, top, rebalance=False)
     assert adopted.refusals == ()
@@ -162,7 +162,7 @@ def failed_over(world: World, strays: dict[str, str]) -> None:
         world[name].primary = primary
 
 
-PARTS = {f"p{n}": {"slots": part} for n, part in enumerate(split(ALL, [1.0] * 3), 1)}
+PARTS = {f"p{n}": {"slots": part} for n, part in enumerate(split_by_weight(ALL_SLOTS, [1.0] * 3), 1)}
 BACK: list[Step] = [Replicate("p1", "p1-1"), Failover("p1", "p1-1")]
 
 
@@ -249,7 +249,7 @@ def test_a_rebalance_restores_roles_without_moving_slots(case: tuple[World, Topo
     assert moved(steps) == 0
     assert len(owners(world)) == shards
     for node in top.nodes:
-        if role := spelled_role(node):
+        if role := declared_role(node):
             assert (world[node.name].primary is None) == (role == "primary"), steps
         assert node.replica_of in (None, world[node.name].primary), steps
     followers = Counter(server.primary for server in world.servers.values() if server.primary)
@@ -337,7 +337,7 @@ def test_a_rebalance_reaches_what_the_file_says(case: tuple[World, Topology], cu
     retired = {entry.name for entry in top.retire}
     assert not any(world[name].slots or world[name].knows for name in retired)
     assert not any(retired & server.knows for server in world.servers.values())
-    role_of = {node.name: spelled_role(node) for node in top.nodes}
+    role_of = {node.name: declared_role(node) for node in top.nodes}
     for node in top.nodes:
         role = "replica" if world[node.name].primary else "primary"
         assert node.name.startswith("n") or role_of[node.name] in (None, role), steps
@@ -346,9 +346,9 @@ def test_a_rebalance_reaches_what_the_file_says(case: tuple[World, Topology], cu
         if isinstance(step, Failover):
             assert step.peer in retired or role_of[step.node] or role_of[step.peer], "no reason in the file"
     primaries = [node for node in top.nodes if world[node.name].primary is None]
-    for name, share in shares(wants_of(primaries)).items():
+    for name, share in slot_shares(slots_or_weights(primaries)).items():
         assert abs(len(world[name].slots) - share) <= max(1, share * 0.02 + 1)
-    assert sum(map(len, owners(world).values())) == COUNT
+    assert sum(map(len, owners(world).values())) == SLOT_COUNT
     assert live(world, top) == []
 
 

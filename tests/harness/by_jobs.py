@@ -29,11 +29,11 @@ async def move(fleet: Asker, source: View, target: View, slots: Slots, pace: Job
             fleet,
             ConflictingValues(fleet, None),
             lambda keys: nullcontext(),
-            pace or running.pace(source),
+            pace or running.pace_for(source),
             nullcontext,
         )
     )
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("clusterboot.moves.atomic.cannot_copy", cannot_copy)
+        patch.setattr("clusterboot.moves.atomic.copy_problems", cannot_copy)
         await mover.move(source, target, slots, sent)
     return sent.keys

@@ -41,8 +41,8 @@ def shown(problems: Iterable[Problem]) -> str:
             f"{_WORDS[problem.exit]} {problem.code}{' of ' + about if about else ''}: {problem.message}"
         )
         if problem.hint:
-            lines.append(f"  → {problem._replace(unless=None).advice}")
-        if problem.unless:
-            lines.append(f"    first: {problem.unless}")
-        lines += problem.commands_below
+            lines.append(f"  → {problem._replace(server_steps=None).advice}")
+        if problem.server_steps:
+            lines.append(f"    first: {problem.server_steps}")
+        lines += problem.unmentioned_commands
     return "\n".join(lines)

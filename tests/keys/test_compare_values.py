@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from clusterboot.keys.compare_values import same_value
+from clusterboot.keys.compare_values import has_same_value
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View
 from clusterboot.wire.replies import Command, Reply
@@ -30,4 +30,4 @@ class Expiring:
 @pytest.mark.parametrize("replies", [HASH, LIST], ids=["hash", "list"])
 def test_a_key_that_expires_while_it_is_compared_is_the_same(replies: dict[str, Any]) -> None:
     a, b = (View(name, "192.0.2.1", parse_nodes(LINE), {}) for name in "ab")
-    assert asyncio.run(same_value(Expiring(replies), a, b, 0, "key"))
+    assert asyncio.run(has_same_value(Expiring(replies), a, b, 0, "key"))

@@ -9,9 +9,9 @@ from dataclasses import replace
 import pytest
 
 from clusterboot.errors import NodeFailed
-from clusterboot.keys.key_copies import home_shards, losing, with_copies, with_shard_keys
+from clusterboot.keys.key_copies import home_shards, nodes_losing_keys, with_copies, with_shard_keys
 from clusterboot.nodes.views import Views
-from clusterboot.safety.preflight import warnings
+from clusterboot.safety.preflight import node_warnings
 from clusterboot.wire.replies import Command, Rejected, Reply
 from tests.models.world import Server, World, slots
 
@@ -69,7 +69,7 @@ async def test_keys_that_only_a_replica_has(
 ) -> None:
     asked = Keys({"a": primary, "b": replica})
     replica_view = (await with_shard_keys(asked, views_of(shard(**info), asked)))["b"]
-    assert (replica_view.shard_keys, replica_view.given_away) == (keys, given_away)
+    assert (replica_view.shard_keys, replica_view.reassigned_keys) == (keys, given_away)
 
 
 @pytest.mark.parametrize("written", ["", "uvw"], ids=["only deleted", "and wrote others"])
@@ -79,7 +79,7 @@ async def test_what_clients_deleted_while_a_replica_was_away_is_not_lost(written
     world = shard(master_link_down_since_seconds="-1", uptime_in_seconds="3")
     world["a"].info = {"uptime_in_seconds": "86400"}
     replica_view = (await with_shard_keys(asked, views_of(world, asked)))["b"]
-    assert (replica_view.shard_keys, replica_view.given_away) == (0, 0)
+    assert (replica_view.shard_keys, replica_view.reassigned_keys) == (0, 0)
 
 
 @pytest.mark.parametrize(("history", "lost"), [("own", 0), ("of a dead primary", 12)])
@@ -142,7 +142,7 @@ async def test_a_replica_that_copies_a_node_without_its_keys_loses_them(
 ) -> None:
     asked = Keys({"a": primary, "b": {1: "xyz"}})
     views = views_of(shard(), asked)
-    assert await losing(asked, Views({"b": views["b"]}), Views({"a": views["a"]})) == lost
+    assert await nodes_losing_keys(asked, Views({"b": views["b"]}), Views({"a": views["a"]})) == lost
 
 
 @pytest.mark.parametrize(("slot", "migrated"), [(1, False), (20, True)])
@@ -163,15 +163,15 @@ async def test_slots_with_more_keys_than_a_reply_may_have_are_compared_by_a_part
     for primary, lost in ((orders[1], ()), (other, ("b",))):
         asked = Keys({"a": {1: primary}, "b": {1: orders[0]}})
         views = views_of(shard(), asked)
-        assert await losing(asked, Views({"b": views["b"]}), Views({"a": views["a"]})) == lost
+        assert await nodes_losing_keys(asked, Views({"b": views["b"]}), Views({"a": views["a"]})) == lost
 
 
 async def test_a_node_that_refuses_to_list_its_keys_may_have_lost_some() -> None:
     asked = Keys({"a": {1: "uvw"}, "b": {1: "xyz"}}, refuses="a")
     views = views_of(shard(), asked)
     with pytest.raises(NodeFailed):
-        await losing(asked, Views({"b": views["b"]}), Views({"a": views["a"]}))
+        await nodes_losing_keys(asked, Views({"b": views["b"]}), Views({"a": views["a"]}))
     compared = await with_shard_keys(asked, views_of(shard(master_replid="other"), asked))
-    assert (compared["b"].shard_keys, bool(compared["b"].unchecked)) == (0, True)
-    [problem] = (warning for warning in warnings(compared, {}) if warning.code == "keys-unchecked")
+    assert (compared["b"].shard_keys, bool(compared["b"].compare_error)) == (0, True)
+    [problem] = (warning for warning in node_warnings(compared, {}) if warning.code == "keys-unchecked")
     assert problem.node == "b"

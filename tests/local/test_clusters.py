@@ -19,24 +19,24 @@ import pytest
 from clusterboot.base.addresses import Endpoint
 from clusterboot.commands import up
 from clusterboot.commands.connect import ConnectOptions
-from clusterboot.commands.process import interrupted
+from clusterboot.commands.process import interrupted_error
 from clusterboot.commands.shell import Shell
 from clusterboot.disk import records
 from clusterboot.errors import NodeFailed, Refused, UsageError
 from clusterboot.local import clusters, process, shutdown
 from clusterboot.local.binary import Binary, find_server
 from clusterboot.local.process import Process
-from clusterboot.local.server import Server, prepare
-from clusterboot.local.spawn_plan import load_saved, plan_starts, server_for
+from clusterboot.local.server import Server, write_config
+from clusterboot.local.spawn_plan import link_saved_keys, plan_starts, server_for
 from clusterboot.local.spawned import (
     SpawnedCluster,
     SpawnedNode,
     encode,
-    key_named,
-    key_of,
-    machine,
+    machine_name,
+    record_key,
+    record_key_by_name,
+    remove_stale_clusters,
     spawned_clusters,
-    sweep,
 )
 from clusterboot.topology.model import Announce, Auth, Node, Tls, Topology
 from clusterboot.topology.model import Servers as Settings
@@ -76,11 +76,11 @@ def spawn(
 
 
 def stop(topology: Topology, file: Path) -> tuple[tuple[str, ...], tuple[str, ...]] | None:
-    return clusters.stop(key_of(file, topology.nodes), wait=5)
+    return clusters.stop(record_key(file, topology.nodes), wait=5)
 
 
 def keep(topology: Topology, file: Path) -> tuple[tuple[str, ...], tuple[str, ...]] | None:
-    return clusters.stop(key_of(file, topology.nodes), wait=5, save=20)
+    return clusters.stop(record_key(file, topology.nodes), wait=5, save_timeout=20)
 
 
 def the_cluster() -> SpawnedCluster:
@@ -108,12 +108,12 @@ def put(file: Path, /, *processes: Process | None, **change: Any) -> None:
         SpawnedNode(f"127.0.0.1:{port}", "127.0.0.1", port, Path(), server, "valkey-server", "Valkey 9.1.2")
         for port, server in enumerate(processes, 1)
     )
-    data = encode(SpawnedCluster(file.stem, file, machine(), process.boot(), nodes)) | change
-    with records.locked(str(file), wait=0) as record:
+    data = encode(SpawnedCluster(file.stem, file, machine_name(), process.boot_id(), nodes)) | change
+    with records.lock_record(str(file), wait=0) as record:
         record.write(data)
 
 
-ENDED = Process(2**22 + 1, "1", process.boot(), Path("/"))
+ENDED = Process(2**22 + 1, "1", process.boot_id(), Path("/"))
 ONE = Topology((Node("127.0.0.1:1", "127.0.0.1", 1),))
 
 
@@ -176,7 +176,7 @@ def test_saved_keys_are_loaded_whatever_the_files_are_called_now(
 ) -> None:
     """Otherwise a server would start empty and overwrite the saved keys when it stops."""
     server = Server("a", "127.0.0.1", 1, tmp_path, settings=tuple((old or {}).items()))
-    prepare(server)
+    write_config(server)
     if old is None:
         (tmp_path / "server.conf").write_text("")
     saved = tmp_path / (old or {}).get("dbfilename", "dump.rdb")
@@ -185,7 +185,7 @@ def test_saved_keys_are_loaded_whatever_the_files_are_called_now(
         (tmp_path / log).parent.mkdir(exist_ok=True)
         (tmp_path / log).write_text("old")
     server = replace(server, settings=tuple(new.items()))
-    load_saved(Binary("redis-server", "Redis", version), server, killed=False)
+    link_saved_keys(Binary("redis-server", "Redis", version), server, killed=False)
     if file := loads.get(version) if isinstance(loads, dict) else loads:
         assert (tmp_path / file).read_text() == "saved"
         assert log == file or not (tmp_path / log).is_file(), "an old one would be loaded later"
@@ -197,11 +197,11 @@ def test_saved_keys_are_loaded_whatever_the_files_are_called_now(
 def test_the_append_only_file_of_a_killed_server_stays(tmp_path: Path) -> None:
     """The append-only file may have been enabled with CONFIG SET."""
     server = Server("a", "127.0.0.1", 1, tmp_path)
-    prepare(server)
+    write_config(server)
     (tmp_path / "dump.rdb").write_text("saved")
     (log := tmp_path / "appendonly.aof").write_text("newer")
     server = replace(server, settings=(("appendonly", "yes"),))
-    load_saved(Binary("redis-server", "Redis", "6.2"), server, killed=True)
+    link_saved_keys(Binary("redis-server", "Redis", "6.2"), server, killed=True)
     assert log.read_text() == "newer"
 
 
@@ -273,8 +273,10 @@ def test_servers_have_what_the_file_says(make: Make, file: Path, monkeypatch: py
         spawned = clusters.spawn(topology, file=file, timeout=20, passwords=passwords)
         return [warning.message for warning in spawned.warnings]
 
-    with (second.folder / "server.conf").open("a") as config:
-        config.write("cluster-bus-port-protected-mode no\n")  # as in `with_open_bus`, for the next Redis
+    with (second.directory / "server.conf").open("a") as config:
+        config.write(
+            "cluster-bus-port-protected-mode no\n"
+        )  # as in `with_unprotected_bus`, for the next Redis
     assert warnings(topology) == []
     titled = topology.servers._replace(config=(("set-proc-title", "yes"),))
     assert "(set-proc-title)" in warnings(topology._replace(servers=titled))[0]
@@ -282,7 +284,7 @@ def test_servers_have_what_the_file_says(make: Make, file: Path, monkeypatch: py
     # A server that was restarted by hand, possibly with another version, still belongs to the cluster.
     kill(first)
     command = (first.binary, "server.conf")
-    by_hand = subprocess.Popen(command, cwd=first.folder, stdout=subprocess.DEVNULL)
+    by_hand = subprocess.Popen(command, cwd=first.directory, stdout=subprocess.DEVNULL)
     try:
         wait_until(lambda: the_cluster().nodes[0].running, "the server is found")
         assert [node.version for node in the_cluster().nodes] == ["", first.version]
@@ -349,7 +351,7 @@ def test_keys_that_are_kept_outlive_all_but_a_plain_down(
     wait_until(lambda: ask("SET", "key", "value", password="s3 'cret\"") == "OK", "the key is written")
 
     # A server that cannot write to disk keeps running.
-    in_the_way = the_cluster().nodes[0].folder / f"temp-{the_cluster().nodes[0].process.pid}.rdb"
+    in_the_way = the_cluster().nodes[0].directory / f"temp-{the_cluster().nodes[0].process.pid}.rdb"
     in_the_way.mkdir()
     with pytest.raises(NodeFailed, match="has not saved its keys: ERR "):
         keep(topology, file)
@@ -360,8 +362,8 @@ def test_keys_that_are_kept_outlive_all_but_a_plain_down(
     assert keep(topology, file) == ((), names(topology))
 
     # Simulate a reboot and a crash, with a server that reads only its append-only file.
-    monkeypatch.setattr(process, "boot", lambda: "the next")
-    sweep()
+    monkeypatch.setattr(process, "boot_id", lambda: "the next")
+    remove_stale_clusters()
     spawn(topology, file, password="other")
     kill(the_cluster().nodes[0])
     changed = topology._replace(servers=topology.servers._replace(config=(("appendonly", '"YES"'),)))
@@ -403,7 +405,7 @@ def test_up_says_that_keys_were_kept_and_how_they_stay(
 
     def interrupt(work: Coroutine[object, object, object]) -> None:
         work.close()
-        raise interrupted(signal.SIGINT)
+        raise interrupted_error(signal.SIGINT)
 
     monkeypatch.setattr(up, "run_async", interrupt)
     up.up(Shell(json=True), file, ConnectOptions(), spawn=True)
@@ -449,7 +451,7 @@ def test_replicas_end_first_unless_keys_would_be_lost(
 ) -> None:
     nodes = [SpawnedNode(name, "127.0.0.1", 1, Path(name), None, "", "") for name in "abc"[: len(replies)]]
     answers = {
-        node.name: f"config_file:{node.folder.resolve()}/server.conf\n{reply}"
+        node.name: f"config_file:{node.directory.resolve()}/server.conf\n{reply}"
         if reply[:1].isalpha()
         else reply
         for node, reply in zip(nodes, replies, strict=True)
@@ -457,11 +459,11 @@ def test_replicas_end_first_unless_keys_would_be_lost(
     monkeypatch.setattr(shutdown, "send", lambda _, folder, *__: folder.name)
     monkeypatch.setattr(shutdown, "read_reply", answers.get)
     if "," in outcome:
-        order = shutdown.in_order(nodes, ended=ended)
+        order = shutdown.stop_order(nodes, others_died=ended)
         assert ", ".join(" ".join(node.name for node in group) for group in order) == outcome
     else:
         with pytest.raises((NodeFailed, Refused), match=outcome):
-            shutdown.in_order(nodes, ended=ended)
+            shutdown.stop_order(nodes, others_died=ended)
 
 
 def test_a_stopped_process_is_reported_not_restarted_and_down_ends_it(
@@ -476,10 +478,10 @@ def test_a_stopped_process_is_reported_not_restarted_and_down_ends_it(
     ) as caught:
         spawn(topology, file)
     assert f"'kill -CONT {stuck.pid}'" in str(caught.value.problems[0].hint)
-    monkeypatch.setattr(shutdown, "_ANSWER", 0.1)
+    monkeypatch.setattr(shutdown, "_INFO_SECONDS", 0.1)
     with pytest.raises(NodeFailed, match="does not answer"):
         keep(topology, file)
-    assert not the_cluster().kept
+    assert not the_cluster().data_kept
     assert stop(topology, file) == (names(topology), ())
     assert left_running(state_folder) == []
 
@@ -607,10 +609,10 @@ def test_a_process_with_its_pid_is_left_alone(
     forged: dict[str, str], file: Path, sleeper: Process, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put(file, sleeper._replace(**forged))
-    (folder := the_cluster().nodes[0].folder).mkdir(parents=True)
+    (folder := the_cluster().nodes[0].directory).mkdir(parents=True)
     (folder / "server.pid").write_text(str(sleeper.pid))
     if forged:  # macOS does not report a process's working directory
-        monkeypatch.setattr(process, "runs", process._exists)
+        monkeypatch.setattr(process, "is_running", process._exists)
     assert not the_cluster().nodes[0].running
     assert stop(ONE, file) == ((), names(ONE))
 
@@ -620,10 +622,10 @@ def test_leftovers_from_before_a_reboot_are_swept_but_not_those_of_another_machi
     changes = ({"boot": "-"}, {"boot": "-", "machine": "far"}, {}, {"boot": "-", "kept": True})
     for file, change in zip(files, changes, strict=True):
         put(file, ENDED, **change)
-        records.make_servers_folder(str(file))
-    sweep()
+        records.make_servers_directory(str(file))
+    remove_stale_clusters()
     assert [cluster.name for cluster in spawned_clusters()[0]] == ["kept", "now", "theirs"]
-    assert [records.servers_folder(str(file)).exists() for file in files] == [False, True, True, True]
+    assert [records.servers_directory(str(file)).exists() for file in files] == [False, True, True, True]
     for act in (lambda: stop(ONE, files[1]), lambda: spawn(ONE, files[1])):
         with pytest.raises(Refused, match="spawned on another machine, far"):
             act()
@@ -647,29 +649,29 @@ def test_no_record_names_a_folder_outside_of_its_cluster(file: Path) -> None:
     put(file, ENDED)
     data = records.read(str(file)) or {}
     put(file, nodes=[{**data["nodes"][0], "host": "../../victim"}])
-    assert the_cluster().nodes[0].folder.parent == records.servers_folder(str(file))
+    assert the_cluster().nodes[0].directory.parent == records.servers_directory(str(file))
 
 
 def test_a_cluster_is_found_by_its_name_the_path_of_a_file_that_is_gone_or_its_nodes(tmp_path: Path) -> None:
     (tmp_path / "b").mkdir()
     first, second = files = [tmp_path / "orders.yaml", tmp_path / "b" / "orders.yaml"]
     put(first, ENDED)
-    assert key_named("other") is None
-    assert key_named("orders") == key_named(str(first)) == str(first)
+    assert record_key_by_name("other") is None
+    assert record_key_by_name("orders") == record_key_by_name(str(first)) == str(first)
     moved = tmp_path / "moved.yaml"
-    assert key_of(moved, ONE.nodes) == str(first)
+    assert record_key(moved, ONE.nodes) == str(first)
     others = [ONE.nodes[0]._replace(port=2)]
-    assert key_of(moved, others) == str(moved)
-    assert key_of(first, others) == str(first), "of the one that ended nothing is left"
+    assert record_key(moved, others) == str(moved)
+    assert record_key(first, others) == str(first), "of the one that ended nothing is left"
     # 'up --spawn' has restarted the servers since the file was moved.
     moved.touch()
     put(first, ENDED, file=str(moved))
-    assert key_of(moved, ONE.nodes) == str(first)
+    assert record_key(moved, ONE.nodes) == str(first)
     put(first, ENDED)
     put(second, ENDED)
     with pytest.raises(UsageError, match="2 spawned clusters are named orders"):
-        key_named("orders")
-    assert [key_named(str(file)) for file in files] == list(map(str, files))
+        record_key_by_name("orders")
+    assert [record_key_by_name(str(file)) for file in files] == list(map(str, files))
     for args, message in (
         ((tmp_path / "none.yaml",), "is neither a topology file nor the name of a spawned cluster."),
         ((first, "--reset", "--yes"), "there is no such file"),

@@ -16,12 +16,12 @@ import pytest
 
 from clusterboot.errors import ClusterbootError
 from clusterboot.local import guardian, remains
-from clusterboot.local.guardian_client import Keeper
+from clusterboot.local.guardian_client import GuardianClient
 from tests.harness.cli import runs
 from tests.harness.marked import wait_until
 from tests.throwaway.traced_run import parent_of
 
-Start = Callable[..., Keeper]
+Start = Callable[..., GuardianClient]
 
 
 @pytest.fixture
@@ -29,23 +29,23 @@ def begin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     """Have a guardian start a shell script in `tmp_path`, which also holds the guardian's directory."""
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.chdir(tmp_path)
-    begun: list[Keeper] = []
+    begun: list[GuardianClient] = []
 
-    def begin(script: str, group: int = 0) -> Keeper:
-        keeper = Keeper("no-server", command=True)
+    def begin(script: str, group: int = 0) -> GuardianClient:
+        keeper = GuardianClient("no-server", runs_command=True)
         begun.append(keeper)
-        keeper.run("/bin/sh", ["sh", "-c", script], os.environ, group=group, ignore=())
+        keeper.start_command("/bin/sh", ["sh", "-c", script], os.environ, group=group, ignore=())
         return keeper
 
     yield begin
     for keeper in begun:
         keeper.close()
-    assert not list(tmp_path.glob(f"{remains.PREFIX}*"))
+    assert not list(tmp_path.glob(f"{remains.DIRECTORY_PREFIX}*"))
 
 
-def ended(keeper: Keeper) -> int:
+def ended(keeper: GuardianClient) -> int:
     def over() -> bool:
-        keeper.listen()
+        keeper.poll()
         return keeper.exit_status is not None
 
     wait_until(over, "the command has ended")
@@ -98,7 +98,7 @@ def test_the_keeper_notices_that_both_guardians_were_killed(begin: Start, tmp_pa
         for pid in guardians:
             os.kill(pid, number)
     with pytest.raises(ClusterbootError, match="was killed"):
-        wait_until(keeper.listen, "the keeper has noticed")
+        wait_until(keeper.poll, "the keeper has noticed")
     os.kill(child, signal.SIGKILL)
 
 
@@ -109,26 +109,26 @@ def test_only_unlocked_folders_of_the_user_are_swept(tmp_path: Path, monkeypatch
     (elsewhere / "precious").touch()
     dead, held, foreign = (place / name for name in ("clusterboot-run-1", "clusterboot-run-2", "foreign"))
     for folder in (dead, held, foreign):
-        os.close(remains.make_folder(str(folder)))
+        os.close(remains.make_directory(str(folder)))
         (folder / "10000").mkdir()
         (folder / "10000" / "log").touch()
     (dead / "link").symlink_to(elsewhere)
     (place / "clusterboot-run-3").symlink_to(elsewhere)
     (place / "clusterboot-run-4").touch()
-    lock = remains.lock_folder(str(held))
+    lock = remains.lock_directory(str(held))
     with monkeypatch.context() as patch:
         patch.setattr(os, "getuid", lambda: 4711)
-        remains.sweep_folders(str(place))
+        remains.remove_abandoned(str(place))
     assert dead.exists()
-    remains.sweep_folders(str(place))
+    remains.remove_abandoned(str(place))
     names = {path.name for path in place.iterdir()}
     assert names == {"clusterboot-run-2", "clusterboot-run-3", "clusterboot-run-4", "foreign"}
     assert (held / "10000" / "log").exists()
     assert (elsewhere / "precious").exists()
     os.close(lock)
-    remains.sweep_folders(str(place))
+    remains.remove_abandoned(str(place))
     assert not held.exists()
-    remains.sweep_folders(str(tmp_path / "nowhere"))
+    remains.remove_abandoned(str(tmp_path / "nowhere"))
 
 
 def test_a_folder_that_is_swept_before_it_is_locked_is_created_again(
@@ -136,20 +136,20 @@ def test_a_folder_that_is_swept_before_it_is_locked_is_created_again(
 ) -> None:
     """One run is starting while another run sweeps old directories."""
     folder = tmp_path / "clusterboot-run-1"
-    hold, swept = remains.lock_folder, []
+    hold, swept = remains.lock_directory, []
 
     def lock_after_sweep(name: str) -> int:
         if not swept:
             swept.append(name)
-            remains.sweep_folders(str(tmp_path))
+            remains.remove_abandoned(str(tmp_path))
             assert not folder.exists()
         return hold(name)
 
-    monkeypatch.setattr(remains, "lock_folder", lock_after_sweep)
-    lock = remains.make_folder(str(folder))
+    monkeypatch.setattr(remains, "lock_directory", lock_after_sweep)
+    lock = remains.make_directory(str(folder))
     assert swept
     assert os.path.samestat(os.fstat(lock), folder.stat())
-    remains.sweep_folders(str(tmp_path))
+    remains.remove_abandoned(str(tmp_path))
     assert folder.exists()
     os.close(lock)
 

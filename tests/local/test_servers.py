@@ -18,9 +18,9 @@ import pytest
 from clusterboot.errors import Exit, NodeFailed, OutOfTime, UsageError
 from clusterboot.local import launch, process
 from clusterboot.local.binary import Binary, find_server
-from clusterboot.local.launch import exited
+from clusterboot.local.launch import exited_problem
 from clusterboot.local.process import Process
-from clusterboot.local.server import Server, check_able, check_ports
+from clusterboot.local.server import Server, check_ports, check_supported
 from tests.harness import servers as harness
 from tests.harness.marked import wait_until
 from tests.harness.resp import call
@@ -47,7 +47,7 @@ def begin(monkeypatch: pytest.MonkeyPatch) -> Iterator[Begin]:
         return processes
 
     yield start
-    assert process.end(begun) == []
+    assert process.terminate(begun) == []
 
 
 @pytest.fixture
@@ -82,8 +82,8 @@ def test_servers_have_their_own_settings_and_private_folders(
         assert ask("CONFIG", "GET", "bind") == ["bind", "127.0.0.1"]
         assert ask("CONFIG", "GET", "masterauth") == ["masterauth", server.password or ""]
         assert ask("CONFIG", "GET", "maxmemory") == ["maxmemory", str(64 << 20) if save else "0"]
-        assert stat.S_IMODE(server.folder.stat().st_mode) == 0o700
-        assert {stat.S_IMODE(path.stat().st_mode) & 0o077 for path in server.folder.iterdir()} == {0}
+        assert stat.S_IMODE(server.directory.stat().st_mode) == 0o700
+        assert {stat.S_IMODE(path.stat().st_mode) & 0o077 for path in server.directory.iterdir()} == {0}
 
 
 def test_a_server_on_ipv6_loopback(any_server: str, begin: Begin, tmp_path: Path) -> None:
@@ -211,13 +211,13 @@ def test_settings_that_a_server_cannot_have_are_refused() -> None:
     settings = (("maxmemory", "64mb\nport 1"),)
     server = Server("a", "127.0.0.1", 7001, Path(), bus_port=7002, settings=settings)
     with pytest.raises(UsageError, match="line break") as caught:
-        check_able(Binary("", "Redis", "6.2.14"), [server])
+        check_supported(Binary("", "Redis", "6.2.14"), [server])
     assert "cannot use bus port 7002. Before Redis 7.0" in caught.value.problems[1].message
     assert caught.value.problems[1].hint == "remove bus_port, or use a newer server"
     assert caught.value.exit is Exit.USAGE
     # Above 55535, port + 10000 is not a valid port.
     with pytest.raises(UsageError, match="cannot use bus port 7002") as caught:
-        check_able(Binary("", "Redis", "6.2.14"), [replace(server, port=56001, settings=())])
+        check_supported(Binary("", "Redis", "6.2.14"), [replace(server, port=56001, settings=())])
     assert caught.value.problems[0].hint == "use a port up to 55535, or use a newer server"
 
 
@@ -228,13 +228,13 @@ def test_a_process_is_identified_by_its_start_and_a_zombie_does_not_count() -> N
         assert identity is not None
         assert process.identify(child.pid, folder) == identity
         # The method used on systems without /proc.
-        started = process._started_ps(child.pid)
+        started = process._start_time_ps(child.pid)
         assert started
-        assert process._started_ps(child.pid) == started
+        assert process._start_time_ps(child.pid) == started
         child.kill()
         os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
         assert process.identify(child.pid, folder) is None
-        assert process._started_ps(child.pid) is None
+        assert process._start_time_ps(child.pid) is None
     assert process.identify(child.pid, folder) is None
 
 
@@ -259,7 +259,7 @@ def test_the_errors_at_the_end_of_its_log_say_why_a_server_exited(
 ) -> None:
     log = "".join(f"4711:M 21 Nov 2026 01:16:00.123 {line}\n" for line in lines)
     (tmp_path / "log").write_text(log)
-    message = exited(Server("a", "127.0.0.1", 7001, tmp_path), 1).message
+    message = exited_problem(Server("a", "127.0.0.1", 7001, tmp_path), 1).message
     assert message.startswith(f"a: the server exited immediately (exit status 1): {reason}")
 
 
@@ -270,7 +270,7 @@ def test_a_log_has_no_password_and_a_full_disk_a_hint(
     folder.mkdir(parents=True)
     (folder / "log").write_text("at line 4\n>>> 'requirepass S3CRET x'\nwrong number of arguments\n")
     server = Server("a", "127.0.0.1", 7001, folder, settings=(("requirepass", "S3CRET x"), ("save", "60 1")))
-    assert "'requirepass *****'" in exited(server, 1).message
-    assert "servers.config" in str(exited(server, 1).hint)
+    assert "'requirepass *****'" in exited_problem(server, 1).message
+    assert "servers.config" in str(exited_problem(server, 1).hint)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=4096))
-    assert exited(server, 1).hint == f"free up space, because the disk that holds {tmp_path} is full"
+    assert exited_problem(server, 1).hint == f"free up space, because the disk that holds {tmp_path} is full"

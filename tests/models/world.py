@@ -14,7 +14,7 @@ from typing import Any
 
 from hypothesis import settings
 
-from clusterboot.base.slots import ALL, NONE, Slots, union
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, Slots, union
 from clusterboot.diagnosis.reasons import with_reasons
 from clusterboot.diagnosis.verdict import Judge, Verdict
 from clusterboot.errors import Problem
@@ -81,7 +81,7 @@ class Server:
     port: int = 7001
     id: str = ""
     epoch: int = 0
-    slots: Slots = NONE
+    slots: Slots = NO_SLOTS
     primary: str | None = None
     keys: int = 0
     knows: set[str] = field(default_factory=set)
@@ -138,7 +138,7 @@ class World:
         """The view that a server reports."""
         server = self[name]
         members = [name, *(other for other in self.servers if other in server.knows)]
-        state = "ok" if union(self[member].slots for member in members) == ALL else "fail"
+        state = "ok" if union(self[member].slots for member in members) == ALL_SLOTS else "fail"
         role = {"role": "slave", "master_link_status": "up"} if server.primary else {"role": "master"}
         return View(
             name=name,
@@ -216,7 +216,7 @@ class World:
             heir.knows = heir.knows if step.stays_member else set()
             return
         assert primary.slots, f"{step}: servers hold no election for a primary without slots"
-        heir.slots, primary.slots = primary.slots, NONE
+        heir.slots, primary.slots = primary.slots, NO_SLOTS
         for server in self.servers.values():
             if server.primary == primary.name:
                 server.primary = heir.name
@@ -260,7 +260,7 @@ def stranger(number: int, *, flags: Sequence[str] = ("master",), ip: str = "10.9
             "primary": None,
             "epoch": 9,
             "connected": not {"noaddr", "fail", "handshake"} & set(flags),
-            "slots": NONE,
+            "slots": NO_SLOTS,
             **keys,
         }
     )

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from clusterboot.base.slots import Slots
-from clusterboot.moves.arrival import Arrival
+from clusterboot.moves.arrival import TargetLosses
 from clusterboot.nodes.views import View
 
 
-def arrival(*counts: str, evicted: int = 0) -> Arrival:
+def arrival(*counts: str, evicted: int = 0) -> TargetLosses:
     """An arrival after these replies to INFO, whose values are in the order of the names below."""
     names = (
         "unexpected_error_replies",
@@ -19,10 +19,10 @@ def arrival(*counts: str, evicted: int = 0) -> Arrival:
         "maxmemory",
     )
     source, target = View("a", "", (), {"evicted_keys": f"{evicted}"}), View("b", "", ())
-    counted = Arrival(source, target, Slots.parse("0-9"))
+    counted = TargetLosses(source, target, Slots.parse("0-9"))
     for values in counts:
         fields = zip(names, values.split(), strict=False)
-        counted.count("".join(f"{name}:{value}\r\n" for name, value in fields))
+        counted.update("".join(f"{name}:{value}\r\n" for name, value in fields))
     return counted
 
 
@@ -37,7 +37,7 @@ def arrival(*counts: str, evicted: int = 0) -> Arrival:
 )
 def test_refused_commands_are_counted_after_the_first_reply(counts: tuple[str, ...], refused: int) -> None:
     counted = arrival(*counts)
-    lost, safe = counted.refuses(moved=True), counted.refuses(moved=False)
+    lost, safe = counted.rejection_problem(moved=True), counted.rejection_problem(moved=False)
     assert (lost is None) == (safe is None) == (not refused)
     if lost and safe:
         assert lost.message == (
@@ -63,7 +63,7 @@ def test_refused_commands_are_counted_after_the_first_reply(counts: tuple[str, .
 def test_a_full_target_is_an_error_unless_the_source_evicts_keys_too(
     counts: tuple[str, ...], message: str
 ) -> None:
-    problem = arrival(*counts).too_much
+    problem = arrival(*counts).memory_problem
     assert (problem.message if problem else "").startswith(message)
     assert bool(problem) == bool(message)
-    assert arrival(*counts, evicted=1).too_much is None
+    assert arrival(*counts, evicted=1).memory_problem is None

@@ -12,12 +12,12 @@ import pytest
 
 from clusterboot import topology
 from clusterboot.base.deadline import Deadline
-from clusterboot.base.slots import ALL, NONE, Slots, split
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, Slots, split_by_weight
 from clusterboot.errors import NodeFailed, Refused, UsageError
-from clusterboot.keys.node_keys import count_keys, restored
-from clusterboot.keys.unserved_keys import unserved
+from clusterboot.keys.node_keys import add_missing_keys, count_keys
+from clusterboot.keys.unserved_keys import count_unserved_keys
 from clusterboot.moves import half_moved_slots as module
-from clusterboot.moves.half_moved_slots import drop
+from clusterboot.moves.half_moved_slots import drop_leftover
 from clusterboot.moves.move import Mover
 from clusterboot.moves.slot_owners import wait_for_replicas
 from clusterboot.nodes.parsing import parse_nodes
@@ -99,7 +99,7 @@ def test_counting_the_keys_that_no_client_finds_sets_no_marks(
     keys: dict[int, int], state: str, forbids: bool, unserved_keys: dict[str, int]
 ) -> None:
     node = Node(keys, state=state, forbids=forbids)
-    assert asyncio.run(unserved(node, [node.view()])) == unserved_keys
+    assert asyncio.run(count_unserved_keys(node, [node.view()])) == unserved_keys
     assert not node.marked
 
 
@@ -107,7 +107,7 @@ def test_a_node_that_refuses_to_count_its_keys_is_an_error() -> None:
     node = Node({5: 1, 500: 3})
     node._do = lambda command: Rejected("NOPERM")
     with pytest.raises(NodeFailed):
-        asyncio.run(unserved(node, [node.view()]))
+        asyncio.run(count_unserved_keys(node, [node.view()]))
 
 
 def test_a_replica_that_is_catching_up_counts_as_progress() -> None:
@@ -159,13 +159,17 @@ def test_a_member_with_slots_keys_or_replicas_cannot_leave(
 ) -> None:
     """The members a, b and c stay, while x and its replica y are retiring."""
     world = World()
-    for index, (name, part) in enumerate(zip("abcx", [*split(ALL, [1.0] * 3), NONE], strict=True), 1):
+    for index, (name, part) in enumerate(
+        zip("abcx", [*split_by_weight(ALL_SLOTS, [1.0] * 3), NO_SLOTS], strict=True), 1
+    ):
         world.add(Server(name, port=7000 + index, slots=part))
     world.add(Server("y", port=7005, primary="x"))
     world.join(*world.servers)
     leaving = [Leaver(name, world[name].id, topology.Node(name, "", 0), alive=True) for name in "xy"]
     change(world)
-    problems = retire._obstacles([name for name in world.servers if name not in "xy"], leaving, world.views())
+    problems = retire._removal_refusals(
+        [name for name in world.servers if name not in "xy"], leaving, world.views()
+    )
     assert [problem.code for problem in problems if problem.node == "x"] == codes
     assert {problem.node for problem in problems} <= {"x", "y"}
 
@@ -187,9 +191,9 @@ def client(idle: int, command: str = "get") -> str:
 def test_a_node_does_not_leave_while_clients_use_it(
     clients: str, active: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(retire, "_UNASKED_SECONDS", 0.0)
+    monkeypatch.setattr(retire, "_IDLE_SECONDS", 0.0)
     with Fake({("CLIENT", "LIST"): bulk(clients)}) as fake:
-        assert use(lambda fleet: retire._until_unused(fleet, ["a"]), at(fake.port)) == active
+        assert use(lambda fleet: retire._wait_until_unused(fleet, ["a"]), at(fake.port)) == active
 
 
 _A, _B = f"{1:040x}", f"{2:040x}"
@@ -220,9 +224,9 @@ def test_a_run_is_refused_while_another_tool_moves_slots(
 
     later("look_at", chain([Look(looked(7), {})], repeat(Look(looked(slot), {}))))
     later("_calls", chain([{"a": "calls=1"}], repeat({"a": f"calls={calls}"})))
-    watching = module._watch(None, ("a",))
+    watching = module._watch_for_moves(None, ("a",))
     if not busy:
-        assert virtual_clock.run(watching)["a"].me.moving
+        assert virtual_clock.run(watching)["a"].me.has_open_slots
         return
     with pytest.raises(Refused) as refused:
         virtual_clock.run(watching)
@@ -281,7 +285,7 @@ class Cluster(Model):
 
         mover = Mover(self, lambda event: None, keep, list_added)
         mover.merge.nodes = frozenset(["n1"] if joins else [])
-        stuck = asyncio.run(drop(self, views, left, mover))
+        stuck = asyncio.run(drop_leftover(self, views, left, mover))
         assert self.marks == 0
         assert ["the disk is full" in problem.message for problem in stuck.values()] == [True] * full
         return kept
@@ -339,6 +343,6 @@ def test_keys_are_not_restored_if_the_node_refuses_their_database() -> None:
             return [refused if command == ("SELECT", "7") else "OK" for command in commands]
 
     owner: Any = Owner()
-    assert asyncio.run(restored(owner, "a", 0, ["k"], [-1, "dump"])) == {"k"}
+    assert asyncio.run(add_missing_keys(owner, "a", 0, ["k"], [-1, "dump"])) == {"k"}
     with pytest.raises(NodeFailed):
-        asyncio.run(restored(owner, "a", 7, ["k"], [-1, "dump"]))
+        asyncio.run(add_missing_keys(owner, "a", 7, ["k"], [-1, "dump"]))

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from clusterboot.base.slots import NONE, Slots
+from clusterboot.base.slots import NO_SLOTS, Slots
 from clusterboot.moves import redis_jobs, valkey_jobs
 from clusterboot.moves.job import JobPace
 from clusterboot.nodes.views import View
@@ -22,7 +22,7 @@ def jobs_for(
     keys: int, blocked: Callable[[int], float], size: int = 80, per_second: float = 400_000
 ) -> list[int]:
     """Return the keys in each job when a quarter of all slots move from a Valkey source."""
-    pace, jobs = valkey_jobs.Pace(source_with(keys, size)), []
+    pace, jobs = valkey_jobs.ValkeyPace(source_with(keys, size)), []
     left, by_slot = list(range(4096)), dict.fromkeys(range(4096), keys // 16384)
     while left:
         slots = len(pace.cut(left, by_slot, 1))
@@ -39,7 +39,7 @@ def jobs_for(
         st.tuples(st.integers(1, 500), st.integers(0, 10**6), st.floats(0, 5), st.floats(0, 50)), max_size=20
     ),
     new_pace=st.sampled_from(
-        [lambda: valkey_jobs.Pace(source_with(2_000_000)), lambda: redis_jobs.Pace(SOURCE)]
+        [lambda: valkey_jobs.ValkeyPace(source_with(2_000_000)), lambda: redis_jobs.RedisPace(SOURCE)]
     ),
 )
 @examples(100)
@@ -86,13 +86,13 @@ def test_a_long_fork_does_not_make_jobs_small(keys: int, most: int) -> None:
 
 @pytest.mark.parametrize(("blocked", "rest"), [(0.03, 0.0), (0.18, 0.09), (30.0, 0.25)])
 def test_clients_get_time_to_catch_up_after_a_job_that_they_noticed(blocked: float, rest: float) -> None:
-    pace = valkey_jobs.Pace(source_with(2_000_000))
+    pace = valkey_jobs.ValkeyPace(source_with(2_000_000))
     pace.learn(200, 25_000, blocked, blocked + 0.2)
-    assert pace.rest == rest
+    assert pace.rest_seconds == rest
 
 
 def test_a_single_slow_job_makes_the_next_one_smaller_but_not_tiny() -> None:
-    pace = valkey_jobs.Pace(source_with(2_000_000))
+    pace = valkey_jobs.ValkeyPace(source_with(2_000_000))
     pace.learn(200, 25_000, 30.0, 31.0)
     assert pace.keys == 25_000 // 4
 
@@ -104,14 +104,14 @@ def test_jobs_with_large_values_begin_at_50_megabytes_and_take_two_seconds_at_mo
 
 
 def test_slots_that_are_written_to_without_a_pause_make_jobs_smaller_for_a_while() -> None:
-    pace = valkey_jobs.Pace(source_with(200_000))
-    pace.starved(100)
+    pace = valkey_jobs.ValkeyPace(source_with(200_000))
+    pace.record_starvation(100)
     allowed = []
     for _ in range(48):
         allowed.append(pace.slots)
         pace.learn(pace.slots, 600, 0.01, 0.1)
     assert allowed == [slots for slots in (50, 100, 200, 400, 600, 600) for _ in range(8)]
-    pace.starved(1)
+    pace.record_starvation(1)
     assert pace.slots == 1
 
 
@@ -123,7 +123,7 @@ def test_slots_that_are_written_to_without_a_pause_make_jobs_smaller_for_a_while
 def test_a_task_takes_two_seconds_or_twenty_times_as_long_as_its_fork(
     rate: int, fork: float, keys: int
 ) -> None:
-    pace = redis_jobs.Pace(SOURCE)
+    pace = redis_jobs.RedisPace(SOURCE)
     for _ in range(20):
         pace.learn(100, pace.keys, fork, pace.keys / rate)
     assert pace.keys == pytest.approx(keys, rel=0.1)
@@ -131,17 +131,19 @@ def test_a_task_takes_two_seconds_or_twenty_times_as_long_as_its_fork(
 
 def test_the_first_task_is_small_where_keys_are_large() -> None:
     keys = [
-        redis_jobs.Pace(View("source", "", (), {"used_memory_dataset": f"{size}"}, databases={0: 1000})).keys
+        redis_jobs.RedisPace(
+            View("source", "", (), {"used_memory_dataset": f"{size}"}, databases={0: 1000})
+        ).keys
         for size in (100_000, 10_000_000_000)
     ]
     assert keys == [1_000_000, 1_000]
 
 
 def test_where_a_task_may_end_before_it_can_be_cancelled_a_few_keys_go_first() -> None:
-    pace, slots = redis_jobs.Pace(SOURCE), Slots.parse("0-99")
+    pace, slots = redis_jobs.RedisPace(SOURCE), Slots.parse("0-99")
     for target, keys, first in (
         *(("a", {}, ""), ("a", dict.fromkeys(range(50, 90), 10), "50-52"), ("a", {1: 20, 2: 20}, "")),
         *(("b", {1: 10, 2: 10}, ""), ("c", {1: 3000, 2: 3000}, ""), ("d", {1: 200}, "")),
         *(("e", {1: 200, 2: 5}, "1"),),
     ):
-        assert pace.tried_first(target, slots, keys) == (Slots.parse(first) if first else NONE)
+        assert pace.trial_slots(target, slots, keys) == (Slots.parse(first) if first else NO_SLOTS)

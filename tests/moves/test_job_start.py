@@ -34,7 +34,7 @@ def start(monkeypatch: pytest.MonkeyPatch, *replies: Reply) -> list[Reply]:
     async def jobs(self: JobWindow) -> tuple[Job, list[Job]]:
         return Job("", "", True, "", "", "", "success", ended=True, moved=True), []
 
-    monkeypatch.setattr(JobWindow, "_jobs", jobs)
+    monkeypatch.setattr(JobWindow, "_read_jobs", jobs)
     fleet: Any = Fleet(*replies)
     source, target = (View(name, "", parse_nodes(_NODE.format(name * 40))) for name in "ab")
     virtual_clock.run(JobWindow(fleet, source, target, Slots.parse("0-9")).start())

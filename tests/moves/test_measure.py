@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from clusterboot.errors import ClusterbootError
-from clusterboot.moves.measure import _why_copied, measure
+from clusterboot.moves.measure import _find_copy_reason, measure_moves
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.wire.replies import Command, Rejected, Reply
 from tests.models.world import Server, World, slots
@@ -36,7 +36,7 @@ class Nodes:
 
 def why(says: Mapping[tuple[str, str], Reply]) -> str:
     views = World(*(Server(name, info={"redis_version": "8.10.2"}) for name in "ab")).views()
-    return asyncio.run(_why_copied(Nodes(says), views["a"], views["b"], views))
+    return asyncio.run(_find_copy_reason(Nodes(says), views["a"], views["b"], views))
 
 
 @pytest.mark.parametrize("node", ["a", "b"])
@@ -87,9 +87,9 @@ def test_versions_permissions_and_databases_are_named_at_once() -> None:
     views["b"] = replace(views["b"], databases={3: 1})
     steps = [MoveSlots("a", "c", slots("0")), MoveSlots("b", "c", slots("100"))]
     with pytest.raises(ClusterbootError) as refused:
-        asyncio.run(measure(Target(), steps, views))
+        asyncio.run(measure_moves(Target(), steps, views))
     problems = refused.value.problems
     codes = ["versions-cannot-move"] * 2 + ["too-few-databases"] + ["no-permission"] * 3
     assert [problem.code for problem in problems] == codes
     assert problems[2].message.startswith("b has keys in database 3, which c does not have")
-    assert str(problems[2].unless).startswith("set cluster-databases to 16 in the config file of c,")
+    assert str(problems[2].server_steps).startswith("set cluster-databases to 16 in the config file of c,")

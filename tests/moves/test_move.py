@@ -15,10 +15,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from clusterboot.base.slots import NONE, Slots, slot_of, union
+from clusterboot.base.slots import NO_SLOTS, Slots, slot_of, union
 from clusterboot.errors import NodeFailed, Problem
-from clusterboot.events import Event, Moved, Note, Warned
-from clusterboot.keys.big_keys import Weight
+from clusterboot.events import Event, MoveProgress, Note, Warned
+from clusterboot.keys.big_keys import KeyCost
 from clusterboot.moves import move as module
 from clusterboot.moves import redis_jobs, valkey_jobs
 from clusterboot.moves.atomic import JobMover
@@ -29,7 +29,7 @@ from clusterboot.moves.schedule import Schedule
 from clusterboot.moves.successors import Successors
 from clusterboot.nodes.views import View
 from clusterboot.plan.steps import MoveSlots
-from clusterboot.results import Keep, Transfer
+from clusterboot.results import PlannedMove, SaveValue
 from clusterboot.wire.replies import Rejected
 from tests.clients.load import tag
 from tests.harness import by_jobs
@@ -44,7 +44,7 @@ def run(
     *moves: Move,
     method: Any = "copy",
     cancel_at: int = 0,
-    keep: Keep | None = None,
+    keep: SaveValue | None = None,
     on_ask: Callable[[int], object] = lambda asked: None,
 ) -> list[Event]:
     """Move slots. Cancels the move at the given command number, and calls `on_ask` with every number."""
@@ -56,7 +56,9 @@ def run(
             for source, target, slots in moves
         ]
         mover = Mover(model, events.append, keep)
-        task = asyncio.ensure_future(mover.run([Transfer(step, {}, method) for step in steps], model.views()))
+        task = asyncio.ensure_future(
+            mover.run([PlannedMove(step, {}, method) for step in steps], model.views())
+        )
         model.on_ask = lambda asked: task.cancel() if asked == cancel_at else on_ask(asked)
         try:
             await asyncio.wait_for(asyncio.shield(task), 20)
@@ -88,7 +90,7 @@ def test_several_sources_can_move_slots_to_an_empty_target(forbids_bumps: bool) 
     assert model.data() == keys
     assert model.nodes["n2"].slots == {*range(60, 100), *range(160, 200)}
     assert model.marks == 0
-    assert [event.slots for event in events if isinstance(event, Moved)][:3] == [1, 2, 3]
+    assert [event.slots for event in events if isinstance(event, MoveProgress)][:3] == [1, 2, 3]
 
 
 def test_all_keys_move_with_their_slots() -> None:
@@ -106,9 +108,9 @@ def test_all_keys_move_with_their_slots() -> None:
 
 def test_progress_counts_the_keys_of_a_slot_that_is_still_moving(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a run without a deadline would stop in the middle of a slot with many keys."""
-    monkeypatch.setattr(module, "_TELL_SECONDS", 0)
+    monkeypatch.setattr(module, "_PROGRESS_SECONDS", 0)
     model, _ = filled([3], (), keys_per_slot=2000)
-    moved = [event for event in run(model, ("n0", "n1", [3])) if isinstance(event, Moved)]
+    moved = [event for event in run(model, ("n0", "n1", [3])) if isinstance(event, MoveProgress)]
     assert any(event.slots == 0 and 0 < event.keys < 2000 for event in moved)
     assert (moved[-1].slots, moved[-1].keys) == (1, 2000)
 
@@ -184,11 +186,11 @@ def test_the_copy_of_a_key_that_is_too_big_is_deleted_only_if_the_source_has_the
     source, target = model.nodes.values()
     model.silent = {"5:0"}
 
-    async def measure_key(fleet: object, name: str, database: int, key: str) -> Weight:
+    async def measure_key(fleet: object, name: str, database: int, key: str) -> KeyCost:
         if replaced:  # clients delete it, and recreate it where the source redirects them
             del source.keys[5][key]
             target.keys[5][key] = "newer"
-        return Weight(key, 10**12)
+        return KeyCost(key, 10**12)
 
     monkeypatch.setattr("clusterboot.moves.copying.measure_key", measure_key)
     run(model, ("n0", "n1", range(10)))
@@ -247,7 +249,7 @@ def test_no_key_is_lost_if_an_end_of_a_move_fails_over(
 
     Nor are slots taken from such a source. Clients now write to its replica, and those keys would be lost.
     """
-    monkeypatch.setattr("clusterboot.moves.slot_owners._AGAIN", 0.05)
+    monkeypatch.setattr("clusterboot.moves.slot_owners._RESEND_SECONDS", 0.05)
     model, keys = filled(range(60), (), ())
     heir = model.nodes["n2"]
 
@@ -368,7 +370,7 @@ def test_no_node_sends_and_takes_slots_by_jobs_at_once(orders: list[list[int]], 
         assert len(jobs.sizes) == len(moves)
 
 
-@pytest.mark.parametrize(("pace", "most"), [(valkey_jobs.Pace, 3), (redis_jobs.Pace, 1)])
+@pytest.mark.parametrize(("pace", "most"), [(valkey_jobs.ValkeyPace, 3), (redis_jobs.RedisPace, 1)])
 def test_the_first_job_to_an_empty_target_is_alone_and_has_one_slot(
     pace: Callable[[View], JobPace], most: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -404,9 +406,9 @@ def test_no_job_continues_with_slots_that_a_copy_left_open(monkeypatch: pytest.M
     monkeypatch.setattr(redis_jobs.TaskWindow, "run", fail)
     for name in ("cannot_copy", "cannot_log_in", "libraries"):
         monkeypatch.setattr(f"clusterboot.moves.atomic.{name}", nothing)
-    monkeypatch.setattr("clusterboot.moves.atomic.conflicts", lambda *libraries: [])
-    monkeypatch.setattr("clusterboot.moves.atomic._PAUSES", [0])
-    monkeypatch.setattr(Successors, "follow", follow)
+    monkeypatch.setattr("clusterboot.moves.atomic.library_refusals", lambda *libraries: [])
+    monkeypatch.setattr("clusterboot.moves.atomic._RETRY_SECONDS", [0])
+    monkeypatch.setattr(Successors, "follow_failover", follow)
     monkeypatch.setattr(model, "_answer", die)
     with pytest.raises(NodeFailed):
         run(model, ("n0", "n1", range(10)), method="atomic")
@@ -419,9 +421,9 @@ def test_a_window_can_have_its_target_to_itself() -> None:
 
     async def window(source: int, alone: bool) -> None:
         nonlocal inside, most
-        async with schedule.window(f"{source}", "target", alone=False):
+        async with schedule.reserve(f"{source}", "target", exclusive=False):
             await asyncio.sleep(0.001)
-            async with schedule.alone_with("target") if alone else nullcontext():
+            async with schedule.reserve_target("target") if alone else nullcontext():
                 inside += 1
                 for _ in range(5):
                     assert not alone or inside == 1
@@ -453,9 +455,9 @@ def test_two_sources_continue_with_the_replica_of_their_dead_target(monkeypatch:
         return view.name == "n2"
 
     monkeypatch.setattr(members, "_has_died", has_died)
-    monkeypatch.setattr(members, "_successor", successor)
+    monkeypatch.setattr(members, "_wait_for_successor", successor)
     for source in (views["n0"], views["n1"]):
-        ends = asyncio.run(members.follow(source, views["n2"], NONE, (), marks=False))
+        ends = asyncio.run(members.follow_failover(source, views["n2"], NO_SLOTS, (), reopen=False))
         assert ends == (source, views["n2-replica"])
     assert members.current("n2") is views["n2-replica"]
 

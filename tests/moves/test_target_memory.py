@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
-from clusterboot.base.slots import ALL, Slots
-from clusterboot.moves.target_memory import too_little_memory
+from clusterboot.base.slots import ALL_SLOTS, Slots
+from clusterboot.moves.target_memory import memory_refusals
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import MoveSlots
-from clusterboot.results import Transfer
+from clusterboot.results import PlannedMove
 from tests.models.world import Server, World
 
 # 100 MB in total, of which 60 MB are keys with their tables, and 20 MB what the server calls the dataset.
@@ -39,7 +39,7 @@ USED = {
 def test_keys_need_room_for_their_tables_and_a_reserve(
     slots: str, keys: int, maxmemory: int, fits: bool
 ) -> None:
-    world = World(Server("a", slots=ALL), Server("b"))
+    world = World(Server("a", slots=ALL_SLOTS), Server("b"))
     world.join("a", "b")
     views = Views(
         {
@@ -47,7 +47,7 @@ def test_keys_need_room_for_their_tables_and_a_reserve(
             "b": replace(world.view("b"), info={"used_memory": "1000000", "maxmemory": f"{maxmemory}"}),
         }
     )
-    moves = [Transfer(MoveSlots("a", "b", Slots.parse(slots)), {0: keys}, "atomic")]
-    assert [problem.code for problem in too_little_memory(moves, views)] == (
+    moves = [PlannedMove(MoveSlots("a", "b", Slots.parse(slots)), {0: keys}, "atomic")]
+    assert [problem.code for problem in memory_refusals(moves, views)] == (
         [] if fits else ["too-little-memory"]
     )

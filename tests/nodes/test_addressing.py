@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from clusterboot.errors import Exit, Problem
-from clusterboot.nodes.addressing import contradictions, meeting_point, unusable_announcements
+from clusterboot.nodes.addressing import address_contradictions, meet_address, unusable_announcements
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.steps import Meet
-from clusterboot.safety.preflight import met_at_loopback, node_refusals
+from clusterboot.safety.preflight import loopback_refusals, node_refusals
 from clusterboot.topology import Announce
 from tests.harness.problem_cases import sections, shown
 from tests.models.world import Server, World, fresh, node, topology
@@ -25,11 +25,11 @@ def configured(view: View, **config: str) -> View:
 def test_a_node_announces_its_own_bus_port_where_announce_has_none() -> None:
     top = topology(node("a", bus_port=9000, announce=Announce("192.0.2.1", None, None)))
     views = fresh(top).views()
-    (problem,) = contradictions(top, {"a": configured(views["a"], cluster_announce_ip="192.0.2.1")})
+    (problem,) = address_contradictions(top, {"a": configured(views["a"], cluster_announce_ip="192.0.2.1")})
     assert problem.message.startswith(
         "a announces 17001 as cluster-announce-bus-port, but the topology says 9000."
     )
-    assert list(contradictions(top, {})) == []
+    assert list(address_contradictions(top, {})) == []
 
 
 def test_a_node_at_loopback_is_not_met_there_by_other_hosts() -> None:
@@ -37,7 +37,7 @@ def test_a_node_at_loopback_is_not_met_there_by_other_hosts() -> None:
     views = fresh(top).views()
     views = Views({name: replace(view, peers=(view.me._replace(ip=""),)) for name, view in views.items()})
     meets = [Meet("c", "a", "127.0.0.1", 7001), Meet("a", "c", "10.0.0.1", 7003)]
-    (problem,) = met_at_loopback(top, meets, views)
+    (problem,) = loopback_refusals(top, meets, views)
     assert (problem.code, problem.node, problem.peer) == ("loopback-among-others", "a", "c")
     assert problem.message == (
         "a would be introduced as 127.0.0.1, which only its own host can reach, but c is at 10.0.0.1."
@@ -45,9 +45,9 @@ def test_a_node_at_loopback_is_not_met_there_by_other_hosts() -> None:
     assert problem.exit is Exit.REFUSED
     assert str(problem.hint).startswith("list it at an address that all nodes can reach")
     one_host = topology(node("a", host="127.0.0.1"), node("b", host="::1"))
-    assert met_at_loopback(one_host, meets[:1], views) == ()
+    assert loopback_refusals(one_host, meets[:1], views) == ()
     views["b"] = configured(views["b"], cluster_announce_ip="192.0.2.2")
-    (problem,) = met_at_loopback(one_host, meets[:1], views)
+    (problem,) = loopback_refusals(one_host, meets[:1], views)
     assert (problem.node, problem.peer) == ("a", "b"), "others know it by another address"
 
 
@@ -84,11 +84,11 @@ def test_a_node_is_met_at_its_announced_or_real_address(
     world.join("a", *("" if keys.get("zone") == "alone" else "b"))
     view, listed = world.view("a"), node("a", **keys)
     view = replace(view, ip=listed.host, peers=(view.me._replace(**line), *view.peers[1:]), config=config)
-    assert meeting_point(listed, view) == expected
+    assert meet_address(listed, view) == expected
 
 
 def test_without_views_a_node_is_met_at_its_address_in_the_file() -> None:
-    assert meeting_point(node("a", host="redis-0.svc", bus_port=9001), None) == ("redis-0.svc", 7001, 9001)
+    assert meet_address(node("a", host="redis-0.svc", bus_port=9001), None) == ("redis-0.svc", 7001, 9001)
 
 
 CLUSTER_PORT = ", or set cluster-port 9000 in the config file, run 'SHUTDOWN SAVE' and restart the node"
@@ -110,7 +110,7 @@ def test_a_bus_port_that_differs_from_the_file_is_refused(info: dict[str, str], 
     top = topology("a", node("b", bus_port=9000))
     world = fresh(top)
     world["b"].info |= info
-    (problem,) = contradictions(top, Views({"b": world.view("b")}))  # a is unreachable
+    (problem,) = address_contradictions(top, Views({"b": world.view("b")}))  # a is unreachable
     assert (problem.code, problem.node, problem.exit) == ("bus-port-contradiction", "b", Exit.REFUSED)
     assert problem.message == "b uses bus port 17002, but the topology says 9000."
     assert problem.hint == f"remove bus_port from the topology{advice}"
@@ -166,7 +166,7 @@ def test_an_announcement_that_differs_from_the_file_is_refused(name: str) -> Non
     views = fresh(top).views()
     config = {SETTINGS[key]: value for key, value in (word.split("=") for word in words)}
     views["a"] = replace(views["a"], config=config)
-    assert shown(contradictions(top, views)) == CONTRADICTIONS[name]
+    assert shown(address_contradictions(top, views)) == CONTRADICTIONS[name]
 
 
 PLACES = sections("addresses.txt")

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from clusterboot.nodes.disks import Disk, logs_moves_wrongly, not_written
+from clusterboot.nodes.disks import Disk, has_aof_move_bug, outdated_disk_warning
 from tests.models.world import Server, World
 
 AOF, CHANGED = {"aof_enabled": "1"}, {"rdb_changes_since_last_save": "7"}
@@ -36,7 +36,7 @@ def disk(info, keys=0, config=()):
     ],
 )
 def test_only_files_with_keys_that_are_safe_elsewhere_are_emptied(keys, info, commands) -> None:
-    assert disk(info, keys).after_reset == commands
+    assert disk(info, keys).commands_after_reset == commands
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_only_files_with_keys_that_are_safe_elsewhere_are_emptied(keys, info, co
     ],
 )
 def test_only_some_versions_need_a_rewrite_after_a_move(info, faulty) -> None:
-    assert logs_moves_wrongly(replace(disk({}).node, info=info)) == faulty
+    assert has_aof_move_bug(replace(disk({}).node, info=info)) == faulty
 
 
 @pytest.mark.parametrize(
@@ -63,6 +63,6 @@ def test_only_some_versions_need_a_rewrite_after_a_move(info, faulty) -> None:
     ],
 )
 def test_the_remedy_deletes_no_key_that_the_node_has_received_since(info, config, remedy) -> None:
-    problem = not_written(disk(info, config=config), "it rejected it")
+    problem = outdated_disk_warning(disk(info, config=config), "it rejected it")
     assert problem.commands == ((f"redis-cli -h 10.0.0.1 -p 7001 {remedy}",) if remedy else ())
     assert ("delete its dump.rdb" in problem.advice) == (remedy is None)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from clusterboot.nodes.disputes import Dispute, disputes
+from clusterboot.nodes.disputes import Dispute, find_disputes
 from clusterboot.plan.steps import MoveSlots
 from tests.goal.live_clusters import running
 from tests.models.world import slots
@@ -19,20 +19,20 @@ def after_move(source, target, told, version="6.2.14"):
         server.info = {"redis_version": version}
     before = world.views()
     world.do(MoveSlots(source, target, world[source].slots.take(1)[0]))
-    return before.updated({name: world.view(name) for name in told})
+    return before.with_views({name: world.view(name) for name in told})
 
 
 def test_an_owner_with_a_lower_epoch_than_the_former_one_is_disputed():
     views = after_move("p2", "p1", told=["p1", "p2", "p3"])
-    assert disputes(views) == [Dispute("p1", "p2", slots("5461"), ("p1-1", "p2-1", "p3-1"))]
+    assert find_disputes(views) == [Dispute("p1", "p2", slots("5461"), ("p1-1", "p2-1", "p3-1"))]
 
 
 def test_flags_that_come_and_go_do_not_change_a_dispute():
     views = after_move("p2", "p1", told=["p1", "p2"])
-    expected = disputes(views)
+    expected = find_disputes(views)
     for name in ("p1-1", "p3"):
         flagged = tuple(peer._replace(flags=peer.flags | {"nofailover"}) for peer in views[name].peers)
-        assert disputes(views.updated({name: replace(views[name], peers=flagged)})) == expected
+        assert find_disputes(views.with_views({name: replace(views[name], peers=flagged)})) == expected
 
 
 @pytest.mark.parametrize(
@@ -45,4 +45,4 @@ def test_flags_that_come_and_go_do_not_change_a_dispute():
     ],
 )
 def test_other_disagreements_are_not(views):
-    assert disputes(views) == []
+    assert find_disputes(views) == []

@@ -6,8 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from clusterboot.base.slots import ALL, split
-from clusterboot.nodes.lost_primaries import electable, find_lost_primaries, heir_of, takeovers
+from clusterboot.base.slots import ALL_SLOTS, split_by_weight
+from clusterboot.nodes.lost_primaries import find_lost_primaries, is_electable, successor_of, takeover_order
 from clusterboot.nodes.views import Views
 from tests.models.world import Server, World
 
@@ -18,7 +18,9 @@ def cluster(primaries: int, dead: str, **info: str) -> Views:
     """The surviving nodes' views in a cluster of primaries "a", "b", … with replicas "A", "B", …."""
     names = "abcdefgh"[:primaries]
     world = World()
-    for number, (name, slots) in enumerate(zip(names, split(ALL, [1] * primaries), strict=True)):
+    for number, (name, slots) in enumerate(
+        zip(names, split_by_weight(ALL_SLOTS, [1] * primaries), strict=True)
+    ):
         flags = LOST if name in dead else frozenset()
         world.add(Server(name, port=7000 + number, slots=slots, keys=9, flags=flags))
         above = {"role": "slave", "master_link_status": "down", "slave_repl_offset": "70", **info}
@@ -52,17 +54,17 @@ def test_heirs_decide_on_their_own_until_the_others_are_a_majority(
 ) -> None:
     views = cluster(primaries, dead)
     takers = [
-        f"{gone.heir.name} {'votes' if votes else 'decides'}"
-        for gone, votes in takeovers(views, ids(views, dead))
-        if gone.heir
+        f"{gone.successor.name} {'votes' if votes else 'decides'}"
+        for gone, votes in takeover_order(views, ids(views, dead))
+        if gone.successor
     ]
     assert ", ".join(takers) == order
 
 
 def test_only_named_primaries_are_replaced_but_all_lost_ones_count_for_the_majority() -> None:
     views = cluster(3, "ab")
-    [(gone, votes)] = takeovers(views, ids(views, "b"))
-    assert gone.heir is views["B"]
+    [(gone, votes)] = takeover_order(views, ids(views, "b"))
+    assert gone.successor is views["B"]
     assert not votes
 
 
@@ -81,13 +83,13 @@ def test_a_primary_without_an_address_is_replaced_first() -> None:
             for name, view in views.items()
         }
     )
-    assert [gone.heir for gone, _ in takeovers(views, ids(views, "ab"))] == [views["B"], views["A"]]
+    assert [gone.successor for gone, _ in takeover_order(views, ids(views, "ab"))] == [views["B"], views["A"]]
 
 
 def test_a_primary_that_a_member_sees_is_not_gone() -> None:
     views = cluster(3, "a")
     seen = [peer._replace(flags=peer.flags - LOST) for peer in views["b"].peers]
-    assert [gone.heir for gone in find_lost_primaries(views)] == [views["A"]]
+    assert [gone.successor for gone in find_lost_primaries(views)] == [views["A"]]
     assert not [*find_lost_primaries(Views({**views, "b": replace(views["b"], peers=tuple(seen))}))]
 
 
@@ -131,14 +133,14 @@ def test_the_heir_is_the_replica_with_the_most_data_of_its_primary(
         views[name] = replace(
             views[name], peers=(me, *others), info=info, databases={0: keys}, shard_keys=shard_keys
         )
-    replica = heir_of(gone, views)
+    replica = successor_of(gone, views)
     assert (replica and replica.name) == heir
 
 
 def test_an_empty_replica_that_follows_another_server_now_is_not_an_heir() -> None:
     views = cluster(3, "a", master_link_status="up")
     views["A"] = replace(views["A"], databases={}, shard_keys=0)
-    assert heir_of(views["A"].me.primary or "", views) is None
+    assert successor_of(views["A"].me.primary or "", views) is None
 
 
 @pytest.mark.parametrize(
@@ -156,4 +158,4 @@ def test_a_replica_is_electable_until_its_data_is_too_old(
     seconds: str, config: dict[str, str], elected: bool
 ) -> None:
     view = cluster(3, "a", master_link_down_since_seconds=seconds)["A"]
-    assert electable(replace(view, config={**view.config, **config}), Views()) == elected
+    assert is_electable(replace(view, config={**view.config, **config}), Views()) == elected

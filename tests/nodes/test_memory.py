@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from clusterboot.errors import Problem
-from clusterboot.nodes.memory import is_full, memory, uneven_memory
+from clusterboot.nodes.memory import is_full, memory_and_limit, uneven_memory_warnings
 from clusterboot.nodes.views import View
 from clusterboot.topology import Topology
 from tests.models.world import build, sketch
@@ -24,7 +24,7 @@ from tests.models.world import build, sketch
 def test_memory_is_compared_with_maxmemory_as_the_server_does(
     info: dict[str, str], expected: tuple[int | None, int | None]
 ) -> None:
-    assert memory(View("a", "", (), info)) == expected
+    assert memory_and_limit(View("a", "", (), info)) == expected
 
 
 @pytest.mark.parametrize(
@@ -126,7 +126,7 @@ def test_a_primary_that_refuses_writes_is_not_warned_about() -> None:
     world["b"].info = {"used_memory": "40", "maxmemory": "100"}
     for policy, codes in (("noeviction", []), ("", ["memory-uneven"])):
         world["a"].info = {"used_memory": "101", "maxmemory": "100", "maxmemory_policy": policy}
-        assert [problem.code for problem in uneven_memory(sketch("a b"), world.views())] == codes
+        assert [problem.code for problem in uneven_memory_warnings(sketch("a b"), world.views())] == codes
 
 
 def warnings_of(top: Topology, sizes: str) -> list[Problem]:
@@ -137,4 +137,4 @@ def warnings_of(top: Topology, sizes: str) -> list[Problem]:
     for word in sizes.split():
         used, _, limit = word[2:].partition("/")
         world[word[0]].info = {"used_memory": used, "maxmemory": limit}
-    return [*uneven_memory(top, world.views())]
+    return [*uneven_memory_warnings(top, world.views())]

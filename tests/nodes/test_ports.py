@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from clusterboot.nodes.addressing import PORT, announcement
+from clusterboot.nodes.addressing import ANNOUNCE_PORT, announced_values
 from clusterboot.nodes.parsing import parse_nodes
-from clusterboot.nodes.ports import dials, dials_old_address, may_dial, port, port_for
+from clusterboot.nodes.ports import dialed_port, dials_old_address, is_dialing, may_dial, peer_port
 from clusterboot.nodes.views import View
 
 ID, OTHER = "a" * 40, "b" * 40
@@ -73,13 +73,13 @@ def test_nodes_reach_each_other_at_the_port_that_the_caller_uses(
 
     right, wrong = ports[1], 8001 + 7001 - ports[1]
     view = dialling(right)
-    assert (port_for(view, primary, "cluster"), port_for(view, primary, "replication")) == ports
+    assert (dialed_port(view, primary, "cluster"), dialed_port(view, primary, "replication")) == ports
     assert not dials_old_address(view, primary)
     assert dials_old_address(dialling(wrong), primary)
     assert dials_old_address(dialling(0), primary)
     assert not dials_old_address(dialling(0), View("b", "", parse_nodes(line), PLAIN_PORT)), "no tls-port"
-    assert dials(view, primary)
-    line_of_primary = view.knows(OTHER)
+    assert is_dialing(view, primary)
+    line_of_primary = view.line_for(OTHER)
     assert line_of_primary
     assert may_dial(view, line_of_primary)
 
@@ -88,9 +88,9 @@ def test_an_announced_port_counts_before_that_of_the_server() -> None:
     line = f"{ID} 10.0.0.2:9001@17001 myself,master - 0 0 1 connected\n"
     config = TLS_PORT | {"cluster-announce-port": "9001", "cluster-announce-tls-port": "0"}
     node = View("b", "", parse_nodes(line), PLAIN_PORT, config=config)
-    assert (port(node, tls=False), port(node, tls=True)) == (9001, 7001)
+    assert (peer_port(node, tls=False), peer_port(node, tls=True)) == (9001, 7001)
     # If CONFIG is refused, fall back to the port in CLUSTER NODES.
-    assert port(View("b", "", parse_nodes(line)), tls=True) == 9001
+    assert peer_port(View("b", "", parse_nodes(line)), tls=True) == 9001
 
 
 @pytest.mark.parametrize(
@@ -109,4 +109,7 @@ def test_the_port_that_a_node_announces_is_the_one_that_it_lists(
 ) -> None:
     line = f"{ID} 10.0.0.2:{listed}@17001 myself,master - 0 0 1 connected\n"
     config = {"cluster-announce-port": "9001", **settings}
-    assert announcement(View("b", "", parse_nodes(line), PLAIN_PORT, config=config))[PORT] == announced
+    assert (
+        announced_values(View("b", "", parse_nodes(line), PLAIN_PORT, config=config))[ANNOUNCE_PORT]
+        == announced
+    )

@@ -43,5 +43,5 @@ def test_only_a_healthy_save_makes_progress(
     before: dict[str, str], after: dict[str, str], advanced: bool
 ) -> None:
     deadline = Deadline()
-    deadline.progress(*save_progress(NODE, before))
-    assert deadline.progress(*save_progress(NODE, after)) == advanced
+    deadline.note_progress(*save_progress(NODE, before))
+    assert deadline.note_progress(*save_progress(NODE, after)) == advanced

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from clusterboot.nodes import timeouts
-from clusterboot.nodes.borrowed import is_low
+from clusterboot.nodes.borrowed import is_boost_timeout
 
 
 def test_the_high_timeout_grows_with_the_number_of_pairs() -> None:
@@ -26,5 +26,7 @@ def test_the_high_timeout_grows_with_the_number_of_pairs() -> None:
 def test_a_timeout_is_raised_once_answers_take_half_of_it(
     timeout: int, seconds: float, raised: int | None
 ) -> None:
-    assert timeouts.raised(timeout, seconds) == raised
-    assert raised is None or is_low(str(raised)), "or it would count as the user's, and never be restored"
+    assert timeouts.raised_timeout(timeout, seconds) == raised
+    assert raised is None or is_boost_timeout(str(raised)), (
+        "or it would count as the user's, and never be restored"
+    )

@@ -14,10 +14,10 @@ from clusterboot.base.wording import join_words
 from clusterboot.errors import Exit, Kind, Lasting
 from clusterboot.nodes import versions
 from clusterboot.nodes.parsing import parse_nodes
-from clusterboot.nodes.versions import Format
+from clusterboot.nodes.versions import RdbFormat
 from clusterboot.nodes.views import View, Views
-from clusterboot.plan.placement import Spot, place
-from clusterboot.safety.preflight import warnings
+from clusterboot.plan.placement import Place, place_nodes
+from clusterboot.safety.preflight import node_warnings
 from clusterboot.topology import Topology
 from tests.models.world import examples, node
 from tests.plan.samples import described, zoned
@@ -56,7 +56,9 @@ def test_versions_replicate_and_move_slots_as_measured_on_real_servers() -> None
     for (sender, row), (index, reader) in product(zip(SERVERS, rows, strict=True), enumerate(SERVERS)):
         a, b, measured = running(sender), running(reader, "b"), row[index]
         assert versions.can_replicate(a, b) == (measured == "y"), f"{reader} of {sender}"
-        refused = versions.cannot_move(a, b, "copy" if versions.why_copied(a, b) else "atomic")
+        refused = versions.move_version_refusal(
+            a, b, "copy" if versions.non_atomic_reason(a, b) else "atomic"
+        )
         assert (refused is None) == (measured == "y"), f"from {sender} to {reader}"
         if refused:
             assert versions.can_replicate_for_now(a, b) == (measured == "s")
@@ -74,7 +76,9 @@ def test_a_redis_newer_than_all_known_ones_counts_as_newer_than_each() -> None:
         for valkey in ("valkey 9.1.2", "valkey 10.0.0"):
             assert not versions.can_replicate(running(f"redis {version}"), running(valkey))
             assert not versions.can_replicate(running(valkey), running(f"redis {version}"))
-    assert versions.format_of(running("redis 8.13.240")) == versions.format_of(running("redis 8.14.0"))
+    assert versions.rdb_format_of(running("redis 8.13.240")) == versions.rdb_format_of(
+        running("redis 8.14.0")
+    )
 
 
 @pytest.mark.parametrize(
@@ -92,22 +96,22 @@ def test_a_redis_newer_than_all_known_ones_counts_as_newer_than_each() -> None:
 )
 def test_versions_that_misread_each_other_cannot_meet(sender: str, reader: str, how: str) -> None:
     a, b = running(sender), running(reader, "b")
-    refusals = list(versions.cannot_meet(Views({"a": a, "b": b})))
+    refusals = list(versions.bus_version_problems(Views({"a": a, "b": b})))
     assert [(problem.code, problem.node, problem.peer, problem.exit) for problem in refusals] == (
         [("versions-cannot-meet", "b", "a", Exit.REFUSED)] if how else []
     )
     assert all(f"{reader} {how} bus messages from {sender}" in problem.message for problem in refusals)
     assert all(str(problem.hint).startswith("upgrade one of them") for problem in refusals)
-    assert not list(versions.cannot_meet(Views({"a": a, "b": b}), members=True))
+    assert not list(versions.bus_version_problems(Views({"a": a, "b": b}), members=True))
     # If they have already met, this is no reason to refuse a change that separates them.
     met = replace(b, peers=(*b.peers, a.me._replace(flags=frozenset({"master"}))))
-    assert not list(versions.cannot_meet(Views({"a": a, "b": met})))
-    met_already = list(versions.cannot_meet(Views({"a": a, "b": met}), members=True))
+    assert not list(versions.bus_version_problems(Views({"a": a, "b": met})))
+    met_already = list(versions.bus_version_problems(Views({"a": a, "b": met}), members=True))
     assert [problem.exit for problem in met_already] == [Exit.DONE] * len(refusals)
     assert all(str(problem.hint).startswith("remove the nodes of one version") for problem in met_already)
     assert [
         problem
-        for problem in warnings(Views({"a": a, "b": met}), {})
+        for problem in node_warnings(Views({"a": a, "b": met}), {})
         if problem.code == "versions-cannot-meet"
     ] == met_already
 
@@ -134,25 +138,27 @@ _JOBS, _NONE = "options=[handle-atomic-slot-migration]", "options=[handle-io-err
 def test_slots_move_atomically_only_where_servers_and_modules_support_it(
     source: str, target: str, how: str
 ) -> None:
-    assert bool(versions.why_copied(running(source), running(target))) == (how == "copy")
+    assert bool(versions.non_atomic_reason(running(source), running(target))) == (how == "copy")
 
 
 def test_on_redis_all_members_need_atomic_moves() -> None:
     """Its replicas are told to delete what has moved."""
     source, replica = running("redis 8.6.2"), running("redis 8.2.4")
     missing = "a runs redis 8.2.4, and atomic moves need Redis 8.4 on all members"
-    assert versions.why_copied(source, source, [source, replica]) == missing
-    assert versions.why_copied(replica, source) == "redis 8.2.4 cannot move slots atomically"
-    assert versions.why_copied(source, running("", "b")) == "b cannot move slots atomically"
+    assert versions.non_atomic_reason(source, source, [source, replica]) == missing
+    assert versions.non_atomic_reason(replica, source) == "redis 8.2.4 cannot move slots atomically"
+    assert versions.non_atomic_reason(source, running("", "b")) == "b cannot move slots atomically"
     source, other = running("valkey 9.1.2"), running("valkey 8.1.0")
-    assert versions.why_copied(source, source, [source, other]) == "", "on Valkey the ends are enough"
+    assert versions.non_atomic_reason(source, source, [source, other]) == "", "on Valkey the ends are enough"
 
 
 def test_an_atomic_move_of_valkey_sends_commands_that_older_targets_accept() -> None:
     newer, older = running("valkey 9.2.0"), running("valkey 9.1.2", "b")
-    assert versions.cannot_move(newer, older, "atomic") is None
-    assert versions.cannot_move(newer, older, "copy") is not None
-    assert versions.cannot_move(running("redis 8.12.0"), running("redis 8.4.0"), "atomic") is not None
+    assert versions.move_version_refusal(newer, older, "atomic") is None
+    assert versions.move_version_refusal(newer, older, "copy") is not None
+    assert (
+        versions.move_version_refusal(running("redis 8.12.0"), running("redis 8.4.0"), "atomic") is not None
+    )
 
 
 @pytest.mark.parametrize(
@@ -166,8 +172,8 @@ def test_an_atomic_move_of_valkey_sends_commands_that_older_targets_accept() -> 
         *(("", None), ("redis 0.0.0", None), ("redis none", None), ("valkey 1.0.0", None)),
     ],
 )
-def test_untested_versions_have_the_format_of_their_release_line(server: str, number: Format) -> None:
-    assert versions.format_of(running(server)) == number
+def test_untested_versions_have_the_format_of_their_release_line(server: str, number: RdbFormat) -> None:
+    assert versions.rdb_format_of(running(server)) == number
 
 
 @pytest.mark.parametrize(
@@ -188,7 +194,7 @@ def test_a_replica_that_cannot_read_its_primary_is_a_problem_of_versions(
     assert (problem is None) == (why is None)
     if problem is not None:
         assert (problem.code, problem.node, problem.peer) == ("versions-cannot-replicate", "b", "a")
-        assert (problem.hint, problem.lasting) == (versions._HINT_RUNNING.format("b"), Lasting.SETTING)
+        assert (problem.hint, problem.lasting) == (versions._HINT_RUNNING.format("b"), Lasting.UNTIL_FIXED)
         assert str(why) in problem.message
     assert versions.version_problem(b, None) is None
 
@@ -197,9 +203,9 @@ def test_a_replica_that_cannot_read_its_primary_is_a_problem_of_versions(
 def test_replicas_that_cannot_follow_are_named_together(old: str) -> None:
     """b, d and a are replicas of c; those that are not `old` can follow it."""
     views = {name: running("redis 6.2.14" if name in old else "redis 7.0.15", name) for name in "abcd"}
-    [problem] = versions.cannot_follow(dict.fromkeys("bda", "c"), views)
+    [problem] = versions.replica_version_refusals(dict.fromkeys("bda", "c"), views)
     names = [name for name in "bda" if name in old]
-    assert (problem.node, problem.peer, problem.kind) == (names[0], "c", Kind.CANNOT_ATTACH)
+    assert (problem.node, problem.peer, problem.kind) == (names[0], "c", Kind.CANNOT_SYNC)
     what = f"{len(names)} nodes cannot replicate their primaries" if names[1:] else "d cannot replicate c"
     assert problem.message.startswith(f"{what}: ")
     # First they were never in sync, and the hint names each of them. Then they are in sync.
@@ -207,7 +213,7 @@ def test_replicas_that_cannot_follow_are_named_together(old: str) -> None:
         me = views[name].me._replace(primary=views["c"].id)
         info = {**views[name].info, "master_link_status": "down", "master_link_down_since_seconds": "-1"}
         views[name] = replace(views[name], peers=(me,), info=info)
-    [problem] = versions.cannot_follow(dict.fromkeys("bda", "c"), views)
+    [problem] = versions.replica_version_refusals(dict.fromkeys("bda", "c"), views)
     assert str(problem.hint).startswith(f"upgrade {join_words(names)}, or add newer nodes")
     for name in names:
         views[name] = replace(views[name], info={**views[name].info, "master_link_status": "up"})
@@ -218,9 +224,9 @@ def test_replicas_that_cannot_follow_are_named_together(old: str) -> None:
 
 def test_formats_are_empty_where_all_nodes_have_the_same() -> None:
     views = {"a": running("redis 7.0.15"), "b": running("redis 7.0.11", "b"), "c": running("", "c")}
-    assert versions.formats(views) == {}
+    assert versions.mixed_formats(views) == {}
     views["d"] = running("redis 7.2.4", "d")
-    assert versions.formats(views) == {"a": 10, "b": 10, "c": None, "d": 11}
+    assert versions.mixed_formats(views) == {"a": 10, "b": 10, "c": None, "d": 11}
 
 
 CASES = [
@@ -256,7 +262,7 @@ def test_newer_nodes_replicate_older_ones(zones: str, numbers: str, expected: st
         listed.name: None if number == "-" else int(number)
         for listed, number in zip(top.nodes, numbers.split(), strict=True)
     }
-    spots = place(top, {}, formats).spots
+    spots = place_nodes(top, {}, formats).places
     assert " ".join(f"{name}>{s.primary}" if s.primary else name for name, s in spots.items()) == expected
 
 
@@ -264,17 +270,17 @@ def test_a_node_that_can_replicate_any_primary_leaves_the_place_to_one_that_cann
     """This holds although zones alone would put c with b and d with a."""
     a, b, c, d = zoned("x y x y").nodes
     top = Topology((a._replace(role="primary"), b._replace(role="primary"), c, d), replicas=1)
-    assert described(place(top))[2:] == ["c > b", "d > a"]
-    assert described(place(top, {}, {"a": 9, "b": 10, "c": 9, "d": 10}))[2:] == ["c > a", "d > b"]
+    assert described(place_nodes(top))[2:] == ["c > b", "d > a"]
+    assert described(place_nodes(top, {}, {"a": 9, "b": 10, "c": 9, "d": 10}))[2:] == ["c > a", "d > b"]
 
 
 @st.composite
-def solvable_clusters(draw: st.DrawFn) -> tuple[Topology, dict[str, Spot], dict[str, Format]]:
+def solvable_clusters(draw: st.DrawFn) -> tuple[Topology, dict[str, Place], dict[str, RdbFormat]]:
     """A file, the existing placement, and each node's format, such that all replicas can replicate."""
-    formats: tuple[Format, ...] = (9, 10, 11, 12, 80, None)
+    formats: tuple[RdbFormat, ...] = (9, 10, 11, 12, 80, None)
     replicas = draw(st.integers(0, 2))
     heads = draw(st.lists(st.sampled_from(formats), min_size=1, max_size=3))
-    known: dict[str, Format] = {}
+    known: dict[str, RdbFormat] = {}
     nodes, pins = [], {}
     more = draw(st.integers(0, min(replicas, len(heads) - 1)))
     for index, head in enumerate(heads):
@@ -282,29 +288,29 @@ def solvable_clusters(draw: st.DrawFn) -> tuple[Topology, dict[str, Spot], dict[
         known[primary] = head
         nodes.append(node(primary, role=draw(st.sampled_from([None, "primary"]))))
         if pinned := draw(st.booleans()):
-            pins[primary] = Spot("primary")
+            pins[primary] = Place("primary")
         for number in range(replicas + (index < more)):
             name = f"r{index}{number}"
             known[name] = draw(
-                st.sampled_from([reader for reader in formats if versions.reads(head, reader)])
+                st.sampled_from([reader for reader in formats if versions.is_readable(head, reader)])
             )
             role = draw(st.sampled_from([{}, {"role": "replica"}, {"replica_of": primary}]))
             nodes.append(node(name, **role))
             if pinned and draw(st.booleans()):
-                pins[name] = Spot("replica", primary)
+                pins[name] = Place("replica", primary)
     return Topology(tuple(draw(st.permutations(nodes))), replicas=replicas), pins, known
 
 
 @examples(300)
 @given(solvable_clusters())
 def test_a_placement_in_which_all_can_replicate_is_found(
-    case: tuple[Topology, dict[str, Spot], dict[str, Format]],
+    case: tuple[Topology, dict[str, Place], dict[str, RdbFormat]],
 ) -> None:
     top, pins, known = case
-    spots = place(top, pins, known).spots
+    spots = place_nodes(top, pins, known).places
     assert {name: spots[name].primary for name in pins} == {name: pin.primary for name, pin in pins.items()}
     primary_of = {name: spot.primary for name, spot in spots.items() if spot.primary}
     assert not [
-        name for name, primary in primary_of.items() if not versions.reads(known[primary], known[name])
+        name for name, primary in primary_of.items() if not versions.is_readable(known[primary], known[name])
     ]
     assert set(Counter(primary_of.values()).values()) <= {top.replicas, top.replicas + 1}

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from clusterboot.nodes.parsing import KnownLines, mark_silent, mark_unlinked, parse_info, parse_nodes
+from clusterboot.nodes.parsing import LineCache, flag_silent, flag_unlinked, parse_info, parse_nodes
 from clusterboot.nodes.views import Peer, View
 from tests.models.world import examples, slots
 
@@ -47,23 +47,23 @@ def test_every_form_of_an_address_is_parsed(address: str, ip: str, port: int, bu
 def test_flags_primary_epoch_link_and_slots_are_parsed() -> None:
     line = peer(f"h:1@2 slave,fail? {ID} 5 6 7 connected")
     assert (line.flags, line.primary, line.epoch) == ({"slave", "fail?"}, ID, 7)
-    assert (line.replica, line.connected, line.seen, line.myself) == (True, True, False, False)
+    assert (line.is_replica, line.connected, line.healthy, line.myself) == (True, True, False, False)
     line = peer("h:1@2 master - 5 6 7 connected 3 0-1 5461-10922 7")
-    assert (line.primary, line.slots, line.seen) == (None, slots("0-1,3,7,5461-10922"), True)
-    assert not peer("h:1@2 master - 5 6 7 disconnected").seen
+    assert (line.primary, line.slots, line.healthy) == (None, slots("0-1,3,7,5461-10922"), True)
+    assert not peer("h:1@2 master - 5 6 7 disconnected").healthy
     for flag in ("fail", "fail?", "handshake", "noaddr"):
-        assert not peer(f"h:1@2 master,{flag} - 5 6 7 connected").seen
+        assert not peer(f"h:1@2 master,{flag} - 5 6 7 connected").healthy
     for flag in ("nofailover", "noflags", "something-new"):
-        assert peer(f"h:1@2 master,{flag} - 5 6 7 connected").seen
+        assert peer(f"h:1@2 master,{flag} - 5 6 7 connected").healthy
 
 
 def test_moving_slots_are_marks_and_do_not_count_as_served() -> None:
     (me,) = parse_nodes(f"{ME} 0-5 [1->-{OTHER}] [9-<-{OTHER}]\r\n")
-    assert (me.slots, me.moving) == (slots("0-5"), True)
+    assert (me.slots, me.has_open_slots) == (slots("0-5"), True)
 
 
 def test_lines_that_differ_only_in_ping_and_pong_share_a_peer() -> None:
-    known: KnownLines = {}
+    known: LineCache = {}
     first = parse_nodes(f"{ME}\n{OTHER} h:1@2 master - 1 2 3 connected 0-5", known)
     again = parse_nodes(f"{ME}\n{OTHER} h:1@2 master - 4 5 3 connected 0-5", known)
     assert first[1] is again[1]
@@ -162,8 +162,8 @@ _A, _B, _C = (letter * 40 for letter in "abc")
 
 
 def _seen(nodes: str, received: str = "9") -> dict[str, bool]:
-    peers = mark_silent(parse_nodes(nodes), nodes, {"cluster_stats_messages_received": received})
-    return {peer.id[0]: peer.seen for peer in peers}
+    peers = flag_silent(parse_nodes(nodes), nodes, {"cluster_stats_messages_received": received})
+    return {peer.id[0]: peer.healthy for peer in peers}
 
 
 def _nodes(b: str, c: str) -> str:
@@ -194,8 +194,8 @@ def test_only_established_links_count_in_cluster_links() -> None:
         return ["direction", direction, "node", node, "create-time", 1, "events", events]
 
     links = [link(_B, "r"), link(_C, ""), link(_C, "r", "from"), "odd", ["odd"]]
-    peers = mark_unlinked(parse_nodes(_nodes("0 1", "0 1")), links)
-    assert {peer.id[0]: peer.seen for peer in peers} == {"a": True, "b": True, "c": False}
+    peers = flag_unlinked(parse_nodes(_nodes("0 1", "0 1")), links)
+    assert {peer.id[0]: peer.healthy for peer in peers} == {"a": True, "b": True, "c": False}
 
 
 @pytest.mark.parametrize(
@@ -207,4 +207,4 @@ def test_a_node_counts_as_restarted_for_twice_its_timeout(
     """Later a busy network may delay answers, and the servers themselves notice what is lost."""
     info = {} if uptime is None else {"uptime_in_seconds": uptime}
     lines = "\n".join(_nodes("0 1", "0 1").splitlines()[:nodes])
-    assert View("a", "10.0.0.1", parse_nodes(lines), info).restarted is restarted
+    assert View("a", "10.0.0.1", parse_nodes(lines), info).just_restarted is restarted

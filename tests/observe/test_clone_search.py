@@ -81,7 +81,7 @@ class Pair:
 
 async def search(pair: Any) -> tuple[list[Problem], float]:
     """Return the clones, and how many seconds the search took."""
-    views = (await look_at(pair, ["a", "b"])).all
+    views = (await look_at(pair, ["a", "b"])).all_views
     start = asyncio.get_running_loop().time()
     clones = await find_clones(pair, TOPOLOGY, views)
     return list(clones), asyncio.get_running_loop().time() - start
@@ -120,7 +120,7 @@ async def test_another_process_with_its_id_is_a_clone(listed: list[str], linked:
     assert f"a (up for 2 hours, 0 keys) and {OTHER} (up for 2 hours, 0 keys)" in problem.message
     # Clients wrote to both.
     assert problem.commands == (f"redis-cli -h {OTHER.replace(':', ' -p ')} SHUTDOWN SAVE",)
-    assert str(problem.unless).startswith("make sure that the command below stops the copy")
+    assert str(problem.server_steps).startswith("make sure that the command below stops the copy")
 
 
 @pytest.mark.parametrize("after", range(0, 100, 7))

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from clusterboot.base.slots import ALL
+from clusterboot.base.slots import ALL_SLOTS
 from clusterboot.errors import Exit, NodeFailed, Problem
 from clusterboot.nodes.views import Views
 from clusterboot.observe import discovery as module
@@ -50,7 +50,7 @@ def discovered(places: Places, monkeypatch: pytest.MonkeyPatch, start: str) -> d
 
 
 def two() -> World:
-    world = World(Server("a", "10.0.0.1", 7001, slots=ALL), Server("b", "10.0.0.2", 7002, primary="a"))
+    world = World(Server("a", "10.0.0.1", 7001, slots=ALL_SLOTS), Server("b", "10.0.0.2", 7002, primary="a"))
     world.join("a", "b")
     return world
 

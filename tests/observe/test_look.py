@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from clusterboot.diagnosis.verdict import answers
+from clusterboot.diagnosis.verdict import served_suffix
 from clusterboot.observe.look import look_at
 from clusterboot.operations.status import status
 from clusterboot.wire.ask import now
@@ -40,7 +40,7 @@ def test_a_node_that_answers_neither_clusterboot_nor_pings_serves_no_slots(pinge
     fleet.then("a", *[Act("silence")] * 9)
     verdict = play(lambda report: status(TOPOLOGY, fleet, 60.0)).ended.verdict
     assert [reason.code for reason in verdict.reasons] == ["not-answering"]
-    assert answers(verdict.served) == told
+    assert served_suffix(verdict.served) == told
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from clusterboot.diagnosis.slow_nodes import Timing, slow_nodes
+from clusterboot.diagnosis.slow_nodes import Timing, slow_node_warnings
 from clusterboot.errors import NodeFailed
 from clusterboot.nodes.views import View, Views
 from clusterboot.observe.look import Look
@@ -51,7 +51,7 @@ class Trio:
         return virtual_clock.run(measure())
 
     def slow(self) -> list[str | None]:
-        return [warning.node for warning in slow_nodes(self.timings())]
+        return [warning.node for warning in slow_node_warnings(self.timings())]
 
 
 def logged(ago: int, milliseconds: int) -> Reply:

@@ -9,7 +9,7 @@ import pytest
 
 from clusterboot.base import manifest
 from clusterboot.transfer.new_backup import NewBackup
-from clusterboot.transfer.rdb_files import rdb_files, verify
+from clusterboot.transfer.rdb_files import rdb_files, verify_checksum
 from tests.models.world import slots
 from tests.transfer.model import (
     DENIED,
@@ -46,7 +46,7 @@ async def test_each_shard_is_saved_from_a_replica_if_it_has_one(world: KeyWorld)
     files = rdb_files([BACKUP])
     assert [shard.node for shard in result.shards] == ["c", "b"]
     assert [(file.slots, keys_in(file.path)) for file in files] == [(LOW, LOW_KEYS), (HIGH, HIGH_KEYS)]
-    assert [sum(verify(file)) for file in files] == [file.size for file in files]
+    assert [sum(verify_checksum(file)) for file in files] == [file.size for file in files]
     assert not world.written_to()
 
 
@@ -63,14 +63,14 @@ async def test_all_files_are_on_disk_before_any_is_renamed_and_the_manifest_is_l
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.add(os.fstat(descriptor).st_ino))
     monkeypatch.setattr(Path, "rename", rename)
     await world.back_up(BACKUP)
-    assert renamed == ["1.rdb", "2.rdb", manifest.TOPOLOGY, manifest.NAME]
+    assert renamed == ["1.rdb", "2.rdb", manifest.TOPOLOGY_FILE, manifest.MANIFEST_FILE]
 
 
 async def test_a_second_run_leaves_the_files_of_a_running_backup_alone(world: KeyWorld) -> None:
     with NewBackup(BACKUP) as running:
         file = running.create("1.rdb")
         assert await code_of(world.back_up(BACKUP)) == "backup-exists"
-        assert file.partial.exists()
+        assert file.partial_path.exists()
 
 
 UNFIT_REPLICAS: dict[str, Change] = {

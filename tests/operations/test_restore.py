@@ -114,7 +114,7 @@ async def test_it_fails_if_a_primary_may_have_lost_accepted_keys(
     world["old"].databases[0] = {LOW_KEY: Value("only")}
     world["a"].before("RESTORE", lambda: after(0, lambda: change(world)))
     error = await error_of(world.restore("old"))
-    assert (error.problems[0].code, error.outcome.keys) == (code, 1)
+    assert (error.problems[0].code, error.partial_result.keys) == (code, 1)
 
 
 async def test_it_warns_about_a_replica_that_does_not_catch_up(world: KeyWorld) -> None:
@@ -127,6 +127,6 @@ async def test_an_interrupted_run_reports_its_keys_and_the_next_run_completes_it
     world["a"].before("RESTORE", run.cancel, skip=10)
     error = await error_of(run)
     assert isinstance(error, Interrupted)
-    assert 0 < error.outcome.keys <= len(world.cluster_keys()) < len(KEYS)
+    assert 0 < error.partial_result.keys <= len(world.cluster_keys()) < len(KEYS)
     await world.restore("old", existing="keep")
     assert world.cluster_keys() == KEYS

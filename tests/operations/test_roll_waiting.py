@@ -13,7 +13,7 @@ from clusterboot.events import Event, Note
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View
 from clusterboot.operations import roll
-from clusterboot.render.words import advice
+from clusterboot.render.words import format_advice
 from clusterboot.results import RollResult
 from clusterboot.wire.replies import Command, Reply
 from tests.models import virtual_clock
@@ -38,7 +38,7 @@ class Restarting:
 def wait_for(*codes: str) -> list[Event]:
     events: list[Event] = []
     asked = SimpleNamespace(fleet=Restarting(*codes), seconds=60, report=events.append)
-    virtual_clock.run(roll._until_back(asked, BEFORE))
+    virtual_clock.run(roll._wait_until_back(asked, BEFORE))
     return events
 
 
@@ -63,6 +63,6 @@ def test_the_same_problem_again_is_none() -> None:
 )
 def test_the_command_that_continues_never_comes_between_a_hint_and_its_lines(remedy, shown):
     failed = NodeFailed(Problem("fails", "It fails.", exit=Exit.NODE, **remedy))
-    failed.outcome = RollResult(topology("a"), (), (), ())
-    shell = SimpleNamespace(fail=lambda name, problems, document: advice(problems[0]))
+    failed.partial_result = RollResult(topology("a"), (), (), ())
+    shell = SimpleNamespace(fail=lambda name, problems, document: format_advice(problems[0]))
     assert command._fail(shell, failed, SimpleNamespace(begun=True, resume="resume")) == shown

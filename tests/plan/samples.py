@@ -7,7 +7,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from clusterboot.base.slots import NONE, Slots
+from clusterboot.base.slots import NO_SLOTS, Slots
 from clusterboot.plan.placement import Placement
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.topology import Topology
@@ -21,7 +21,7 @@ def after(owned: Mapping[str, Slots], steps: Sequence[MoveSlots]) -> Owned:
     owners = dict(owned)
     for step in steps:
         assert step.slots
-        assert step.slots - owners[step.node] == NONE
+        assert step.slots - owners[step.node] == NO_SLOTS
         owners[step.node] -= step.slots
         owners[step.peer] |= step.slots
     return owners
@@ -70,7 +70,7 @@ def described(placement: Placement) -> list[str]:
     """One line per node, as in "a 0-8191" or "c > a"."""
     return [
         f"{name} > {spot.primary}" if spot.role == "replica" else f"{name} {spot.slots}".strip()
-        for name, spot in placement.spots.items()
+        for name, spot in placement.places.items()
     ]
 
 

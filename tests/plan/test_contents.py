@@ -9,17 +9,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from clusterboot.base.slots import ALL, COUNT, NONE, Slots, split
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, SLOT_COUNT, Slots, split_by_weight
 from clusterboot.errors import Exit
 from clusterboot.nodes.views import View
 from clusterboot.plan.contents import (
-    Balanced,
+    BalanceTotals,
     Contents,
-    balanced,
-    load_not_counted,
-    load_word,
+    balance_totals,
+    load_refusal,
     moves_by_contents,
-    oversized,
+    oversized_slots,
+    slot_stats_value,
 )
 from clusterboot.plan.steps import Failover, MoveSlots, Replicate
 from clusterboot.topology.model import Balance
@@ -39,12 +39,12 @@ def loaded(draw: st.DrawFn) -> tuple[Owned, Weights, Contents]:
     weights = {name: draw(st.sampled_from([1.0, 1.0, 1.0, 0.5, 2.0])) for name in names}
     newcomers = draw(st.sampled_from([0, 0, 1, count // 2]))
     begin = [0.0] * newcomers + [weights[name] for name in names[newcomers:]]
-    owned = dict(zip(names, split(ALL, begin), strict=True))
+    owned = dict(zip(names, split_by_weight(ALL_SLOTS, begin), strict=True))
     if draw(st.booleans()):  # scattered by earlier moves
         for _ in range(40):
             giver, taker = chance.sample(names[newcomers:] * 2, 2)
-            low = chance.randrange(COUNT)
-            some = owned[giver] & Slots(((low, min(COUNT - 1, low + chance.randrange(200))),))
+            low = chance.randrange(SLOT_COUNT)
+            some = owned[giver] & Slots(((low, min(SLOT_COUNT - 1, low + chance.randrange(200))),))
             if giver != taker and some != owned[giver]:
                 owned[giver] -= some
                 owned[taker] |= some
@@ -52,10 +52,10 @@ def loaded(draw: st.DrawFn) -> tuple[Owned, Weights, Contents]:
         if len(weights) > newcomers + 1:
             del weights[name]
     usual = draw(st.sampled_from([0, 10, 1000]))
-    sizes = {slot: chance.randrange(usual) for slot in range(COUNT)} if usual else {}
+    sizes = {slot: chance.randrange(usual) for slot in range(SLOT_COUNT)} if usual else {}
     for _ in range(draw(st.sampled_from([0, 3, 60, 1000]))):
         size = int(10_000 * chance.paretovariate(1.2))
-        sizes[chance.randrange(COUNT)] = size
+        sizes[chance.randrange(SLOT_COUNT)] = size
     by = draw(st.sampled_from(["keys", "memory", "load"]))
     other = {slot: chance.randrange(1, 1000) for slot in sizes}
     return (
@@ -72,15 +72,15 @@ def loaded(draw: st.DrawFn) -> tuple[Owned, Weights, Contents]:
 
 def parts(owned: Owned, weights: Weights, contents: Contents) -> dict[str, float]:
     """Each remaining primary's data as a multiple of its share."""
-    whole = contents.of(ALL) / sum(weights.values())
-    return {name: contents.of(owned[name]) / (whole * weight) for name, weight in weights.items()}
+    whole = contents.total(ALL_SLOTS) / sum(weights.values())
+    return {name: contents.total(owned[name]) / (whole * weight) for name, weight in weights.items()}
 
 
 @examples(300)
 @given(loaded())
 def test_only_the_excess_of_a_primary_leaves_it(cluster: tuple[Owned, Weights, Contents]) -> None:
     owned, weights, contents = cluster
-    if not contents.of(ALL):
+    if not contents.total(ALL_SLOTS):
         return
     steps = moves_by_contents(owned, weights, contents)
     ends = after(owned, steps)
@@ -89,7 +89,7 @@ def test_only_the_excess_of_a_primary_leaves_it(cluster: tuple[Owned, Weights, C
 
     # No primary ends up fuller than the fullest was, or than an indivisible slot makes it.
     was, now = parts(owned, weights, contents), parts(ends, weights, contents)
-    whole = contents.of(ALL) / sum(weights.values())
+    whole = contents.total(ALL_SLOTS) / sum(weights.values())
     leavers = owned.keys() - weights.keys()
     biggest = max(contents.sizes.values())
     if not leavers:
@@ -98,16 +98,16 @@ def test_only_the_excess_of_a_primary_leaves_it(cluster: tuple[Owned, Weights, C
 
     # Each primary gives up its excess, and at most one slot more.
     for name, before in owned.items():
-        given_away = contents.of(before - ends[name])
+        given_away = contents.total(before - ends[name])
         share = whole * weights.get(name, 0)
-        assert given_away <= max(0, contents.of(before) - share) + biggest
+        assert given_away <= max(0, contents.total(before) - share) + biggest
 
     assert not moves_by_contents(ends, weights, contents)
 
 
 def three(*sizes: int) -> tuple[Owned, Weights, Contents]:
     """Three primaries with a third of the slots each, and these sizes spread over the slots of each."""
-    owned = dict(zip("abc", split(ALL, [1.0] * 3), strict=True))
+    owned = dict(zip("abc", split_by_weight(ALL_SLOTS, [1.0] * 3), strict=True))
     spread = {slot: size for name, size in zip("abc", sizes, strict=True) for slot in owned[name]}
     return owned, dict.fromkeys("abc", 1.0), Contents("memory", {}, spread)
 
@@ -142,8 +142,8 @@ def test_of_equal_runs_the_one_with_fewer_ranges_moves() -> None:
 
 def test_slots_with_much_load_and_little_data_go_first() -> None:
     owned, weights, _ = three(0, 0, 0)
-    load = dict.fromkeys(range(COUNT), 1) | dict.fromkeys(range(1000, 1100), 40)
-    memory = dict.fromkeys(range(COUNT), 10) | dict.fromkeys(range(1000, 1050), 9_000)
+    load = dict.fromkeys(range(SLOT_COUNT), 1) | dict.fromkeys(range(1000, 1100), 40)
+    memory = dict.fromkeys(range(SLOT_COUNT), 10) | dict.fromkeys(range(1000, 1050), 9_000)
     contents = Contents("load", {}, memory, load)
     steps = moves_by_contents(owned, weights, contents)
     assert max(parts(after(owned, steps), weights, contents).values()) <= 1.05
@@ -154,10 +154,10 @@ def test_a_slot_that_is_more_than_a_share_stays_alone_and_is_reported() -> None:
     owned, weights, contents = three(1000, 1000, 1000)
     contents = contents._replace(memory={**contents.memory, 5: 20_000_000, 9: 6_000_000})
     ends = after(owned, moves_by_contents(owned, weights, contents))
-    has = {name: contents.of(slots) for name, slots in ends.items()}
+    has = {name: contents.total(slots) for name, slots in ends.items()}
     assert has["a"] == pytest.approx(20_000_000, rel=0.01)
     assert has["b"] == pytest.approx(has["c"], rel=0.06)
-    assert oversized(weights.values(), contents) == [5]
+    assert oversized_slots(weights.values(), contents) == [5]
 
 
 @pytest.mark.parametrize(
@@ -170,9 +170,9 @@ def test_a_slot_that_is_more_than_a_share_stays_alone_and_is_reported() -> None:
     ],
 )
 def test_of_two_big_slots_one_leaves(big: Mapping[int, int]) -> None:
-    owned = dict(zip("abcd", split(ALL, [1.0] * 4), strict=True))
+    owned = dict(zip("abcd", split_by_weight(ALL_SLOTS, [1.0] * 4), strict=True))
     weights = dict.fromkeys(owned, 1.0)
-    sizes = dict.fromkeys(range(COUNT), 10) | {slot: 1000 * size for slot, size in big.items()}
+    sizes = dict.fromkeys(range(SLOT_COUNT), 10) | {slot: 1000 * size for slot, size in big.items()}
     contents = Contents("memory", {}, sizes)
     ends = after(owned, moves_by_contents(owned, weights, contents))
     assert len({name for name, slots in ends.items() if slots & Slots(((1, 2),))}) == 2
@@ -187,16 +187,16 @@ def test_tiny_improvements_do_not_move_slots() -> None:
 
 
 def test_empty_slots_are_spread_too() -> None:
-    owned = {"new": NONE, **three(0, 0, 0)[0]}
+    owned = {"new": NO_SLOTS, **three(0, 0, 0)[0]}
     ends = after(owned, moves_by_contents(owned, dict.fromkeys(owned, 1.0), Contents("keys", {16000: 7})))
     assert {name: len(slots) for name, slots in ends.items() if name != "c"} == pytest.approx(
-        dict.fromkeys(("new", "a", "b"), COUNT / 3), rel=0.06
+        dict.fromkeys(("new", "a", "b"), SLOT_COUNT / 3), rel=0.06
     )
     assert 16000 in ends["c"]
 
 
 def test_primaries_can_leave_even_if_one_slot_has_everything() -> None:
-    owned = dict(zip("abcd", split(ALL, [1.0] * 4), strict=True))
+    owned = dict(zip("abcd", split_by_weight(ALL_SLOTS, [1.0] * 4), strict=True))
     ends = after(owned, moves_by_contents(owned, {"b": 1.0, "c": 1.0}, Contents("memory", {}, {5000: 10**9})))
     assert {name for name, slots in ends.items() if slots} == {"b", "c"}
 
@@ -204,7 +204,7 @@ def test_primaries_can_leave_even_if_one_slot_has_everything() -> None:
 def test_a_replica_that_takes_over_has_what_its_primary_had() -> None:
     owned, _, _ = three(0, 0, 0)
     steps = [Failover("a-1", "a"), MoveSlots("a-1", "b", slots("0"))]
-    change = balanced(owned, steps, Contents("keys", {0: 5, 1: 7}))
+    change = balance_totals(owned, steps, Contents("keys", {0: 5, 1: 7}))
     assert change.after == {"a-1": 7, "b": 5, "c": 0}
 
 
@@ -212,7 +212,7 @@ def test_the_contents_of_each_primary_before_and_after_moves() -> None:
     owned, _, _ = three(0, 0, 0)
     contents = Contents("keys", {0: 5, 1: 7, 16383: 1})
     steps = [Replicate("d", "a"), MoveSlots("a", "b", slots("0")), MoveSlots("c", "a", slots("16383"))]
-    assert balanced(owned, steps, contents) == Balanced(
+    assert balance_totals(owned, steps, contents) == BalanceTotals(
         "keys", {"a": 12, "b": 0, "c": 1}, {"a": 8, "b": 5, "c": 0}
     )
 
@@ -229,8 +229,8 @@ def test_load_is_counted_since_redis_8_2_and_valkey_8_0(
 ) -> None:
     fields = {f"{kind}_version": f"{version[0]}.{version[1]}.0"}
     view = View("a", "", (), {"redis_version": "7.2.4", "server_name": kind, **fields})
-    assert load_word(view) == word
-    problem = load_not_counted(view)
+    assert slot_stats_value(view) == word
+    problem = load_refusal(view)
     assert (problem.code, problem.exit, "permission to" in problem.message) == (
         *("load-not-counted", Exit.REFUSED),
         bool(word),

@@ -16,9 +16,9 @@ def move(pace: Pace, *, call: float, key: float, calls: int = 20, slot: int = 10
     Any MIGRATE takes `call` seconds, and `key` more for each key.
     """
     for _ in range(calls):
-        keys = min(slot, pace.keys)
+        keys = min(slot, pace.batch_size)
         pace.learn(1, keys, call + keys * key)
-    return call + min(slot, pace.keys) * key
+    return call + min(slot, pace.batch_size) * key
 
 
 @given(
@@ -52,29 +52,29 @@ def test_over_a_long_distance_calls_have_many_keys() -> None:
     """Between two zones, for example, one key at a time would take a hundred times as long."""
     pace = Pace()
     assert move(pace, call=0.002, key=1e-5) < 0.005
-    assert pace.keys > 100
+    assert pace.batch_size > 100
 
 
 def test_large_keys_make_the_next_calls_and_windows_small() -> None:
     pace = Pace()
     pace.learn(20, 200, 0.004)
     pace.learn(1, 16, 0.4)
-    assert pace.keys == 1
+    assert pace.batch_size == 1
     assert len(pace.cut(range(9), dict.fromkeys(range(9), 10), 16384)) == 1
     move(pace, call=0.0001, key=1e-5, calls=60)
-    assert pace.keys > 10
+    assert pace.batch_size > 10
 
 
 def test_windows_are_smaller_while_replicas_lag() -> None:
     pace, keys = Pace(), dict.fromkeys(range(64), 12)
     assert len(pace.cut(range(64), keys, 16384)) == 64
-    pace.lagged(1.0)
+    pace.record_lag(1.0)
     assert 32 < len(pace.cut(range(64), keys, 16384)) < 64
     for _ in range(100):
-        pace.lagged(2.0)
+        pace.record_lag(2.0)
     assert len(pace.cut(range(64), keys, 16384)) < 8
     for _ in range(100):
-        pace.lagged(0.0)
+        pace.record_lag(0.0)
     assert len(pace.cut(range(64), keys, 16384)) == 64
 
 

@@ -11,12 +11,12 @@ from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.open_slots import (
     Settlement,
+    confirmed_stale_slots,
     disputed_slots,
-    lasting_marks,
     move_state,
     open_slots,
-    settle,
-    stale_marks,
+    plan_settlement,
+    stale_open_slots,
 )
 from tests.models.world import slots as s
 
@@ -71,10 +71,10 @@ def described(settlement: Settlement) -> str:
     assert not settlement.problems
     return ", ".join(
         (
-            *(f"give {step.node} {step.slots}" for step in settlement.gives),
-            *(f"tell {step.node} {names[step.owner]} {step.slots}" for step in settlement.tells),
-            *(f"left {step.node} {''.join(step.places)} {step.slots}" for step in settlement.leftovers),
-            *(f"clear {step.node} {step.slots}" for step in settlement.clears),
+            *(f"give {step.node} {step.slots}" for step in settlement.add_slots),
+            *(f"tell {step.node} {names[step.owner]} {step.slots}" for step in settlement.set_owners),
+            *(f"left {step.node} {''.join(step.valid_on)} {step.slots}" for step in settlement.leftovers),
+            *(f"clear {step.node} {step.slots}" for step in settlement.set_stable),
             *(f"move {step.node} {step.peer} {step.slots}" for step in settlement.moves),
         )
     )
@@ -159,7 +159,7 @@ CASES = [
 
 @pytest.mark.parametrize(("nodes", "keys", "expected"), CASES)
 def test_open_and_disputed_slots_are_settled(nodes: str, keys: str, expected: str) -> None:
-    assert described(settle(views(nodes), counted(keys))) == expected
+    assert described(plan_settlement(views(nodes), counted(keys))) == expected
 
 
 UNCLEAR = "It is unclear which keys are valid, because b and c also hold some."
@@ -193,34 +193,34 @@ UNCLEAR = "It is unclear which keys are valid, because b and c also hold some."
     ],
 )
 def test_slots_whose_keys_are_unclear_are_refused(nodes: str, keys: str, code: str, message: str) -> None:
-    settlement = settle(views(nodes), counted(keys))
+    settlement = plan_settlement(views(nodes), counted(keys))
     assert [(problem.code, problem.message) for problem in settlement.problems] == [(code, message)]
     assert all(problem.hint for problem in settlement.problems)
 
 
 def test_a_slot_without_owner_waits_for_nodes_that_may_have_its_keys() -> None:
     for listed, keys, heir in (("a 0-6 7->b f=7 | b 10-19", "", "a"), ("a 0-6 f=7 | b 7-<a", "b7", "b")):
-        (problem,) = settle(views(listed), counted(keys)).problems
+        (problem,) = plan_settlement(views(listed), counted(keys)).problems
         assert (problem.node, problem.peer) == (heir, IDS["f"])
-        assert f"'CLUSTER SETSLOT n NODE {IDS[heir]}'" in str(problem.unless)
+        assert f"'CLUSTER SETSLOT n NODE {IDS[heir]}'" in str(problem.server_steps)
     # A replica that is about to be elected gets them all.
-    assert described(settle(views("a 0-9 f=20-29 | b 10-19 f=20-29"), {})) == ""
+    assert described(plan_settlement(views("a 0-9 f=20-29 | b 10-19 f=20-29"), {})) == ""
 
 
 def test_an_old_owner_that_still_claims_a_slot_is_told_but_gets_no_keys() -> None:
     disputed = views("a 0-9 b=10-19 | b 7 10-19 @5 a=0-6,8-9")
     assert not open_slots(disputed)
     assert disputed_slots(disputed) == s("7")
-    assert described(settle(disputed, counted("a7"))) == "tell a b 7"
+    assert described(plan_settlement(disputed, counted("a7"))) == "tell a b 7"
 
 
 def test_old_marks_of_replicas_are_those_that_two_looks_share() -> None:
     left, moving = views("a 0-9 | b 10-19 | c 7->b 8->b >a"), views("a 0-9 8->b | b 10-19 | c 7->b >a")
-    assert stale_marks(left) == {"c": s("7-8")}
-    assert lasting_marks(left, moving) == {"c": s("7")}
-    assert lasting_marks(moving, views("a 0-9 | c 8->b >a")) == {}
+    assert stale_open_slots(left) == {"c": s("7-8")}
+    assert confirmed_stale_slots(left, moving) == {"c": s("7")}
+    assert confirmed_stale_slots(moving, views("a 0-9 | c 8->b >a")) == {}
     behind = replace(left["c"], info={"role": "slave", "master_link_status": "down"})
-    assert stale_marks(left.updated({"c": behind})) == {}, "it may still hear that the move has ended"
+    assert stale_open_slots(left.with_views({"c": behind})) == {}, "it may still hear that the move has ended"
 
 
 def test_marks_differ_where_a_mark_or_an_owner_differs() -> None:

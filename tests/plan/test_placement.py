@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from clusterboot.base.slots import ALL, COUNT, union
-from clusterboot.plan.placement import Spot, place, primary_count
-from clusterboot.plan.spread import closeness, pair
+from clusterboot.base.slots import ALL_SLOTS, SLOT_COUNT, union
+from clusterboot.plan.placement import Place, place_nodes, primary_count
+from clusterboot.plan.spread import closeness, pair_replicas
 from clusterboot.topology import Topology
 from tests.harness.problem_cases import sections, shown
 from tests.models.world import examples, node, sketch, slots
@@ -51,7 +51,7 @@ CASES = [
 
 @pytest.mark.parametrize(("top", "expected"), CASES)
 def test_fresh_nodes_are_placed_as_the_file_says(top: Topology, expected: str) -> None:
-    assert ", ".join(described(place(top))) == expected
+    assert ", ".join(described(place_nodes(top))) == expected
 
 
 SIX = sketch("a b c d e f", replicas=1)
@@ -98,23 +98,23 @@ def test_new_nodes_are_placed_around_existing_ones(top: Topology, pins: str, exp
     for text in pins.split(", "):
         name, sign, primary = text.partition(" > ")
         name, _, served = (name if sign else text).partition(" ")
-        spots[name] = Spot("replica", primary) if sign else Spot("primary", None, slots(served))
-    assert ", ".join(described(place(top, spots))) == expected
+        spots[name] = Place("replica", primary) if sign else Place("primary", None, slots(served))
+    assert ", ".join(described(place_nodes(top, spots))) == expected
 
 
 @examples(300)
 @given(topologies())
 def test_every_placement_keeps_the_rules(top: Topology) -> None:
-    placement = place(top)
-    assert placement == place(top._replace()), "the same file gives the same placement"
-    assert list(placement.spots) == [listed.name for listed in top.nodes]
+    placement = place_nodes(top)
+    assert placement == place_nodes(top._replace()), "the same file gives the same placement"
+    assert list(placement.places) == [listed.name for listed in top.nodes]
     if top.slots == "none":
         return
-    spots = placement.spots
+    spots = placement.places
     primaries = [name for name, spot in spots.items() if spot.role == "primary"]
     assert len(primaries) == primary_count(top)
-    assert placement.slots == ALL
-    assert sum(len(spot.slots) for spot in spots.values()) == COUNT, "no slot has two owners"
+    assert placement.slots == ALL_SLOTS
+    assert sum(len(spot.slots) for spot in spots.values()) == SLOT_COUNT, "no slot has two owners"
     for listed in top.nodes:
         spot = spots[listed.name]
         assert listed.slots is None or spot.slots == listed.slots
@@ -122,7 +122,7 @@ def test_every_placement_keeps_the_rules(top: Topology) -> None:
         assert listed.role is None or spot.role == listed.role
         assert spot.role == "primary" or spots[spot.primary or ""].role == "primary"
     automatic = [listed for listed in top.nodes if listed.name in primaries and listed.slots is None]
-    rest = len(ALL - union(listed.slots for listed in top.nodes if listed.slots))
+    rest = len(ALL_SLOTS - union(listed.slots for listed in top.nodes if listed.slots))
     weights = sum(listed.weight for listed in automatic)
     for listed in automatic:
         assert abs(len(spots[listed.name].slots) - rest * listed.weight / weights) <= 1
@@ -143,18 +143,18 @@ def test_pins_are_never_changed(top: Topology, chance: random.Random) -> None:
     """Realistic pins: part of the placement, with roles swapped within some shards."""
     if top.slots == "none":
         return
-    spots = dict(place(top).spots)
+    spots = dict(place_nodes(top).places)
     for name, spot in list(spots.items()):
         if spot.primary is not None and chance.random() < 0.3 and spots[spot.primary].role == "primary":
             former = spot.primary
-            spots = {n: Spot("replica", name) if s.primary == former else s for n, s in spots.items()}
-            spots[name], spots[former] = spots[former], Spot("replica", name)
+            spots = {n: Place("replica", name) if s.primary == former else s for n, s in spots.items()}
+            spots[name], spots[former] = spots[former], Place("replica", name)
     gone = {name for name, spot in spots.items() if spot.role == "replica" and chance.random() < 0.4}
     pins = {name: spot for name, spot in spots.items() if name not in gone}
-    placement = place(top, pins)
-    assert {name: placement.spots[name] for name in pins} == pins
-    assert placement.slots == ALL
-    assert all(placement.spots[name].role == "replica" for name in gone)
+    placement = place_nodes(top, pins)
+    assert {name: placement.places[name] for name in pins} == pins
+    assert placement.slots == ALL_SLOTS
+    assert all(placement.places[name].role == "replica" for name in gone)
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -180,7 +180,7 @@ def test_replicas_are_as_far_from_their_primaries_as_possible(seed: int, *, grow
             for heads in product(primaries, repeat=len(replicas))
             if dealt_evenly(have, {head.name: have[head.name] + heads.count(head) for head in primaries})
         )
-        primary_of = pair(replicas, primaries, have, {})
+        primary_of = pair_replicas(replicas, primaries, have, {})
         by_name = {listed.name: listed for listed in nodes}
         assert dealt_evenly(have, Counter(have) + Counter(primary_of.values()))
         worse += sum(closeness(by_name[head], by_name[name]) for name, head in primary_of.items()) - best
@@ -203,4 +203,4 @@ WARNED = {
 
 @pytest.mark.parametrize("name", WARNED)
 def test_weak_placements_are_warned_about(name: str) -> None:
-    assert shown(place(WARNED[name]).warnings) == sections("placement.txt")[name]
+    assert shown(place_nodes(WARNED[name]).warnings) == sections("placement.txt")[name]

@@ -8,11 +8,11 @@ import pytest
 
 from clusterboot.nodes.views import Views
 from clusterboot.plan.restart_order import (
-    after_upgrade,
-    described,
-    plan,
+    describe_step,
+    plan_restarts,
     restart_refusals,
     restarted_nodes,
+    upgrade_note,
     with_emptied_primary,
 )
 from tests.models.world import Server, World, slots, topology
@@ -34,7 +34,7 @@ def shards(versions: str = "", **info: str) -> Views:
 
 
 def steps(views: Views, over: str = "") -> list[str]:
-    return [described(step) for step in plan(topology(*views), views, set(over))]
+    return [describe_step(step) for step in plan_restarts(topology(*views), views, set(over))]
 
 
 def test_replicas_come_first_then_a_failover_then_the_former_primary() -> None:
@@ -85,13 +85,13 @@ def test_the_oldest_replica_takes_over_so_that_the_others_can_follow_it() -> Non
 def test_min_replicas_to_write_matters_only_in_shards_that_restart() -> None:
     views = shards()
     for over, codes in (("bcf", []), ("abcde", ["writes-would-stop"])):
-        planned = plan(topology(*views), views, set(over))
+        planned = plan_restarts(topology(*views), views, set(over))
         assert [problem.code for problem in restart_refusals(planned, views, {"b": 1})] == codes
 
 
 def test_restarts_that_would_stop_reads_or_writes_are_refused() -> None:
     views = shards()
-    todo = plan(topology(*views), views, set())
+    todo = plan_restarts(topology(*views), views, set())
     assert list(restart_refusals(todo, views, dict.fromkeys(views, 0))) == []
     needed = dict.fromkeys(views, 1)
     assert [problem.code for problem in restart_refusals(todo, views, needed)] == ["writes-would-stop"]
@@ -99,7 +99,7 @@ def test_restarts_that_would_stop_reads_or_writes_are_refused() -> None:
         "b"
     ]  # a has two replicas, c none
     alone = World(Server("a", slots=slots("0-16383"))).views()
-    (problem,) = restart_refusals(plan(topology("a"), alone, set()), alone, {})
+    (problem,) = restart_refusals(plan_restarts(topology("a"), alone, set()), alone, {})
     assert problem.code == "no-replica"
 
 
@@ -126,4 +126,4 @@ def test_an_upgrade_to_redis_8_12_needs_a_new_setting(
     info: dict[str, str], config: dict[str, str], needs: bool
 ) -> None:
     view = replace(shards()["a"], info=info, config=config)
-    assert ("'cluster-bus-port-protected-mode no'" in after_upgrade(view)) == needs
+    assert ("'cluster-bus-port-protected-mode no'" in upgrade_note(view)) == needs

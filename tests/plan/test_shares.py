@@ -8,38 +8,44 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from clusterboot.base.slots import ALL, COUNT, NONE, Slots, split, union
-from clusterboot.goal.differences import slots_differ
-from clusterboot.plan.placement import place
-from clusterboot.plan.shares import TOLERANCE, Wanted, moves, shares, wants_of
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, SLOT_COUNT, Slots, split_by_weight, union
+from clusterboot.goal.differences import share_warnings
+from clusterboot.plan.placement import place_nodes
+from clusterboot.plan.shares import (
+    TOLERANCE_PERCENT,
+    SlotsOrWeights,
+    plan_moves,
+    slot_shares,
+    slots_or_weights,
+)
 from clusterboot.plan.steps import MoveSlots
 from tests.models.world import examples, node, slots, topology
 from tests.plan.samples import Owned, after
 
 
 @st.composite
-def clusters(draw: st.DrawFn) -> tuple[Owned, Wanted]:
+def clusters(draw: st.DrawFn) -> tuple[Owned, SlotsOrWeights]:
     """Owners of all slots, some retiring, and what the remaining ones want. Some own no slots."""
     names = [f"n{number}" for number in range(draw(st.integers(2, 7)))]
     order = draw(st.permutations(names))
-    owned = dict.fromkeys(order, NONE)
+    owned = dict.fromkeys(order, NO_SLOTS)
     if draw(st.booleans()):
         # As fresh nodes start, or a little off.
         weights = [draw(st.sampled_from([0, 1, 1, 1.01, 1.03, 2])) for _ in names]
         weights[0] = weights[0] or 1
-        owned |= dict(zip(order, split(ALL, weights), strict=True))
+        owned |= dict(zip(order, split_by_weight(ALL_SLOTS, weights), strict=True))
     else:
-        cuts = sorted(draw(st.lists(st.integers(1, COUNT - 1), max_size=12, unique=True)))
-        for low, high in zip([0, *cuts], [*cuts, COUNT], strict=True):
+        cuts = sorted(draw(st.lists(st.integers(1, SLOT_COUNT - 1), max_size=12, unique=True)))
+        for low, high in zip([0, *cuts], [*cuts, SLOT_COUNT], strict=True):
             name = draw(st.sampled_from(names))
             owned[name] |= Slots(((low, high - 1),))
     staying = [name for name in order if draw(st.integers(0, 3))] or [names[0]]
     wants: dict[str, Slots | float] = {}
-    free = ALL
+    free = ALL_SLOTS
     for name in staying:
         if name != staying[-1] and not draw(st.integers(0, 4)):
-            low = draw(st.integers(0, COUNT - 1))
-            given = Slots(((low, min(COUNT - 1, low + draw(st.integers(0, 3000)))),)) & free
+            low = draw(st.integers(0, SLOT_COUNT - 1))
+            given = Slots(((low, min(SLOT_COUNT - 1, low + draw(st.integers(0, 3000)))),)) & free
             wants[name] = given
             free -= given
         else:
@@ -47,7 +53,7 @@ def clusters(draw: st.DrawFn) -> tuple[Owned, Wanted]:
     return owned, wants
 
 
-def explicit(wants: Wanted) -> Slots:
+def explicit(wants: SlotsOrWeights) -> Slots:
     return union(want for want in wants.values() if isinstance(want, Slots))
 
 
@@ -59,7 +65,7 @@ def deltas(steps: Sequence[MoveSlots]) -> dict[int, tuple[str, str]]:
 
 
 def near(have: int, share: int) -> bool:
-    return bool(have) and abs(have - share) <= max(1, share * TOLERANCE / 100)
+    return bool(have) and abs(have - share) <= max(1, share * TOLERANCE_PERCENT / 100)
 
 
 def part(data: st.DataObject, steps: Sequence[MoveSlots]) -> list[MoveSlots]:
@@ -76,53 +82,53 @@ def part(data: st.DataObject, steps: Sequence[MoveSlots]) -> list[MoveSlots]:
 
 @examples(60)
 @given(clusters())
-def test_after_the_moves_every_primary_has_its_slots(case: tuple[Owned, Wanted]) -> None:
+def test_after_the_moves_every_primary_has_its_slots(case: tuple[Owned, SlotsOrWeights]) -> None:
     owned, wants = case
-    steps, share = moves(owned, wants), shares(wants)
+    steps, share = plan_moves(owned, wants), slot_shares(wants)
     end = after(owned, steps)
-    assert union(end.values()) == ALL
+    assert union(end.values()) == ALL_SLOTS
     assert list(share) == list(wants)
-    assert sum(share.values()) == COUNT
+    assert sum(share.values()) == SLOT_COUNT
     for name in owned:
-        want = wants.get(name, NONE)
+        want = wants.get(name, NO_SLOTS)
         if isinstance(want, Slots):
             assert end[name] == want
         elif not near(len(owned[name] - explicit(wants)), share[name]):
             assert len(end[name]) == share[name]
         else:
             assert near(len(end[name]), share[name])
-    assert moves(end, wants) == (), "nothing is left to do"
-    exact = after(owned, moves(owned, wants, tolerance=0))
+    assert plan_moves(end, wants) == (), "nothing is left to do"
+    exact = after(owned, plan_moves(owned, wants, tolerance=0))
     assert {name: len(exact[name]) for name in wants} == share
 
 
 @examples(60)
-@given(clusters(), st.sampled_from([0, TOLERANCE]))
-def test_no_fewer_slots_could_move(case: tuple[Owned, Wanted], tolerance: int) -> None:
+@given(clusters(), st.sampled_from([0, TOLERANCE_PERCENT]))
+def test_no_fewer_slots_could_move(case: tuple[Owned, SlotsOrWeights], tolerance: int) -> None:
     """A node that ends up with more must receive slots, and an explicit slot must reach its node."""
     owned, wants = case
-    steps = moves(owned, wants, tolerance)
+    steps = plan_moves(owned, wants, tolerance)
     end = after(owned, steps)
     pool = explicit(wants).complement()
     least = sum(max(0, len(owned[name] & pool) - len(end[name] & pool)) for name in owned)
     least += sum(len(want - owned[name]) for name, want in wants.items() if isinstance(want, Slots))
     assert sum(len(step.slots) for step in steps) == least
     if tolerance:
-        assert least <= sum(len(step.slots) for step in moves(owned, wants, 0))
+        assert least <= sum(len(step.slots) for step in plan_moves(owned, wants, 0))
 
 
 @examples(60)
 @given(clusters(), st.data())
-def test_a_new_plan_moves_no_slot_again(case: tuple[Owned, Wanted], data: st.DataObject) -> None:
+def test_a_new_plan_moves_no_slot_again(case: tuple[Owned, SlotsOrWeights], data: st.DataObject) -> None:
     """A run may finish sooner within the tolerance. No target becomes a source, and no source a target."""
     owned, wants = case
     moved: dict[int, tuple[str, str]] = {}
     for _ in range(data.draw(st.integers(1, 3))):
-        done = part(data, moves(owned, wants))
+        done = part(data, plan_moves(owned, wants))
         assert not moved.keys() & deltas(done).keys()
         moved |= deltas(done)
         owned = after(owned, done)
-    again = deltas(moves(owned, wants))
+    again = deltas(plan_moves(owned, wants))
     assert not moved.keys() & again.keys()
     given = set(explicit(wants))
     ways = {way for slot, way in (moved | again).items() if slot not in given}
@@ -134,51 +140,53 @@ def test_a_new_plan_moves_no_slot_again(case: tuple[Owned, Wanted], data: st.Dat
 def test_slots_of_fresh_nodes_do_not_move(count: int, weights: list[float]) -> None:
     """They are cut where the running sum is rounded, so they may differ by one from the share."""
     file = topology(*(node(f"n{number}", weight=weights[number % len(weights)]) for number in range(count)))
-    owned = {name: spot.slots for name, spot in place(file).spots.items()}
-    assert moves(owned, wants_of(file.nodes)) == ()
-    assert not [*slots_differ(owned, wants_of(file.nodes))]
+    owned = {name: spot.slots for name, spot in place_nodes(file).places.items()}
+    assert plan_moves(owned, slots_or_weights(file.nodes)) == ()
+    assert not [*share_warnings(owned, slots_or_weights(file.nodes))]
 
 
 def three(**more: Slots) -> Owned:
     return {"a": slots("0-5460"), "b": slots("5461-10922"), "c": slots("10923-16383"), **more}
 
 
-GIVEN: Wanted = {"a": slots("0-99,16000-16383"), "b": 1, "c": 1}
+GIVEN: SlotsOrWeights = {"a": slots("0-99,16000-16383"), "b": 1, "c": 1}
 
 
 @pytest.mark.parametrize(
     ("owned", "wants", "expected"),
     [
-        (three(d=NONE), dict.fromkeys("abcd", 1.0), "a d 4096-5460, b d 9557-10922, c d 15019-16383"),
+        (three(d=NO_SLOTS), dict.fromkeys("abcd", 1.0), "a d 4096-5460, b d 9557-10922, c d 15019-16383"),
         (three(), dict.fromkeys("ab", 1.0), "c a 13653-16383, c b 10923-13652"),
         (three(), GIVEN, "a b 2973-5460, a c 100-2972, c a 16000-16383"),
-        (three(), {"a": NONE, "b": 1.0, "c": 1.0}, "a b 2731-5460, a c 0-2730"),
+        (three(), {"a": NO_SLOTS, "b": 1.0, "c": 1.0}, "a b 2731-5460, a c 0-2730"),
         # An empty primary gets even a single slot, and keeps one too many.
-        ({"a": ALL, "b": NONE}, {"a": 1000.0, "b": 0.06}, "a b 16383"),
+        ({"a": ALL_SLOTS, "b": NO_SLOTS}, {"a": 1000.0, "b": 0.06}, "a b 16383"),
         ({"a": slots("0-16381"), "b": slots("16382-16383")}, {"a": 1000.0, "b": 0.06}, ""),
     ],
 )
-def test_the_highest_slots_of_a_giver_move_in_order(owned: Owned, wants: Wanted, expected: str) -> None:
-    assert ", ".join(f"{step.node} {step.peer} {step.slots}" for step in moves(owned, wants)) == expected
+def test_the_highest_slots_of_a_giver_move_in_order(
+    owned: Owned, wants: SlotsOrWeights, expected: str
+) -> None:
+    assert ", ".join(f"{step.node} {step.peer} {step.slots}" for step in plan_moves(owned, wants)) == expected
 
 
 def test_shares_are_as_on_fresh_nodes() -> None:
-    assert shares({"b": 1, "a": 1.0, "c": 1}) == {"b": 5461, "a": 5462, "c": 5461}
-    wants = wants_of(
-        (node("a", slots=slots("0-8191")), node("b"), node("c", weight=3.0), node("d", slots=NONE))
+    assert slot_shares({"b": 1, "a": 1.0, "c": 1}) == {"b": 5461, "a": 5462, "c": 5461}
+    wants = slots_or_weights(
+        (node("a", slots=slots("0-8191")), node("b"), node("c", weight=3.0), node("d", slots=NO_SLOTS))
     )
-    assert shares(wants) == {"a": 8192, "b": 2048, "c": 6144, "d": 0}
+    assert slot_shares(wants) == {"a": 8192, "b": 2048, "c": 6144, "d": 0}
 
 
 def test_primaries_within_two_percent_of_their_share_are_left_alone() -> None:
     """Of 4,096 slots that is 81. Primaries further off get slots from any surplus, furthest first."""
     sizes = {"a": 4096 + 81, "b": 4096 - 81, "c": 4096 + 30, "d": 4096 - 30}
-    owned = dict(zip(sizes, split(ALL, list(sizes.values())), strict=True))
+    owned = dict(zip(sizes, split_by_weight(ALL_SLOTS, list(sizes.values())), strict=True))
     wants = dict.fromkeys("abcd", 1.0)
-    assert moves(owned, wants) == ()
+    assert plan_moves(owned, wants) == ()
     sizes |= {"b": 4096 - 82, "d": 4096 - 29}
-    owned = dict(zip(sizes, split(ALL, list(sizes.values())), strict=True))
-    assert [(step.node, step.peer, len(step.slots)) for step in moves(owned, wants)] == [
+    owned = dict(zip(sizes, split_by_weight(ALL_SLOTS, list(sizes.values())), strict=True))
+    assert [(step.node, step.peer, len(step.slots)) for step in plan_moves(owned, wants)] == [
         ("a", "b", 81),
         ("c", "b", 1),
     ]
@@ -186,18 +194,18 @@ def test_primaries_within_two_percent_of_their_share_are_left_alone() -> None:
 
 def test_invalid_owners_and_wants_raise_value_error() -> None:
     with pytest.raises(ValueError, match="one owner"):
-        moves({"a": slots("0-5")}, {"a": 1})
+        plan_moves({"a": slots("0-5")}, {"a": 1})
     with pytest.raises(ValueError, match="one owner"):
-        moves({"a": ALL, "b": slots("7")}, {"a": 1})
+        plan_moves({"a": ALL_SLOTS, "b": slots("7")}, {"a": 1})
     with pytest.raises(ValueError, match="no primary can be given 16284 of the slots"):
-        moves({"a": ALL}, {"a": slots("0-99")})
+        plan_moves({"a": ALL_SLOTS}, {"a": slots("0-99")})
     with pytest.raises(ValueError, match=r"\['c'\]"):
-        moves({"a": ALL}, {"a": 1, "c": 1})
+        plan_moves({"a": ALL_SLOTS}, {"a": 1, "c": 1})
 
 
 def test_the_warning_about_shares_names_the_differences_and_the_flag() -> None:
-    assert not [*slots_differ(three(), dict.fromkeys("abc", 1.0))]
-    (problem,) = slots_differ(three(d=NONE), dict.fromkeys("abcd", 1.0))
+    assert not [*share_warnings(three(), dict.fromkeys("abc", 1.0))]
+    (problem,) = share_warnings(three(d=NO_SLOTS), dict.fromkeys("abcd", 1.0))
     assert (problem.code, problem.node) == ("shares-differ", "a")
     assert problem.message == (
         "slot distribution differs from the topology: a has 5461 slots instead of 4096, b has 5462 slots "
@@ -206,7 +214,7 @@ def test_the_warning_about_shares_names_the_differences_and_the_flag() -> None:
     )
     assert "--rebalance" in (problem.hint or "")
     swapped = {"a": slots("0-8191"), "b": slots("8192-16383")}
-    (problem,) = slots_differ(swapped, {"a": slots("8192-16383"), "b": slots("0-8191")})
+    (problem,) = share_warnings(swapped, {"a": slots("8192-16383"), "b": slots("0-8191")})
     assert (
         "a has 8192 slots meant for other nodes and b has 8192 slots meant for other nodes."
         in problem.message

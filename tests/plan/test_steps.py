@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from clusterboot.diagnosis.verdict import Judge
-from clusterboot.goal.adopt import adopt
-from clusterboot.plan.placement import place
-from clusterboot.plan.steps import Plan, Replicate, SetEpoch, connected_groups, plan
+from clusterboot.goal.adopt import adopt_cluster
+from clusterboot.plan.placement import place_nodes
+from clusterboot.plan.steps import Plan, Replicate, SetEpoch, connected_groups, plan_steps
 from clusterboot.safety.preflight import node_refusals
 from clusterboot.topology import Topology
 from tests.models.world import World, examples, fresh, judged, slots, stranger, topology
@@ -21,14 +21,14 @@ from tests.plan.samples import topologies
 def again(top: Topology, world: World) -> Plan:
     """Plan as a second run would. Fails if the plan is refused."""
     views = world.views(listed.name for listed in top.nodes)
-    adopted = adopt(top, views)
+    adopted = adopt_cluster(top, views)
     assert (*node_refusals(top, views), *adopted.refusals) == ()
-    return plan(top, adopted.target, views)
+    return plan_steps(top, adopted.target, views)
 
 
 def is_ready(top: Topology, world: World) -> bool:
     views = world.views()
-    verdict = judged(Judge(adopt(top, views).target, views.ids, mesh_only=top.slots == "none"), views)
+    verdict = judged(Judge(adopt_cluster(top, views).target, views.ids, mesh_only=top.slots == "none"), views)
     assert verdict.ready == (verdict.reasons == ())
     return verdict.ready
 
@@ -36,7 +36,7 @@ def is_ready(top: Topology, world: World) -> bool:
 @examples(30)
 @given(topologies())
 def test_after_any_first_steps_of_a_plan_the_others_are_planned_again(top: Topology) -> None:
-    steps = plan(top, place(top)).steps
+    steps = plan_steps(top, place_nodes(top)).steps
     world = fresh(top)
     for done, step in enumerate(steps):
         assert again(top, world).steps == steps[done:]
@@ -52,7 +52,7 @@ def test_a_run_that_lost_steps_is_finished_by_the_next_one(top: Topology, data: 
     """Steps go to all nodes at the same time, and the steps for unreachable nodes are lost."""
     world = fresh(top)
     away = {listed.name for listed in top.nodes if data.draw(st.booleans(), label=listed.name)}
-    for step in plan(top, place(top)).steps:
+    for step in plan_steps(top, place_nodes(top)).steps:
         known = not isinstance(step, Replicate) or step.primary in world[step.node].knows
         if step.node not in away and known:
             world.do(step)
@@ -82,7 +82,7 @@ def test_groups_are_connected_by_the_fewest_meets(
         world[name].lines = (stranger(1, flags=("handshake",)), stranger(2))
     views = world.views()
     assert connected_groups(views) == groups
-    missing = plan(top, place(top), views)
+    missing = plan_steps(top, place_nodes(top), views)
     assert (missing.groups, len(missing.meets)) == (len(groups), len(groups) - 1)
     assert missing.steps == missing.meets
     world.do(*missing.meets)
@@ -101,7 +101,10 @@ def test_the_hub_is_in_the_largest_group(strategy: str, joined: str, meets: str)
     top = topology(*"abcde", hub="d", slots="none", strategy=strategy)
     world = fresh(top)
     world.join(*joined)
-    assert " ".join(meet.node + meet.peer for meet in plan(top, place(top), world.views()).meets) == meets
+    assert (
+        " ".join(meet.node + meet.peer for meet in plan_steps(top, place_nodes(top), world.views()).meets)
+        == meets
+    )
 
 
 def test_nodes_that_list_each_other_at_old_addresses_only_are_met_again() -> None:
@@ -110,7 +113,10 @@ def test_nodes_that_list_each_other_at_old_addresses_only_are_met_again() -> Non
     world.join("a", "b", "c")
     for name in world.servers:
         world[name].cut = set("abc") - {name}
-    assert [(m.node, m.peer) for m in plan(top, place(top), world.views()).meets] == [("a", "b"), ("a", "c")]
+    assert [(m.node, m.peer) for m in plan_steps(top, place_nodes(top), world.views()).meets] == [
+        ("a", "b"),
+        ("a", "c"),
+    ]
     assert connected_groups(world.views(), connected=False) == [["a", "b", "c"]]
     world["b"].cut = {"a"}
     assert connected_groups(world.views()) == [["a"], ["b", "c"]], "one side that is connected is enough"
@@ -121,7 +127,7 @@ def test_only_a_lone_primary_without_epoch_that_gets_slots_gets_an_epoch() -> No
     world = fresh(top)
     world["a"].epoch = 3
     world.join("b", "d")
-    world["e"].slots = place(top).spots["e"].slots
+    world["e"].slots = place_nodes(top).places["e"].slots
     epochs = [step for step in again(top, world).steps if isinstance(step, SetEpoch)]
     assert epochs == [SetEpoch("c", 4)], "3 is taken"
 

@@ -324,7 +324,7 @@ def marks(commit: str) -> Iterator[tuple[dict[str, str], dict[str, str]]]:
 
 def test_marks_of_older_versions_are_understood() -> None:
     for own, lowered in marks("526c3c5"):
-        assert lowered | borrowed.values_to_restore(lowered) == own
+        assert lowered | borrowed.values_to_revert(lowered) == own
 
 
 def leave_marks(nodes: Servers, state_folder: Path) -> list[dict[str, str]]:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from clusterboot.errors import Interrupted, Kind, NodeFailed, OutOfTime, Problem
-from clusterboot.events import Moved
+from clusterboot.events import MoveProgress
 from clusterboot.rebalance.rebalance import Rebalance
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.replies import Command, Reply
@@ -46,7 +46,7 @@ def do(monkeypatch: pytest.MonkeyPatch) -> Do:
         return goal
 
     monkeypatch.setattr("clusterboot.rebalance.rebalance.Rebalance.measure", unmeasured)
-    return lambda stage: monkeypatch.setattr("clusterboot.rebalance.rebalance.Rebalance._do", stage)
+    return lambda stage: monkeypatch.setattr("clusterboot.rebalance.rebalance.Rebalance._run_steps", stage)
 
 
 def test_a_cluster_with_nothing_to_do_costs_as_much_as_without_the_flag() -> None:
@@ -95,7 +95,7 @@ def test_a_stage_may_last_longer_than_the_limit_while_it_makes_progress(
         for second in range(1, 36):
             await asyncio.sleep(1)
             if second % every == 0:
-                self._run.report(Moved(second, 35, 0, 0, second))
+                self._run.report(MoveProgress(second, 35, 0, 0, second))
         a, b = fleet.nodes.values()
         a.slots, b.slots = {*range(4096)}, {*range(4096, 16384)}
 

@@ -17,7 +17,7 @@ from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View
 from clusterboot.plan.contents import Contents
 from clusterboot.rebalance import balance
-from clusterboot.rebalance.slot_survey import read_contents, telling_key
+from clusterboot.rebalance.slot_survey import describe_top_key, read_contents
 from clusterboot.topology.model import Balance
 from clusterboot.wire.replies import Command, Rejected, Reply
 from tests.clients.load import tag
@@ -162,13 +162,13 @@ def test_the_memory_that_servers_count_for_each_slot_is_used() -> None:
 def test_the_most_telling_key_of_a_slot_is_named(
     by: Balance, hot: list[Reply], only_look: bool, told: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("clusterboot.rebalance.slot_survey._HOT_SECONDS", 0)
+    monkeypatch.setattr("clusterboot.rebalance.slot_survey._HOTKEYS_SECONDS", 0)
     nodes = Nodes({1: small(10, big=5_000_000)})
     nodes.hot = hot
     contents = Contents(by, {1: 11}, {1: 5_001_000})
-    told_key = asyncio.run(telling_key(nodes, nodes.view(), 1, contents, only_look=only_look))
+    told_key = asyncio.run(describe_top_key(nodes, nodes.view(), 1, contents, read_only=only_look))
     assert told_key == told.replace("{1}", f"{{{tag(1).decode()}}}")
-    assert asyncio.run(telling_key(Nodes({}), Nodes({}).view(), 1, contents, only_look=True)) == ""
+    assert asyncio.run(describe_top_key(Nodes({}), Nodes({}).view(), 1, contents, read_only=True)) == ""
 
 
 @pytest.mark.parametrize("fails", [False, True])
@@ -194,7 +194,7 @@ def test_load_is_counted_again_if_a_node_restarts(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(balance, "_count_load", count)
     monkeypatch.setattr(balance, "next_goal", look)
     monkeypatch.setattr(balance, "read_contents", nothing)
-    monkeypatch.setattr(balance, "_oversized", nothing)
+    monkeypatch.setattr(balance, "_oversized_warnings", nothing)
     run = SimpleNamespace(
         topology=SimpleNamespace(balance="load"),
         dry_run=False,
@@ -203,7 +203,7 @@ def test_load_is_counted_again_if_a_node_restarts(monkeypatch: pytest.MonkeyPatc
         report=lambda _: None,
         warn=lambda _: None,
     )
-    asyncio.run(balance.read(run, goals.pop(0)))  # type: ignore[arg-type]
+    asyncio.run(balance.measure_slots(run, goals.pop(0)))  # type: ignore[arg-type]
     assert counted == ["a", "b"]
     assert run.rebalance.contents.load == {1: 2}
 
@@ -226,7 +226,7 @@ def test_measuring_load_over_and_over_is_not_progress(monkeypatch: pytest.Monkey
             async with deadline.enforced():
                 for why in ("", *[" again"] * 10):
                     await balance._count_load(run, [], why)
-        return deadline.spent
+        return deadline.elapsed
 
     monkeypatch.setattr(balance, "count_load", count_load)
     assert 120 < virtual_clock.run(main()) < 180

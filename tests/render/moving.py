@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from clusterboot import events, results
 from clusterboot.base.slots import Slots
-from clusterboot.plan.contents import Balanced
-from clusterboot.plan.placement import Placement, Spot
+from clusterboot.plan.contents import BalanceTotals
+from clusterboot.plan.placement import Place, Placement
 from clusterboot.plan.steps import Failover, Forget, Meet, MoveSlots, Plan, Replicate, Reset, Step
-from clusterboot.topology import Node, Retire, Topology
+from clusterboot.topology import Node, RetireEntry, Topology
 from tests.render.paper import formed, local, valid, verdict
 
 D, E = (f"127.0.0.1:{port}" for port in (7009, 7010))
 LOST = "cb0d4aa4" * 5
 
 
-def leaving(*names: str) -> tuple[Retire, ...]:
+def leaving(*names: str) -> tuple[RetireEntry, ...]:
     """Entries of `retire`: addresses, or IDs if there is no port."""
     return tuple(
-        Retire(name, node=Node(name, *name.rsplit(":", 1)[:1], int(name.rsplit(":", 1)[1])), line=9)
+        RetireEntry(name, node=Node(name, *name.rsplit(":", 1)[:1], int(name.rsplit(":", 1)[1])), line=9)
         if ":" in name
-        else Retire(name, name, line=9)
+        else RetireEntry(name, name, line=9)
         for name in names
     )
 
@@ -43,16 +43,16 @@ def present(topology: Topology) -> Placement:
     size = 16384 // len(primaries)
     ends = [*range(0, size * len(primaries), size), 16384]
     spots = {
-        name: Spot("primary", None, Slots.of([(low, high - 1)]))
+        name: Place("primary", None, Slots.of([(low, high - 1)]))
         for name, low, high in zip(primaries, ends, ends[1:], strict=False)
     }
-    spots |= {name: Spot("replica", head) for name, head in zip(replicas, primaries, strict=True)}
+    spots |= {name: Place("replica", head) for name, head in zip(replicas, primaries, strict=True)}
     return Placement({node.name: spots[node.name] for node in with_leavers(topology).nodes})
 
 
-def transfers(topology: Topology) -> tuple[results.Transfer, ...]:
+def transfers(topology: Topology) -> tuple[results.PlannedMove, ...]:
     """The retiring primary's slots go to all other primaries."""
-    spots = present(topology).spots
+    spots = present(topology).places
     (left,) = spots[D].slots.ranges
     others = [name for name, spot in spots.items() if spot.role == "primary" and name != D]
     step = (left[1] - left[0] + 1) // len(others)
@@ -62,7 +62,7 @@ def transfers(topology: Topology) -> tuple[results.Transfer, ...]:
         for name, low in zip(others, lows, strict=True)
     ]
     return tuple(
-        results.Transfer(move, dict.fromkeys(move.slots, 12), "atomic" if at else "copy")
+        results.PlannedMove(move, dict.fromkeys(move.slots, 12), "atomic" if at else "copy")
         for at, move in enumerate(moves)
     )
 
@@ -92,7 +92,7 @@ def dry(count: int = 8) -> results.UpResult:
         steps=(),
         boost=None,
         dry_run=True,
-        transfers=transfers(topology),
+        planned_moves=transfers(topology),
     )
 
 
@@ -107,17 +107,18 @@ def balanced() -> results.UpResult:
         steps=(),
         boost=None,
         dry_run=True,
-        transfers=tuple(
-            results.Transfer(move, dict.fromkeys(move.slots, 190), "atomic", size=600 << 20) for move in moves
+        planned_moves=tuple(
+            results.PlannedMove(move, dict.fromkeys(move.slots, 190), "atomic", size=600 << 20)
+            for move in moves
         ),
-        balanced=Balanced("memory", *megabytes),
+        balanced=BalanceTotals("memory", *megabytes),
     )
 
 
 def rebalanced(count: int = 8) -> results.UpResult:
     topology = grown(count)
     return formed(topology)._replace(
-        steps=tuple(events.Done(step) for step in steps(topology)),
+        steps=tuple(events.StepDone(step) for step in steps(topology)),
         boost=None,
         seconds=8.3,
         moved=results.MoveReport(4096, 50_000, 2.04),
@@ -136,9 +137,9 @@ def moving(seconds: int = 4, *, keys: int = 50_000) -> list[tuple[float, events.
     ]
     ticks = 4 * seconds
     told += [
-        (0.25, events.Moved(4096 * at // ticks, 4096, keys * at // ticks, keys, at / 4))
+        (0.25, events.MoveProgress(4096 * at // ticks, 4096, keys * at // ticks, keys, at / 4))
         for at in range(1, ticks + 1)
     ]
     told.append((0.0, events.Phase("retire", f"{D}, {E}")))
-    told += [(0.1, events.Done(step)) for step in steps(grown()) if isinstance(step, Forget | Reset)]
+    told += [(0.1, events.StepDone(step)) for step in steps(grown()) if isinstance(step, Forget | Reset)]
     return told

@@ -10,14 +10,14 @@ from pathlib import Path
 
 from rich.console import Console
 
-from clusterboot.base.slots import ALL, NONE
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS
 from clusterboot.diagnosis.verdict import NodeHealth, Verdict
 from clusterboot.errors import Exit, Problem
-from clusterboot.events import Done
-from clusterboot.plan.placement import place
-from clusterboot.plan.steps import plan
+from clusterboot.events import StepDone
+from clusterboot.plan.placement import place_nodes
+from clusterboot.plan.steps import plan_steps
 from clusterboot.render.page import Page
-from clusterboot.results import BoostReport, NodeRow, StatusResult, UpResult, Validated
+from clusterboot.results import BoostReport, NodeRow, StatusResult, UpResult, ValidateResult
 from clusterboot.topology import Announce, Node, Topology
 
 GOLDEN = Path(__file__).parent / "golden"
@@ -112,23 +112,23 @@ def named() -> Topology:
     )
 
 
-def valid(topology: Topology) -> Validated:
-    placement = place(topology)
+def valid(topology: Topology) -> ValidateResult:
+    placement = place_nodes(topology)
     warnings = (*topology.warnings, *placement.warnings)
-    return Validated(topology, placement, plan(topology, placement), warnings)
+    return ValidateResult(topology, placement, plan_steps(topology, placement), warnings)
 
 
 def node_rows(topology: Topology, missing: dict[str, Sequence[str]] | None = None) -> tuple[NodeRow, ...]:
     """Rows as planned. `missing` lists the nodes that a node does not see. One that misses itself is down."""
     missing = missing or {}
-    spots = place(topology).spots
+    spots = place_nodes(topology).places
     rows = []
     for node in topology.nodes:
         name, spot = node.name, spots[node.name]
         unseen = tuple(missing.get(name, ()))
         by = tuple(other for other, unseen in missing.items() if name in unseen and other != name)
         if name in unseen:
-            rows.append(NodeRow(name, node.address, None, None, None, NONE, None, "away", (), by))
+            rows.append(NodeRow(name, node.address, None, None, None, NO_SLOTS, None, "away", (), by))
             continue
         rows.append(
             NodeRow(
@@ -159,7 +159,7 @@ def verdict(
     }
     links = sum(count - 1 - len(health.unseen) for health in nodes.values())
     ready = not missing
-    return Verdict(ready, ready, nodes, links, count * (count - 1), ALL, tuple(reasons))
+    return Verdict(ready, ready, nodes, links, count * (count - 1), ALL_SLOTS, tuple(reasons))
 
 
 NOT_SEEN = {
@@ -193,9 +193,9 @@ def formed(topology: Topology | None = None) -> UpResult:
     """A run that formed the cluster, with one MEET repaired, two extra ones, and a boost."""
     topology = topology or local(6, replicas=1)
     result = valid(topology)
-    steps = [Done(step) for step in result.plan.steps]
-    steps += [Done(result.plan.meets[0], again=True)]
-    steps += [Done(meet, extra=True) for meet in result.plan.meets[1:3]]
+    steps = [StepDone(step) for step in result.plan.steps]
+    steps += [StepDone(result.plan.meets[0], resent=True)]
+    steps += [StepDone(meet, extra=True) for meet in result.plan.meets[1:3]]
     return UpResult(
         topology,
         result.placement,

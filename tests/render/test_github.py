@@ -16,7 +16,7 @@ from clusterboot.errors import Exit, Location, Problem
 from clusterboot.events import Note, Phase, Warned
 from clusterboot.render import github, live
 from clusterboot.render.page import console
-from clusterboot.render.words import Defused
+from clusterboot.render.words import CiSafeStream
 from clusterboot.results import UpResult
 from clusterboot.wire.traffic import Exchange
 from tests.harness.cli import clusterboot
@@ -54,7 +54,7 @@ def test_a_problem_of_a_file_is_an_annotation_with_everything_escaped(actions: P
 )
 def test_no_text_of_others_is_a_command_to_the_runner(text: str, shown: str) -> None:
     stream = io.StringIO()
-    Defused(stream).write(text)
+    CiSafeStream(stream).write(text)
     assert stream.getvalue() == shown
 
 
@@ -83,7 +83,7 @@ def test_a_log_folds_by_phases_but_no_warnings(actions: Path, capsys: pytest.Cap
         "::group::wait for Ready",
         "::endgroup::",
     ]
-    assert [problem.code for problem in report.warned] == ["odd"]
+    assert [problem.code for problem in report.warnings] == ["odd"]
 
 
 FORMED = paper.formed()
@@ -101,7 +101,7 @@ SUMMARIES: dict[str, tuple[UpResult, list[Problem]]] = {
 @pytest.mark.parametrize("name", SUMMARIES)
 def test_the_summary_has_a_table_and_pictures(name: str) -> None:
     """A run that failed before its MEETs has no picture of them, because the plan was not carried out."""
-    paper.golden(f"summary-{name}", github.summary(*SUMMARIES[name]))
+    paper.golden(f"summary-{name}", github.job_summary(*SUMMARIES[name]))
 
 
 def big(nodes: int, name: str) -> UpResult:
@@ -116,9 +116,9 @@ def big(nodes: int, name: str) -> UpResult:
 @pytest.mark.parametrize(("nodes", "name"), [(6, "n"), (60, "<" * 300), (60, "n"), (60, "\U0001f600" * 300)])
 def test_a_summary_is_never_larger_than_github_takes(nodes: int, name: str) -> None:
     result, errors = big(nodes, name), [Problem("x", name)] * nodes
-    everything = github.summary(result, errors)
-    for room in (github.MAX_SUMMARY, 100_000, 10_000, 1_000):
-        text = github.summary(result, errors, room)
+    everything = github.job_summary(result, errors)
+    for room in (github.MAX_SUMMARY_BYTES, 100_000, 10_000, 1_000):
+        text = github.job_summary(result, errors, room)
         assert text.startswith("### ")
         assert len(text.encode()) <= room
         listed = text.partition("|---")[2].count("\n| ")
@@ -128,16 +128,16 @@ def test_a_summary_is_never_larger_than_github_takes(nodes: int, name: str) -> N
         if listed < min(nodes, github.MAX_ROWS):  # rows are dropped only when no pictures are left
             assert "```mermaid" not in text
         assert len(text) <= len(everything)
-    assert github.summary(result, errors, 10) == ""
+    assert github.job_summary(result, errors, 10) == ""
 
 
 def test_the_commands_of_a_step_share_the_room_for_its_summary(actions: Path) -> None:
     file = actions / "summary.md"
-    for before in (0, github.MAX_SUMMARY - 5_000, github.MAX_SUMMARY, 2**20):
+    for before in (0, github.MAX_SUMMARY_BYTES - 5_000, github.MAX_SUMMARY_BYTES, 2**20):
         file.write_text("x" * before)
-        Shell.summarise(lambda room: github.summary(big(200, "a" * 100), room=room))
-        assert before <= file.stat().st_size <= max(before, github.MAX_SUMMARY)
-        assert (file.stat().st_size > before) == (before < github.MAX_SUMMARY)
+        Shell.add_job_summary(lambda room: github.job_summary(big(200, "a" * 100), max_bytes=room))
+        assert before <= file.stat().st_size <= max(before, github.MAX_SUMMARY_BYTES)
+        assert (file.stat().st_size > before) == (before < github.MAX_SUMMARY_BYTES)
 
 
 @pytest.mark.parametrize(("nodes", "needs"), [(334, None), (336, 503)])
@@ -163,7 +163,7 @@ def test_no_json_has_a_command_to_a_runner_and_it_is_the_same_document(tmp_path:
     document = {"found": list(MARKED), "[": "[##]"}
     log = LogFile(tmp_path / "log", 1)
     log(Exchange("a", "INFO", " ".join(MARKED), failed=False, seconds=0.0))
-    for text in (render.json.dumps(document), render.json.dumps(document, line=True)):
+    for text in (render.json.dumps(document), render.json.dumps(document, one_line=True)):
         assert json.loads(text) == document
         assert not re.search(r"##\w*\[", text)
     line = (tmp_path / "log").read_text()

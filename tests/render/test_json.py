@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from clusterboot.base.manifest import Shard
-from clusterboot.base.slots import ALL
+from clusterboot.base.slots import ALL_SLOTS
 from clusterboot.errors import SIGNALS, Exit, Location, Problem
 from clusterboot.plan.restart_order import Restart
 from clusterboot.plan.steps import Failover, Plan
@@ -42,8 +42,8 @@ DRY = formed()._replace(dry_run=True, steps=(), boost=None, verdict=verdict(loca
 DOCUMENTS: dict[str, Any] = {
     "Common fields": json.failure("validate", [WRONG]),
     "init": json.init(InitResult("t.yaml", "version: 1\n", local(6), valid(local(6)).placement, "")),
-    "validate": json.validated(valid(local(6, replicas=1))),
-    "plan": json.validated(valid(local(6, replicas=1)), "plan"),
+    "validate": json.validate(valid(local(6, replicas=1))),
+    "plan": json.validate(valid(local(6, replicas=1)), "plan"),
     "up": json.up(formed()),
     "up --dry-run": json.up(DRY),
     "up --rebalance --dry-run": json.up(moving.dry()),
@@ -52,11 +52,13 @@ DOCUMENTS: dict[str, Any] = {
         RollResult(local(2), (Restart("b"), Failover("b", "a"), Restart("a")), (), node_rows(local(2)))
     ),
     "call": json.call(CallResult((Answer(("a",), ["maxmemory", "0"]),))),
-    "backup": json.backup(BackupResult("b", (Shard("1.rdb", ALL, "a", "Redis 7.0.15", 10, 99, "ab"),), 5.2)),
+    "backup": json.backup(
+        BackupResult("b", (Shard("1.rdb", ALL_SLOTS, "a", "Redis 7.0.15", 10, 99, "ab"),), 5.2)
+    ),
     "restore": json.restore(RestoreResult(3, 5, keys=7), ["b"]),
     "down": json.down(DownResult(("a",), ("b",))),
     "ls": json.ls(CLUSTERS),
-    "explain": json.explained([Entry("x", "Not Ready", ("… is x.",), "Do: Wait.")]),
+    "explain": json.explain([Entry("x", "Not Ready", ("… is x.",), "Do: Wait.")]),
 }
 
 

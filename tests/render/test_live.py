@@ -12,10 +12,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from rich.console import Console
 
-from clusterboot.base.slots import ALL
+from clusterboot.base.slots import ALL_SLOTS
 from clusterboot.diagnosis.verdict import NodeHealth, Verdict
 from clusterboot.errors import NodeFailed, Problem
-from clusterboot.events import Done, Event, Looked, Moved, Note, Phase, Planned, Warned
+from clusterboot.events import Event, Looked, MoveProgress, Note, Phase, Planned, StepDone, Warned
 from clusterboot.render import live
 from clusterboot.render.reporter import RunReporter
 from clusterboot.topology import Topology
@@ -47,7 +47,7 @@ def partly(topology: Topology, seen: int) -> Verdict:
         unseen = tuple(other for other in names if other != name)[seen:]
         nodes[name] = NodeHealth(unseen=unseen, serves=not unseen)
     total = len(names) * (len(names) - 1)
-    return Verdict(False, False, nodes, len(names) * seen, total, ALL, ())
+    return Verdict(False, False, nodes, len(names) * seen, total, ALL_SLOTS, ())
 
 
 def story(topology: Topology = SIX) -> list[tuple[float, Event]]:
@@ -60,16 +60,16 @@ def story(topology: Topology = SIX) -> list[tuple[float, Event]]:
         (0.0, Warned(WARNING)),
         (0.0, Warned(WARNING._replace(code="failed-over"))),  # needs no action, so it is not shown
         (0.0, Phase("meet", "5 MEETs, star around 127.0.0.1:7001")),
-        *((0.0, Done(step)) for step in steps if step.kind != "replicate"),
+        *((0.0, StepDone(step)) for step in steps if step.kind != "replicate"),
         (0.2, Phase("mesh")),
         (0.2, Looked(partly(topology, 1))),
         (0.2, Looked(partly(topology, 2), ("127.0.0.1:7003",))),
         (0.0, Note("waiting for 127.0.0.1:7003: loading data")),
         (0.2, Note("waiting for 127.0.0.1:7003: loading data")),
-        (0.2, Done(result.plan.meets[0], again=True)),
+        (0.2, StepDone(result.plan.meets[0], resent=True)),
         (0.2, Looked(partly(topology, 5))),
         (0.1, Phase("replicate")),
-        *((0.0, Done(step)) for step in steps if step.kind == "replicate"),
+        *((0.0, StepDone(step)) for step in steps if step.kind == "replicate"),
         (0.1, Phase("ready")),
         (0.4, Looked(verdict(topology))),
     ]
@@ -125,7 +125,7 @@ def test_every_stage_of_a_rebalance_has_its_line() -> None:
     reporter = tell(to, [(1.0, stages[0]), (1.0, stages[1]), (2.0, stages[2]), (1.0, Phase("mesh", "y"))])
     lines = [line[10:] for line in written(to).splitlines()]
     assert lines == ["rebalance: b takes over from a", "rebalance: 10 slots to c", "wait for mesh: x"]
-    assert reporter.spent() == "rebalance 3.0s · mesh 1.0s"
+    assert reporter.phase_timings() == "rebalance 3.0s · mesh 1.0s"
 
 
 def frame(
@@ -134,7 +134,7 @@ def frame(
     """Return what the terminal shows after `events`."""
     to = console(width, height=height, **options)  # type: ignore[arg-type]
     clock = Clock()
-    with live.Screen(to, clock) as reporter:
+    with live.LiveReporter(to, clock) as reporter:
         for seconds, event in events:
             clock.now += seconds
             reporter(event)
@@ -175,7 +175,7 @@ def test_bars_are_cyan_on_grey_and_green_when_full(
     events: list[tuple[float, Event]], colours: set[str]
 ) -> None:
     to = console(80, color=True)
-    with live.Screen(to, Clock()) as reporter:
+    with live.LiveReporter(to, Clock()) as reporter:
         for _, event in events:
             reporter(event)
         assert reporter.live is not None
@@ -199,8 +199,8 @@ def test_an_interrupted_move_tells_how_far_it_got() -> None:
 
 def test_the_bar_of_nodes_does_not_go_back() -> None:
     nodes = {node.name: NodeHealth() for node in SIX.nodes}
-    worse = Verdict(False, False, dict.fromkeys(nodes, NodeHealth(stale=("a",))), 30, 30, ALL, ())
-    better = Verdict(True, True, nodes, 30, 30, ALL, ())
+    worse = Verdict(False, False, dict.fromkeys(nodes, NodeHealth(stale=("a",))), 30, 30, ALL_SLOTS, ())
+    better = Verdict(True, True, nodes, 30, 30, ALL_SLOTS, ())
     shown = frame(80, [*story()[:2], (0.1, Looked(better)), (0.1, Looked(worse))])
     assert shown[2].endswith(" 6 of 6")
     assert [line.split()[-2:] for line in shown[4:]] == [["learning", "roles"]] * 6
@@ -220,7 +220,7 @@ def test_without_room_for_all_nodes_those_that_are_not_ready_are_named(count: in
 def test_the_clock_goes_on_while_no_event_comes() -> None:
     to = console(80)
     clock = Clock()
-    with live.Screen(to, clock) as reporter:
+    with live.LiveReporter(to, clock) as reporter:
         reporter(Phase("look"))
         clock.now += 42.0
         deadline = time.monotonic() + 30
@@ -230,10 +230,10 @@ def test_the_clock_goes_on_while_no_event_comes() -> None:
 
 
 def test_a_narrower_window_erases_the_rows_that_it_wrapped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(live, "FRAMES", 0.001)  # so that rich's thread draws no frame in between
+    monkeypatch.setattr(live, "FRAMES_PER_SECOND", 0.001)  # so that rich's thread draws no frame in between
     to = console(80)
     clock = Clock()
-    with live.Screen(to, clock) as reporter:
+    with live.LiveReporter(to, clock) as reporter:
         for _, event in story()[: events_until(Note)]:
             reporter(event)
         assert reporter.live is not None
@@ -256,7 +256,7 @@ def test_a_finished_run_leaves_one_line_with_its_times(width: int, color: bool) 
     assert lines[:2] == ["warning: only two primaries. [few]", "  → use three"]
     assert " ".join(lines[2:]) == "poll 0.1s · meet 0.2s · mesh 1.1s · replicate 0.1s · Ready 0.4s"
     assert cursor
-    assert reporter.warned[0] == WARNING
+    assert reporter.warnings[0] == WARNING
 
 
 def test_phases_that_took_no_time_are_left_out() -> None:
@@ -303,8 +303,13 @@ events = [
     *(event for _, event in (*story(), *moving(1))),
     *(Planned(result.placement, result.plan) for result in (valid(local(40)), valid(local(1)))),
     *(Phase(name, ODD) for name in ("retire", "new")),
-    *(Moved(1, 0, 9, 0, 0.0), Moved(9, 1, 0, 9, 1e6), Note(ODD), Warned(Problem(ODD, ODD, hint=ODD))),
-    Looked(Verdict(False, False, {ODD: NodeHealth((ODD,), (ODD,))}, 9, 0, ALL, ()), (ODD,)),
+    *(
+        MoveProgress(1, 0, 9, 0, 0.0),
+        MoveProgress(9, 1, 0, 9, 1e6),
+        Note(ODD),
+        Warned(Problem(ODD, ODD, hint=ODD)),
+    ),
+    Looked(Verdict(False, False, {ODD: NodeHealth((ODD,), (ODD,))}, 9, 0, ALL_SLOTS, ()), (ODD,)),
 ]
 
 
@@ -353,7 +358,7 @@ def test_watch_shows_that_the_first_look_takes_its_time() -> None:
 
 def test_watch_prints_the_verdict_first_where_it_cannot_redraw(monkeypatch: pytest.MonkeyPatch) -> None:
     """This includes a terminal that is too short for all of it. The time of the look is shown above."""
-    monkeypatch.setattr(live, "drawable", lambda _: False)
+    monkeypatch.setattr(live, "can_redraw", lambda _: False)
     to = console(80, height=4)
     with live.watch(to, 1.0, time_of_day=lambda: "14:02:31") as show:
         show(broken())
@@ -378,7 +383,9 @@ def test_watch_prints_again_when_a_node_becomes_slow_but_not_for_other_figures()
     slow = Problem("node-slow", "a is slow.", node="a")
     with live.watch(to, 1.0) as show:
         for ops, warnings in ((1111, ()), (2222, ()), (3333, (slow,)), (4444, (slow,))):
-            rows = tuple(row._replace(ops_per_second=ops, response=ops / 1e6) for row in broken().nodes)
+            rows = tuple(
+                row._replace(ops_per_second=ops, response_seconds=ops / 1e6) for row in broken().nodes
+            )
             show(broken()._replace(nodes=rows, warnings=warnings))
     assert set(re.findall(r"\d,\d{3}", written(to))) == {"1,111", "3,333"}
     assert written(to).count("warning: a is slow.") == 1

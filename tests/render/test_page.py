@@ -30,7 +30,7 @@ from clusterboot.plan.steps import (
 )
 from clusterboot.render import json, plan_text, words
 from clusterboot.render.page import OPTIONAL, Column, Page
-from clusterboot.results import Transfer
+from clusterboot.results import PlannedMove
 from tests.render.moving import grown, steps
 from tests.render.paper import console, golden, written
 
@@ -42,7 +42,7 @@ def table(width: int, rows: list[tuple[str, str, str, str]] | None = None) -> li
     page = Page(to)
     nodes, roles, slots, servers = zip(*(rows or ROWS), strict=True)
     page.table(
-        Column("node", nodes, least=8),
+        Column("node", nodes, min_width=8),
         Column("role", roles, 1),
         Column("slots", slots),
         Column("server", servers, OPTIONAL),
@@ -97,9 +97,9 @@ def test_every_width_and_text_makes_a_table(width: int, rows: list[tuple[str, st
     ids=["mesh", "cut off", "one way", "a pair", "star begins", "fresh", "two cut off", "two fresh", "one"],
 )
 def test_a_node_that_no_other_sees_stands_out(unseen: Mapping[str, str], alone: str) -> None:
-    assert words.not_seen({name: tuple(missed) for name, missed in unseen.items()}) == {*alone}
+    assert words.isolated_nodes({name: tuple(missed) for name, missed in unseen.items()}) == {*alone}
     healths = {name: NodeHealth(unseen=tuple(missed)) for name, missed in unseen.items()}
-    joining = {name for name, state in words.states(healths).items() if state == "joining"}
+    joining = {name for name, state in words.node_states(healths).items() if state == "joining"}
     assert joining == {name for name, missed in unseen.items() if {*missed} - {*alone} or name in alone}
 
 
@@ -116,10 +116,10 @@ def test_a_node_that_no_other_sees_stands_out(unseen: Mapping[str, str], alone: 
     ],
 )
 def test_commands_that_need_a_file_have_it(hint: str, typed: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(words, "_called_with", {})
-    words.name_file("a.yaml")
+    monkeypatch.setattr(words, "_hint_file", {})
+    words.set_hint_file("a.yaml")
     assert words.with_file(hint) == typed
-    words.name_file("-")
+    words.set_hint_file("-")
     assert "a.yaml" not in words.with_file(hint)
 
 
@@ -139,7 +139,7 @@ ONE_EACH = {
 DOC = (Path(__file__).parents[2] / "docs" / "json.md").read_text()
 
 
-def drawn(planned: Sequence[Step], moves: Sequence[Transfer] = (), width: int = 80) -> str:
+def drawn(planned: Sequence[Step], moves: Sequence[PlannedMove] = (), width: int = 80) -> str:
     to = console(width)
     page = Page(to)
     plan_text.add_steps(page, Plan(tuple(planned), 1), moves, big=False)
@@ -148,7 +148,7 @@ def drawn(planned: Sequence[Step], moves: Sequence[Transfer] = (), width: int = 
 
 
 def test_every_kind_has_a_word_and_the_sample_has_every_kind() -> None:
-    assert set(words.STEPS) == set(KINDS) == set(ONE_EACH)
+    assert set(words.STEP_NAMES) == set(KINDS) == set(ONE_EACH)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -184,7 +184,7 @@ def test_steps_are_shown_in_the_order_of_the_plan() -> None:
 def test_no_name_is_cut_in_a_table_of_moves_and_failovers(host: str, width: int) -> None:
     nodes = [f"{host.format(number)}:6379" for number in range(4)]
     moves = [MoveSlots(nodes[0], peer, Slots.of([(0, 1999)])) for peer in nodes[1:]]
-    transfers = [Transfer(move, {1: 1_234_567}, "atomic") for move in moves]
+    transfers = [PlannedMove(move, {1: 1_234_567}, "atomic") for move in moves]
     shown = drawn([Failover(nodes[2], nodes[3]), *moves], transfers, width)
     assert "…" not in shown
     assert shown.count(nodes[0]) == 3

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from clusterboot.events import Copied, Looked, Moved, Phase
-from clusterboot.render.reporter import RunReporter, Speed, printer
+from clusterboot.events import CopyProgress, Looked, MoveProgress, Phase
+from clusterboot.render.reporter import RunReporter, Speed, exchange_printer
 from clusterboot.wire.traffic import Exchange
 from tests.render.paper import console, local, screen, verdict, written
 
@@ -25,18 +25,21 @@ def test_one_node_is_not_counted_as_nodes() -> None:
     assert run.progress() == "0 of 0 links, 1 of 1 node ready"
 
 
-def speed(told: Sequence[Moved]) -> Speed:
+def speed(told: Sequence[MoveProgress]) -> Speed:
     moving = Speed()
     for event in told:
-        moving = moving.after(event)
+        moving = moving.with_event(event)
     return moving
 
 
 def test_the_rate_is_that_of_the_last_half_minute() -> None:
     """A move that was fast at first reports its current rate."""
-    fast = [Moved(100 * second, 10_000, 1000 * second, 100_000, float(second)) for second in range(1, 41)]
+    fast = [
+        MoveProgress(100 * second, 10_000, 1000 * second, 100_000, float(second)) for second in range(1, 41)
+    ]
     slow = [
-        Moved(4000 + second, 10_000, 40_000 + 10 * second, 100_000, 40.0 + second) for second in range(1, 61)
+        MoveProgress(4000 + second, 10_000, 40_000 + 10 * second, 100_000, 40.0 + second)
+        for second in range(1, 61)
     ]
     assert [speed(fast).rate(field) for field in ("slots", "keys")] == [100, 1000]
     assert [speed([*fast, *slow]).rate(field) for field in ("slots", "keys")] == [1, 10]
@@ -44,18 +47,24 @@ def test_the_rate_is_that_of_the_last_half_minute() -> None:
 
 
 def test_the_time_left_is_that_of_what_takes_longer() -> None:
-    assert speed([Moved(500, 1000, 100, 1000, 10.0)]).seconds_left() == 90
-    assert speed([Moved(100, 1000, 500, 1000, 10.0)]).seconds_left() == 90
-    assert speed([Moved(500, 1000, 0, 0, 10.0)]).seconds_left() == 10
+    assert speed([MoveProgress(500, 1000, 100, 1000, 10.0)]).seconds_left() == 90
+    assert speed([MoveProgress(100, 1000, 500, 1000, 10.0)]).seconds_left() == 90
+    assert speed([MoveProgress(500, 1000, 0, 0, 10.0)]).seconds_left() == 10
 
 
 @pytest.mark.parametrize(
-    "told", [[], [Moved(0, 10, 0, 5, 0.0)], [Moved(1, 10, 1, 5, 0.1)], [Moved(0, 10, 0, 5, 9.0)]]
+    "told",
+    [
+        [],
+        [MoveProgress(0, 10, 0, 5, 0.0)],
+        [MoveProgress(1, 10, 1, 5, 0.1)],
+        [MoveProgress(0, 10, 0, 5, 9.0)],
+    ],
 )
-def test_no_time_is_told_before_there_is_a_rate(told: list[Moved]) -> None:
+def test_no_time_is_told_before_there_is_a_rate(told: list[MoveProgress]) -> None:
     moving = speed(told)
     assert moving.seconds_left() is None
-    assert not any("left" in part or "/s" in part for part in moving.parts())
+    assert not any("left" in part or "/s" in part for part in moving.progress_parts())
 
 
 @pytest.mark.parametrize(
@@ -63,8 +72,8 @@ def test_no_time_is_told_before_there_is_a_rate(told: list[Moved]) -> None:
     [(0.2, "1 s"), (5, "5 s"), (119, "119 s"), (150, "2 min"), (3600, "1 h 0 min"), (90_000, "25 h 0 min")],
 )
 def test_an_estimate_is_rounded(seconds: float, shown: str) -> None:
-    moving = speed([Moved(1000, 1000 + round(1000 * seconds), 0, 0, 1.0)])
-    assert list(moving.parts())[-1] == f"about {shown} left"
+    moving = speed([MoveProgress(1000, 1000 + round(1000 * seconds), 0, 0, 1.0)])
+    assert list(moving.progress_parts())[-1] == f"about {shown} left"
 
 
 MEET = Exchange("127.0.0.1:7001", "CLUSTER MEET 127.0.0.1 7002", "OK", False, 0.1)
@@ -77,7 +86,7 @@ def test_on_a_terminal_a_command_has_one_line() -> None:
         (40, "127.0.0.1:7001 CLUSTER MEET 127.0.… → OK\n"),
     ):
         paper = console(width)
-        printer(paper)(MEET)
+        exchange_printer(paper)(MEET)
         assert written(paper) == shown
 
 
@@ -85,14 +94,14 @@ def test_on_a_terminal_a_command_has_one_line() -> None:
 @pytest.mark.parametrize("width", [20, 40, 80])
 def test_a_long_reply_fits_the_terminal(width: int, encoding: str) -> None:
     paper = console(width, encoding=encoding)
-    printer(paper)(INFO)
+    exchange_printer(paper)(INFO)
     assert len(written(paper)) <= max(width, 31) + 1
 
 
 def test_elsewhere_lines_are_whole_and_say_what_is_missing() -> None:
     paper = console(40, terminal=False)
-    printer(paper)(MEET)
-    printer(paper)(INFO)
+    exchange_printer(paper)(MEET)
+    exchange_printer(paper)(INFO)
     meet, info = written(paper).splitlines()
     assert meet == "127.0.0.1:7001 CLUSTER MEET 127.0.0.1 7002 → OK"
     assert info.startswith(r"127.0.0.1:7001 INFO → # Server | version:7\x1b[2J | xxx")
@@ -173,8 +182,8 @@ def test_a_terminal_that_is_not_utf8_gets_ascii() -> None:
 
 
 def test_a_copy_shows_keys_bytes_rate_and_time_left() -> None:
-    events = [Copied(1000 * second, 10_000, second * 2**21, float(second)) for second in (1, 2, 3)]
-    assert [*speed(events).parts()] == [
+    events = [CopyProgress(1000 * second, 10_000, second * 2**21, float(second)) for second in (1, 2, 3)]
+    assert [*speed(events).progress_parts()] == [
         "3,000 of 10,000 keys",
         "6.0 MB (2.0 MB/s)",
         "1,000 keys/s",

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from clusterboot import results
-from clusterboot.base.slots import ALL
+from clusterboot.base.slots import ALL_SLOTS
 from clusterboot.diagnosis.verdict import Verdict
 from clusterboot.errors import Exit, Location, Problem
 from clusterboot.render import json, plan_text, problems, script, text
@@ -83,7 +83,7 @@ def hostile_screens(evil: str) -> dict[str, Callable[[Page], None]]:
     )
     missing = {evil: (other,)}
     rows = tuple(row._replace(version=evil, state=evil) for row in node_rows(topology, missing))
-    not_ready = Verdict(False, False, verdict(topology).nodes, 0, 2, ALL, (problem,) * 3)
+    not_ready = Verdict(False, False, verdict(topology).nodes, 0, 2, ALL_SLOTS, (problem,) * 3)
     boost = results.BoostReport(True, {evil: evil}, 2, 1, evil)
     up = formed(topology)._replace(verdict=not_ready, nodes=rows, boost=boost, warnings=(problem,))
     cluster = results.ClusterRow(
@@ -98,7 +98,7 @@ def hostile_screens(evil: str) -> dict[str, Callable[[Page], None]]:
         "status": lambda to: text.status(to, results.StatusResult(topology, not_ready, rows)),
         "down": lambda to: text.down(to, results.DownResult((evil,), (evil,), (evil,), (evil,))),
         "ls": lambda to: text.ls(to, results.LsResult((cluster,))),
-        "problems": lambda to: problems.errors(to.console, [problem, in_file] * 2),
+        "problems": lambda to: problems.print_errors(to.console, [problem, in_file] * 2),
     }
 
 
@@ -129,7 +129,7 @@ def test_hostile_text_is_harmless_on_every_screen(evil: str) -> None:
 
 def test_markup_is_shown_not_interpreted() -> None:
     to = console(80, color=True)
-    problems.errors(to, [Problem("x", "[red]no[/red] [link=http://x]y[/link] :smile:")])
+    problems.print_errors(to, [Problem("x", "[red]no[/red] [link=http://x]y[/link] :smile:")])
     assert "[red]no[/red] [link=http://x]y[/link] :smile:" in written(to)
 
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from clusterboot.plan.placement import place
-from clusterboot.plan.steps import plan
-from clusterboot.render.script import connect, script
+from clusterboot.plan.placement import place_nodes
+from clusterboot.plan.steps import plan_steps
+from clusterboot.render.script import connect_command, script
 from clusterboot.topology import Announce, Auth, Node, Secret, Tls, Topology
 from tests.harness.ready import why_not_ready
 from tests.harness.servers import Servers
@@ -23,8 +23,8 @@ SHELLS = [shell for shell in ("sh", "dash", "bash") if shutil.which(shell)]
 
 
 def made(topology: Topology) -> str:
-    placement = place(topology)
-    return script(topology, plan(topology, placement), "topologies/local.yaml")
+    placement = place_nodes(topology)
+    return script(topology, plan_steps(topology, placement), "topologies/local.yaml")
 
 
 def run(
@@ -63,7 +63,7 @@ def topology_of(servers: Servers, host: str | None = None, **options: object) ->
 def test_the_command_to_connect_has_the_options_of_the_node(
     node: Node, tls: Tls | None, password: bool, options: str
 ) -> None:
-    assert connect("valkey-cli", node, tls, password=password) == f"valkey-cli -c {options}"
+    assert connect_command("valkey-cli", node, tls, password=password) == f"valkey-cli -c {options}"
 
 
 @pytest.mark.usefixtures("redis_cli")
@@ -154,12 +154,12 @@ def test_nothing_from_the_topology_becomes_code(tmp_path: Path) -> None:
     files = Node(evil + "2", evil, 7002, auth=Auth(evil, password_file=Path(evil)))
     literal = Node(evil + "3", evil, 7003, auth=Auth(evil, password=Secret(evil)))
     topology = Topology((node, files, literal), tls=Tls(Path(evil), None, None, True, evil))
-    text = script(topology, plan(topology, place(topology)), evil)
+    text = script(topology, plan_steps(topology, place_nodes(topology)), evil)
     syntax(text)
     assert "\x1b" not in "\n".join(line for line in text.splitlines() if line.startswith("#"))
     run(text, env={"REDIS_CLI": "true", "REDISCLI_AUTH": "x", evil: "x"})
     # Once more, without anything that stops it early.
     fewer = Topology(tuple(node._replace(auth=None) for node in topology.nodes))
-    outcome = run(script(fewer, plan(fewer, place(fewer)), evil), env={"REDIS_CLI": "true"})
+    outcome = run(script(fewer, plan_steps(fewer, place_nodes(fewer)), evil), env={"REDIS_CLI": "true"})
     assert "\x1b" not in outcome.stderr
     assert list(tmp_path.iterdir()) == []

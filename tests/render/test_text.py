@@ -14,10 +14,10 @@ from rich.cells import cell_len
 from rich.console import Console
 
 from clusterboot.base.slots import Slots
-from clusterboot.diagnosis.slow_nodes import Timing, slow_nodes
+from clusterboot.diagnosis.slow_nodes import Timing, slow_node_warnings
 from clusterboot.errors import Exit, Kind, Location, Problem
 from clusterboot.goal.standalone import Standalone, report
-from clusterboot.plan.contents import Balanced
+from clusterboot.plan.contents import BalanceTotals
 from clusterboot.plan.restart_order import Restart
 from clusterboot.plan.steps import Failover, Plan, SetEpoch
 from clusterboot.render import json, plan_text, problems, text, words
@@ -132,10 +132,12 @@ def watched(number: int, slow: int = 1) -> StatusResult:
     }
     sizes = {"keys": 12_345_678, "memory": 6 * 2**30, "maxmemory": 10 * 2**30}
     rows = tuple(
-        row._replace(**sizes, ops_per_second=120_000 // (index + 1), response=timings[row.name].response)
+        row._replace(
+            **sizes, ops_per_second=120_000 // (index + 1), response_seconds=timings[row.name].response
+        )
         for index, row in enumerate(node_rows(topology))
     )
-    return StatusResult(topology, verdict(topology), rows, tuple(slow_nodes(timings)))
+    return StatusResult(topology, verdict(topology), rows, tuple(slow_node_warnings(timings)))
 
 
 SLOW_LOG = [
@@ -212,7 +214,7 @@ def even(by: Balance, amounts: Mapping[str, int]) -> UpResult:
         "version: 1\nnodes: [{name: a, host: h, port: 1}, {name: b, host: i, port: 1, weight: 3}]\n", "t.yaml"
     )
     result = formed(topology)._replace(plan=Plan((), 1), steps=(), boost=None, dry_run=True)
-    return result._replace(balanced=Balanced(by, amounts, amounts))
+    return result._replace(balanced=BalanceTotals(by, amounts, amounts))
 
 
 SCREENS: dict[str, Callable[[Page], None]] = {
@@ -233,7 +235,7 @@ SCREENS: dict[str, Callable[[Page], None]] = {
     "up-mesh": lambda to: text.up(to, formed(local(3, slots="none"))._replace(boost=None)),
     "up-meet-only": lambda to: text.up(to, formed()._replace(mesh_only=True, boost=None)),
     "up-not-restored": lambda to: text.up(to, formed()._replace(boost=UNLUCKY)),
-    "up-out-of-time": lambda to: problems.errors(to.console, (LATE, *REASONS)),
+    "up-out-of-time": lambda to: problems.print_errors(to.console, (LATE, *REASONS)),
     "up-rebalance": lambda to: text.up(to, moving.rebalanced()),
     "dry-run-rebalance": lambda to: text.up(to, moving.dry()),
     "dry-run-rebalance-big": lambda to: text.up(to, moving.dry(40)),
@@ -252,7 +254,7 @@ SCREENS: dict[str, Callable[[Page], None]] = {
     "dry-run-even-load": lambda to: text.up(to, even("load", {"a": 1_000_000, "b": 3_000_000})),
     "plan-retire": lambda to: plan_text.plan(to, valid(moving.grown())),
     "dry-run": lambda to: text.up(to, dry()),
-    "dry-run-half-moved": lambda to: text.up(to, dry()._replace(plan=Plan((), 1), half_moved=5)),
+    "dry-run-half-moved": lambda to: text.up(to, dry()._replace(plan=Plan((), 1), open_slots=5)),
     "dry-run-ready": lambda to: text.up(
         to, formed()._replace(plan=Plan((), 1), steps=(), boost=None, dry_run=True)
     ),
@@ -282,9 +284,11 @@ SCREENS: dict[str, Callable[[Page], None]] = {
     "down-left": lambda to: text.down(to, DownResult(left=("a", "b"))),
     "ls": lambda to: text.ls(to, CLUSTERS),
     "ls-empty": lambda to: text.ls(to, LsResult(())),
-    "errors-alike": lambda to: problems.errors(to.console, [*ALIKE, Problem("other", "and this.")]),
-    "errors": lambda to: problems.errors(to.console, PROBLEMS),
-    "warnings": lambda to: problems.warnings(to.console, (KEPT, *valid(local(2)).placement.warnings, KEPT)),
+    "errors-alike": lambda to: problems.print_errors(to.console, [*ALIKE, Problem("other", "and this.")]),
+    "errors": lambda to: problems.print_errors(to.console, PROBLEMS),
+    "warnings": lambda to: problems.print_warnings(
+        to.console, (KEPT, *valid(local(2)).placement.warnings, KEPT)
+    ),
 }
 
 
@@ -296,7 +300,7 @@ def shown(name: str, to: Console) -> str:
 @pytest.fixture(autouse=True)
 def no_file(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reset the file name, because hints name the file of the last command in this process."""
-    monkeypatch.setattr(words, "_called_with", {"file": "TOPOLOGY"})
+    monkeypatch.setattr(words, "_hint_file", {"file": "TOPOLOGY"})
 
 
 @pytest.mark.parametrize("name", SCREENS)
@@ -337,14 +341,14 @@ def test_memory_is_shown_where_there_is_room_and_stands_out_where_a_node_is_near
 def test_names_in_errors_are_never_cut() -> None:
     name = "redis-0." + "very-long-name." * 16 + "svc:6379"
     to = console(40)
-    problems.errors(to, [Problem("x", f"{name} cannot be reached.", hint=f"start {name}")])
+    problems.print_errors(to, [Problem("x", f"{name} cannot be reached.", hint=f"start {name}")])
     assert written(to).count(name) == 2
 
 
 def test_quiet_errors_name_no_other_command() -> None:
     quiet, usual = console(80), console(80)
-    problems.errors(quiet, REASONS, quiet=True)
-    problems.errors(usual, REASONS)
+    problems.print_errors(quiet, REASONS, quiet=True)
+    problems.print_errors(usual, REASONS)
     assert written(usual).startswith(written(quiet))
     assert "clusterboot explain" in written(usual).removeprefix(written(quiet))
 
@@ -390,7 +394,7 @@ def test_reasons_that_share_a_hint_show_it_once_below_the_last(count: int, more:
     last = f"  · and {more} more like these; -o json lists them all" if more else lines[count]
     assert lines.count(lines[end]) == 1
     assert lines[end - 1] == last
-    assert end == (problems.MAX_ALIKE + 2 if more else count + 1)
+    assert end == (problems.MAX_PER_CODE + 2 if more else count + 1)
 
 
 def test_the_names_of_a_replicate_go_below_each_other_where_both_do_not_fit() -> None:
@@ -437,9 +441,9 @@ def test_how_to_connect_is_the_last_line_at_any_height() -> None:
 def test_a_long_list_of_reasons_ends_with_what_they_are_the_reasons_of() -> None:
     first = "error: not Ready within 60 s, 5,461 slots not served. [out-of-time]"
     alike = [Problem("x", f"{number}.") for number in range(9)]
-    assert lines_of(lambda to: problems.errors(to.console, (LATE, *alike)), 25).count(first) == 1
-    assert lines_of(lambda to: problems.errors(to.console, (LATE, *alike)), 10)[-2:] == ["", first]
-    assert lines_of(lambda to: problems.errors(to.console, alike), 5)[-1] == "error: 8. [x]"
+    assert lines_of(lambda to: problems.print_errors(to.console, (LATE, *alike)), 25).count(first) == 1
+    assert lines_of(lambda to: problems.print_errors(to.console, (LATE, *alike)), 10)[-2:] == ["", first]
+    assert lines_of(lambda to: problems.print_errors(to.console, alike), 5)[-1] == "error: 8. [x]"
 
 
 @pytest.mark.parametrize(("count", "heading"), [(6, "who sees whom"), (36, "nodes not seen")])
@@ -467,7 +471,7 @@ def test_what_asks_for_nothing_has_one_line_for_the_whole_cluster() -> None:
         ([*kept, moved], "3 failovers and 1 moved replica, no action needed [failed-over, replica-moved]"),
         ([*ALIKE], ""),
     ):
-        assert words.routine(warnings) == shown
+        assert words.routine_summary(warnings) == shown
 
 
 def test_wide_characters_keep_columns_in_line() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from clusterboot.base.slots import ALL, split
+from clusterboot.base.slots import ALL_SLOTS, split_by_weight
 from clusterboot.nodes.views import Views
 from tests.models.world import Server, World
 
@@ -14,7 +14,7 @@ HOLD = "CONFIG SET repl-diskless-sync yes repl-diskless-sync-delay 3600 repl-dis
 def shards(dead: str = "", emptied: str = "") -> World:
     """Three primaries with a replica each: a and A, b and B, c and C; some are dead, or back without data."""
     world = World()
-    for number, (name, part) in enumerate(zip("abc", split(ALL, [1] * 3), strict=True), 1):
+    for number, (name, part) in enumerate(zip("abc", split_by_weight(ALL_SLOTS, [1] * 3), strict=True), 1):
         cut = {"master_link_status": "down", "master_host": "10.0.0.1", "master_port": f"{7000 + number}"}
         for member, base in ((name, 7000), (name.upper(), 8000)):
             world.add(Server(member, port=base + number, keys=9))

@@ -7,14 +7,14 @@ from dataclasses import replace
 import pytest
 
 from clusterboot.base.command_lines import REBALANCE, STATUS
-from clusterboot.base.slots import NONE
-from clusterboot.diagnosis.priority import in_order
+from clusterboot.base.slots import NO_SLOTS
+from clusterboot.diagnosis.priority import prioritize
 from clusterboot.errors import node_problem
 from clusterboot.nodes.failovers import was_elected
 from clusterboot.nodes.views import Views
-from clusterboot.nodes.waiting_replicas import superseded
-from clusterboot.safety.absent_nodes import with_way_out
-from clusterboot.safety.held_copies import copies_held
+from clusterboot.nodes.waiting_replicas import is_superseded
+from clusterboot.safety.absent_nodes import with_start_advice
+from clusterboot.safety.held_copies import hold_warnings
 from tests.safety.disasters import HOLD, held, ids, living, on, shards
 
 DOWN = node_problem("connection-refused", "a cannot be reached: nothing is listening at 10.0.0.1:7001.")
@@ -24,7 +24,7 @@ PROMOTED = {"role": "master", "second_repl_offset": "71", "master_replid": "new"
 def failed_over(dead="a"):
     """The shards after A has taken over from a."""
     world = shards(dead)
-    world["A"].slots, world["A"].primary, world["a"].slots = world["a"].slots, None, NONE
+    world["A"].slots, world["A"].primary, world["a"].slots = world["a"].slots, None, NO_SLOTS
     world["A"].info = dict(PROMOTED)
     for epoch, name in enumerate("bacA", 1):
         world[name].epoch = epoch
@@ -37,7 +37,7 @@ def advice(world, dead="a", *, restarted="", hold=False, why=DOWN, retiring=Fals
     for name, view in views.items():
         heard = dict.fromkeys(ids(world, dead).values(), 0.7 if name in restarted else 600)
         views[name] = replace(view, last_heard=heard)
-    return with_way_out(dict.fromkeys(dead, why), ids(world, dead), Views(views), retiring=retiring)
+    return with_start_advice(dict.fromkeys(dead, why), ids(world, dead), Views(views), has_retire=retiring)
 
 
 def test_the_ordinary_advice_is_short_and_covers_a_machine_that_is_gone() -> None:
@@ -70,8 +70,8 @@ def test_a_hold_is_released_first_and_nothing_says_to_keep_it() -> None:
     world = failed_over()
     problem = advice(world, hold=True)["a"]
     release = on("AbBcC", "CONFIG SET repl-diskless-sync-delay 5")
-    assert str(problem.unless).splitlines()[1].strip() == release
-    assert in_order((problem, *copies_held(held(living(world))))) == (problem,)
+    assert str(problem.server_steps).splitlines()[1].strip() == release
+    assert prioritize((problem, *hold_warnings(held(living(world))))) == (problem,)
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ def test_a_disk_that_may_be_the_last_copy_is_copied_first(info, keys, restarted,
     world["A"].info |= info
     world["A"].keys, world["b"].info = keys, {"master_replid": "of b"}
     problem = advice(world, restarted=restarted)["a"]
-    copy, rejoin, merge, *_ = str(problem.unless).splitlines()
+    copy, rejoin, merge, *_ = str(problem.server_steps).splitlines()
     assert copy.startswith("copy the data directory of a to a safe place")
     assert why in copy
     assert rejoin.startswith("if the cluster lacks no keys, start a with its data, and stop here")
@@ -117,7 +117,7 @@ def test_slots_that_were_given_away_are_noticed_after_a_later_failover() -> None
 @pytest.mark.parametrize(("keys", "first"), [(9, "copy"), (18, "start")], ids=["given away", "a weight"])
 def test_more_slots_without_more_keys_show_that_they_were_given_away(keys, first) -> None:
     world = failed_over()
-    world["A"].slots, world["c"].slots, world["A"].keys = world["A"].slots | world["c"].slots, NONE, keys
+    world["A"].slots, world["c"].slots, world["A"].keys = world["A"].slots | world["c"].slots, NO_SLOTS, keys
     assert advice(world)["a"].advice.startswith(f"1. {first}")
 
 
@@ -168,7 +168,7 @@ def test_the_extra_keys_of_a_former_primary_cause_no_alarm(primary, replica, hol
     world["A"].info |= {"uptime_in_seconds": "600", **primary}
     world["a"].info = {"uptime_in_seconds": "3", "master_link_down_since_seconds": "-1", **replica}
     views = held(living(world)) if hold else living(world)
-    assert superseded(replace(views["a"], shard_keys=0), views["A"]) == expected
+    assert is_superseded(replace(views["a"], shard_keys=0), views["A"]) == expected
 
 
 @pytest.mark.parametrize(

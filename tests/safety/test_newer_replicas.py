@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from clusterboot.diagnosis.priority import in_order
+from clusterboot.diagnosis.priority import prioritize
 from clusterboot.errors import node_problem
 from clusterboot.nodes.history import was_promoted
-from clusterboot.nodes.views import Difference
+from clusterboot.nodes.views import KeyDifference
 from clusterboot.nodes.waiting_replicas import may_be_newer
-from clusterboot.safety.held_copies import copies_held, release_first
-from clusterboot.safety.newer_replicas import replicas_in_danger
+from clusterboot.safety.held_copies import blocking_hold_problems, hold_warnings
+from clusterboot.safety.newer_replicas import newer_replica_problems
 from tests.safety.disasters import HOLD, held, living, on, shards
 
 PROMOTE, RELEASE = (on("A", "CLUSTER FAILOVER TAKEOVER"),), "CONFIG SET repl-diskless-sync-delay 5"
@@ -44,12 +44,12 @@ def waiting(difference, primary=(), replica=()):
 
 
 def next_step(views):
-    for problem in replicas_in_danger(views):
-        assert not any(warning.commands for warning in copies_held(views))
-        return "merge" if "delete nodes.conf" in str(problem.unless) else problem.commands
+    for problem in newer_replica_problems(views):
+        assert not any(warning.commands for warning in hold_warnings(views))
+        return "merge" if "delete nodes.conf" in str(problem.server_steps) else problem.commands
     return (
         "release"
-        if any(RELEASE in line for warning in copies_held(views) for line in warning.commands)
+        if any(RELEASE in line for warning in hold_warnings(views) for line in warning.commands)
         else "wait"
     )
 
@@ -57,26 +57,26 @@ def next_step(views):
 @pytest.mark.parametrize(
     ("difference", "primary", "replica", "step"),
     [
-        (Difference(9, complete=True), {}, {}, "release"),
+        (KeyDifference(9, complete=True), {}, {}, "release"),
         # The primary's extra keys are ones that the newer replica has deleted, unless they may be new writes.
-        (Difference(9, others=3, complete=True), {}, {}, PROMOTE),
-        (Difference(9, others=3, complete=True), WRITTEN, {}, "release"),
-        (Difference(9, changed=9, complete=True), {}, {}, PROMOTE),
-        (Difference(9, changed=9, complete=True), WRITTEN, {}, "merge"),
-        (Difference(9, changed=9, complete=True), {"rdb_last_save_time": "1003"}, {}, "merge"),
-        (Difference(9, missing=3, others=3, complete=True), WRITTEN, {}, "merge"),
-        (Difference(9, missing=3, complete=True), WRITTEN, {"master_replid": "another"}, PROMOTE),
-        (Difference(9, missing=3, complete=True, in_newest=False), {}, {}, "merge"),
-        (Difference(9, changed=1, complete=True), {"master_replid2": ""}, {}, PROMOTE),
+        (KeyDifference(9, source_only=3, complete=True), {}, {}, PROMOTE),
+        (KeyDifference(9, source_only=3, complete=True), WRITTEN, {}, "release"),
+        (KeyDifference(9, changed=9, complete=True), {}, {}, PROMOTE),
+        (KeyDifference(9, changed=9, complete=True), WRITTEN, {}, "merge"),
+        (KeyDifference(9, changed=9, complete=True), {"rdb_last_save_time": "1003"}, {}, "merge"),
+        (KeyDifference(9, missing=3, source_only=3, complete=True), WRITTEN, {}, "merge"),
+        (KeyDifference(9, missing=3, complete=True), WRITTEN, {"master_replid": "another"}, PROMOTE),
+        (KeyDifference(9, missing=3, complete=True, covered_by_newest=False), {}, {}, "merge"),
+        (KeyDifference(9, changed=1, complete=True), {"master_replid2": ""}, {}, PROMOTE),
         (
-            Difference(9, changed=1, complete=True),
+            KeyDifference(9, changed=1, complete=True),
             {"master_replid2": ""},
             {"master_link_down_since_seconds": "-1", "uptime_in_seconds": "3"},
             "merge",
         ),
-        (Difference(4), WRITTEN, {}, ("clusterboot status TOPOLOGY --timeout 3000",)),
-        (Difference(refused="NOPERM."), WRITTEN, {}, "merge"),
-        (Difference(refused="CLUSTERDOWN.", down=True), WRITTEN, {}, "wait"),
+        (KeyDifference(4), WRITTEN, {}, ("clusterboot status TOPOLOGY --timeout 3000",)),
+        (KeyDifference(error="NOPERM."), WRITTEN, {}, "merge"),
+        (KeyDifference(error="CLUSTERDOWN.", cluster_down=True), WRITTEN, {}, "wait"),
     ],
     ids=[
         *("the same keys", "only deletions", "deletions or new keys"),
@@ -104,7 +104,7 @@ def test_extra_keys_on_a_replica_that_is_known_to_be_older_were_deleted() -> Non
 def test_a_replica_that_is_not_ahead_of_the_file_needs_no_comparison() -> None:
     views = held(waiting(None, replica={"slave_repl_offset": "60"}))
     assert not may_be_newer(views["A"], views["a"])
-    [reason] = release_first(views)
+    [reason] = blocking_hold_problems(views)
     assert reason.commands == (on("aAbBcC", RELEASE),)
 
 
@@ -117,10 +117,10 @@ def test_after_the_promotion_the_old_file_may_be_overwritten_unless_clients_wrot
 
 
 def test_copies_stay_held_for_a_replica_outside_the_topology_and_while_a_node_is_away() -> None:
-    same = Difference(9, complete=True)
+    same = KeyDifference(9, complete=True)
     assert next_step(held(waiting(same, {"connected_slaves": "2"}))) == "wait"
-    problems = in_order(
-        (node_problem("loading", "d is loading its data."), *copies_held(held(waiting(same))))
+    problems = prioritize(
+        (node_problem("loading", "d is loading its data."), *hold_warnings(held(waiting(same))))
     )
     assert [problem.commands for problem in problems] == [(), ()]
 
@@ -137,9 +137,11 @@ def test_copies_stay_held_while_a_primary_may_lose_its_slots_to_another_claim(ep
 
 
 def test_keys_of_slots_that_were_given_away_are_merged() -> None:
-    views = waiting(Difference(9, missing=9, others=4, complete=True), WRITTEN, {"master_replid": "another"})
-    views["A"] = replace(views["A"], given_away=9)
-    assert [problem.code for problem in replicas_in_danger(views)] == ["keys-given-away"]
+    views = waiting(
+        KeyDifference(9, missing=9, source_only=4, complete=True), WRITTEN, {"master_replid": "another"}
+    )
+    views["A"] = replace(views["A"], reassigned_keys=9)
+    assert [problem.code for problem in newer_replica_problems(views)] == ["keys-given-away"]
     assert next_step(held(views)) == "merge"
 
 

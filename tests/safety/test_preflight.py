@@ -9,27 +9,27 @@ from typing import Any
 import pytest
 
 from clusterboot.base.addresses import Endpoint
-from clusterboot.diagnosis.priority import in_order
+from clusterboot.diagnosis.priority import prioritize
 from clusterboot.errors import Exit, Kind, not_ready, refusal
-from clusterboot.goal.adopt import adopt
-from clusterboot.goal.examine import during_run
-from clusterboot.nodes.clones import same_id
-from clusterboot.nodes.masterauth import primary_of
+from clusterboot.goal.adopt import adopt_cluster
+from clusterboot.goal.examine import mid_run_problems
+from clusterboot.nodes.clones import same_id_refusal
+from clusterboot.nodes.masterauth import primary_by_replica
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan import restart_order
-from clusterboot.plan.placement import Placement, Spot
+from clusterboot.plan.placement import Place, Placement
 from clusterboot.plan.restart_order import Restart
-from clusterboot.plan.steps import Failover, plan
-from clusterboot.safety.held_copies import copies_held
+from clusterboot.plan.steps import Failover, plan_steps
+from clusterboot.safety.held_copies import hold_warnings
 from clusterboot.safety.preflight import (
+    database_refusals,
     node_refusals,
+    node_warnings,
     replication_refusals,
-    stale_marks_left,
-    too_few_databases,
-    warnings,
+    stale_slot_warnings,
 )
 from clusterboot.topology import Topology
-from clusterboot.topology.model import Retire
+from clusterboot.topology.model import RetireEntry
 from tests.harness.problem_cases import codes_of, sections, shown
 from tests.models.world import Server, World, build, fresh, node, sketch, slots, stranger, topology
 
@@ -79,7 +79,7 @@ def test_ids_outside_the_topology_are_refused(name: str) -> None:
     for names, line in lines:
         tell(world, names, **line)
     assert shown(node_refusals(top, world.views())) == sections("preflight.txt")[name]
-    adopt(top, world.views())  # whatever is wrong, status still wants a target
+    adopt_cluster(top, world.views())  # whatever is wrong, status still wants a target
 
 
 def test_a_loopback_address_is_on_the_host_of_the_node_that_lists_it() -> None:
@@ -100,7 +100,7 @@ def test_a_ghost_that_may_have_keys_of_a_half_moved_slot_is_not_to_be_forgotten(
     assert problem.code == "ghost"
     assert "retire: [" in (problem.hint or "")
     assert not any("FORGET" in command for command in problem.commands)
-    assert str(problem.unless).startswith("if you have a backup of its data")
+    assert str(problem.server_steps).startswith("if you have a backup of its data")
 
 
 def test_a_ghost_with_a_replica_among_us() -> None:
@@ -114,15 +114,15 @@ def test_a_ghost_with_a_replica_among_us() -> None:
     expected = sections("preflight.txt")["a ghost with a replica among us"]
     assert shown(node_refusals(THREE, views)) == expected
     of_b, of_c = (not_ready("replica-out-of-sync", "it lags.", name) for name in "bc")
-    assert in_order((of_b, of_c, *node_refusals(THREE, views)))[1:] == (of_b,), "the ghost explains c"
+    assert prioritize((of_b, of_c, *node_refusals(THREE, views)))[1:] == (of_b,), "the ghost explains c"
 
 
 def test_a_clone_does_not_hide_a_member_outside_the_topology() -> None:
     world = build(THREE, "", "abc")
     tell(world, "abc")
     views = world.views()
-    clone = same_id(views["a"], {Endpoint("10.0.0.9", 7009): views["a"]})
-    assert codes_of(in_order((*node_refusals(THREE, views), clone))) == ["same-id", "stranger"]
+    clone = same_id_refusal(views["a"], {Endpoint("10.0.0.9", 7009): views["a"]})
+    assert codes_of(prioritize((*node_refusals(THREE, views), clone))) == ["same-id", "stranger"]
 
 
 @pytest.mark.parametrize(
@@ -150,7 +150,7 @@ def test_servers_of_different_kinds_and_versions() -> None:
     for name, key, version in (("b", "redis", "6.2.14"), ("c", "valkey", "9.1.2"), ("d", "redis", "")):
         world[name].info[f"{key}_version"] = version
     expected = sections("preflight.txt")["servers of different kinds and versions"]
-    assert shown(warnings(world.views(), {})) == expected
+    assert shown(node_warnings(world.views(), {})) == expected
 
 
 def test_versions_that_misread_each_other_are_refused_with_the_rest() -> None:
@@ -166,8 +166,8 @@ def test_held_copies_are_a_warning() -> None:
     world = build(THREE, "a:0-99", "abc")
     held = {"repl-diskless-sync-delay": "3600"}
     views = Views({name: replace(view, config=held) for name, view in world.views().items()})
-    [held_back] = copies_held(views)
-    assert held_back in [*warnings(views, {})]
+    [held_back] = hold_warnings(views)
+    assert held_back in [*node_warnings(views, {})]
 
 
 def test_only_the_hint_about_living_members_lets_them_leave() -> None:
@@ -178,8 +178,8 @@ def test_only_the_hint_about_living_members_lets_them_leave() -> None:
     assert (gone.code, alive.code) == ("ghost", "stranger")
     assert f"""add 'retire: ["{stranger(1).id}"]' to""" in str(gone.hint)
     assert f"""add 'retire: ["{stranger(1).id}", "10.9.9.9:6380"]' to""" in str(alive.hint)
-    assert alive.unless == "if the unlisted node should stay, add it to 'nodes' and stop here"
-    others = THREE._replace(retire=(Retire(stranger(9).id),))
+    assert alive.server_steps == "if the unlisted node should stay, add it to 'nodes' and stop here"
+    others = THREE._replace(retire=(RetireEntry(stranger(9).id),))
     assert not {gone.hint, alive.hint} & {problem.hint for problem in node_refusals(others, world.views())}, (
         "add them there"
     )
@@ -209,7 +209,7 @@ def test_versions_that_cannot_replicate(name: str, top: Topology, old: str) -> N
     world = fresh(top)
     for node_name in old:
         world[node_name].info["redis_version"] = "6.2.14"
-    target = adopt(top, world.views()).target
+    target = adopt_cluster(top, world.views()).target
     problems = (*replication_refusals(target.primary_of, world.views()), *target.warnings)
     assert (
         shown(problem for problem in problems if problem.code in VERSIONS) == sections("preflight.txt")[name]
@@ -228,7 +228,7 @@ def test_an_older_replica_that_was_in_sync_may_stay(link: str, since: str, *, ma
     world = build(top, "a:0-8191 b:8192-16383 c>a d>b", "abcd")
     info = {"redis_version": "6.2.14", "master_link_status": link, "master_link_down_since_seconds": since}
     world["c"].info = world["d"].info = info
-    adopted = adopt(top, world.views())
+    adopted = adopt_cluster(top, world.views())
     codes = [problem.code for problem in replication_refusals(adopted.target.primary_of, world.views())]
     assert (adopted.refusals, codes) == ((), [] if may_stay else ["versions-cannot-replicate"])
     warned = [problem for problem in adopted.target.warnings if problem.code in ("failed-over", *VERSIONS)]
@@ -242,7 +242,7 @@ def config(view: View, **settings: str) -> View:
 def test_a_replica_without_a_password_for_its_primary() -> None:
     top = topology("a", "b", replicas=1)
     views = fresh(top).views()
-    target = adopt(top, views).target
+    target = adopt_cluster(top, views).target
     views = Views({"a": config(views["a"], requirepass="set"), "b": config(views["b"], masterauth="")})
     assert shown(replication_refusals(target.primary_of, views)) == sections("preflight.txt")["no masterauth"]
     views["b"] = config(views["b"], masterauth="set")
@@ -254,10 +254,10 @@ def test_a_replica_without_a_password_for_its_primary() -> None:
 def test_primaries_that_could_not_replicate_their_replicas_are_a_warning_before_a_failover() -> None:
     top = topology(*"abcdef", replicas=1)
     world = fresh(top)
-    target = adopt(top, world.views()).target
+    target = adopt_cluster(top, world.views()).target
 
     def warned(views: Views, pairs: Mapping[str, str]) -> str:
-        return shown([problem for problem in warnings(views, pairs) if "masterauth" in problem.code])
+        return shown([problem for problem in node_warnings(views, pairs) if "masterauth" in problem.code])
 
     views = Views(
         {
@@ -267,9 +267,9 @@ def test_primaries_that_could_not_replicate_their_replicas_are_a_warning_before_
     )
     assert warned(views, {}) == "", "nobody replicates anybody yet"
     assert warned(views, target.primary_of) == sections("preflight.txt")["no masterauth on primaries"]
-    world.do(*plan(top, target).steps)
+    world.do(*plan_steps(top, target).steps)
     views = Views({name: replace(view, config=views[name].config) for name, view in world.views().items()})
-    assert warned(views, primary_of(views)) == sections("preflight.txt")["no masterauth on primaries"]
+    assert warned(views, primary_by_replica(views)) == sections("preflight.txt")["no masterauth on primaries"]
     steps = [Failover("d", "a"), Restart("a")]
     assert [
         (problem.code, problem.node, problem.peer)
@@ -277,9 +277,12 @@ def test_primaries_that_could_not_replicate_their_replicas_are_a_warning_before_
     ] == [("masterauth-missing", "a", "d")]
     views |= {name: config(views[name], requirepass="set", masterauth="set") for name in "bc"}
     views["d"] = config(views["d"], requirepass="set", masterauth="set", masteruser="replication")
-    assert warned(views, primary_of(views)) == sections("preflight.txt")["no masterauth, and another user"]
+    assert (
+        warned(views, primary_by_replica(views))
+        == sections("preflight.txt")["no masterauth, and another user"]
+    )
     views["d"] = config(views["d"], requirepass="", masterauth="set")
-    assert warned(views, primary_of(views)) == "", "d asks for none"
+    assert warned(views, primary_by_replica(views)) == "", "d asks for none"
 
 
 FT = "module:name=ft,ver="
@@ -302,18 +305,18 @@ UNFORTUNATE: dict[str, dict[str, dict[str, str]]] = {
 @pytest.mark.parametrize("name", UNFORTUNATE)
 def test_problems_that_forbid_nothing_are_warnings(name: str) -> None:
     views = fresh(THREE).views()
-    assert not [*warnings(views, {})]
+    assert not [*node_warnings(views, {})]
     for node_name, fields in UNFORTUNATE[name].items():
         info = {**views[node_name].info, **fields} if fields else {}
         views[node_name] = replace(views[node_name], info=info)
-    assert shown(warnings(views, {})) == sections("preflight.txt")[name]
+    assert shown(node_warnings(views, {})) == sections("preflight.txt")[name]
 
 
 def test_replicas_whose_keys_could_not_be_compared_are_a_warning() -> None:
     views = fresh(THREE).views()
     for name in "cb":
-        views[name] = replace(views[name], unchecked=f"{name} refuses to count its keys.")
-    [unchecked] = warnings(views, {})
+        views[name] = replace(views[name], compare_error=f"{name} refuses to count its keys.")
+    [unchecked] = node_warnings(views, {})
     assert (unchecked.code, unchecked.node) == ("keys-unchecked", "b")
     lacking = "b and c may have keys that the primary lacks, which a full sync would delete"
     assert unchecked.message == f"{lacking}: b refuses to count its keys."
@@ -326,12 +329,12 @@ def test_slots_on_the_move_are_a_warning() -> None:
     views = world.views()
     marks = {"migrating": ((1, world["b"].id), (2, world["b"].id)), "importing": ((7, "x"),)}
     for name, case in (("c", ""), ("a", "slots on the move")):
-        views = views.updated({name: replace(views[name], peers=(views[name].me._replace(**marks),))})
-        assert shown(warnings(views, {})) == (case and sections("preflight.txt")[case])
-    marked = [*stale_marks_left({"c": slots("1-2")})]
+        views = views.with_views({name: replace(views[name], peers=(views[name].me._replace(**marks),))})
+        assert shown(node_warnings(views, {})) == (case and sections("preflight.txt")[case])
+    marked = [*stale_slot_warnings({"c": slots("1-2")})]
     assert shown(marked) == sections("preflight.txt")["marks of a replica"]
-    assert {problem.kind for problem in (*warnings(views, {}), *marked)} == {Kind.FOR_REBALANCE}
-    assert not [*stale_marks_left({})]
+    assert {problem.kind for problem in (*node_warnings(views, {}), *marked)} == {Kind.NEEDS_REBALANCE}
+    assert not [*stale_slot_warnings({})]
 
 
 @pytest.mark.parametrize("known", [True, False])
@@ -342,11 +345,13 @@ def test_a_node_that_was_replaced_during_the_run_is_named_and_its_consequences_a
     if known:
         world["a"].lines = (stranger(1)._replace(id=former),)
     also = [refusal(code, "it is so.", "a") for code in ("ghost", "stranger", "same-id")]
-    problems = during_run(ids, world.views(), also, acted=False)
+    problems = mid_run_problems(ids, world.views(), also, acted=False)
     name = "a node that was replaced" + (", which another one still lists" if known else "")
     assert shown(problems) == sections("preflight.txt")[name]
-    assert [problem.exit for problem in during_run(ids, world.views(), also, acted=True)] == [Exit.NODE] * 2
-    assert during_run({}, world.views(), also, acted=False) == tuple(also)
+    assert [problem.exit for problem in mid_run_problems(ids, world.views(), also, acted=True)] == [
+        Exit.NODE
+    ] * 2
+    assert mid_run_problems({}, world.views(), also, acted=False) == tuple(also)
 
 
 def test_a_ghost_has_the_address_of_its_best_line_and_its_successor_announces_it() -> None:
@@ -369,7 +374,7 @@ def test_of_two_nodes_with_one_id_the_newly_started_node_is_the_copy() -> None:
     for name, uptime in {"a": "900", "c": "3"}.items():
         world[name].keys, world[name].info["uptime_in_seconds"] = 5, uptime
     (same_id,) = node_refusals(THREE, world.views())
-    assert str(same_id.unless).startswith("run SAVE on c, stop it")
+    assert str(same_id.server_steps).startswith("run SAVE on c, stop it")
 
 
 @pytest.mark.parametrize(("version", "refused"), [("3.2.13", "a"), ("4.0.0", ""), ("", "")])
@@ -391,7 +396,9 @@ def test_after_a_failover_one_primary_cannot_replicate() -> None:
     world = fresh(top)
     world["a"].info["redis_version"] = "6.2.14"
     (warned,) = (
-        problem for problem in adopt(top, world.views()).target.warnings if problem.code == VERSIONS[1]
+        problem
+        for problem in adopt_cluster(top, world.views()).target.warnings
+        if problem.code == VERSIONS[1]
     )
     assert warned.message.startswith("after a failover a cannot replicate b:")
 
@@ -411,10 +418,15 @@ def test_no_replica_lacks_a_database_in_which_there_are_keys() -> None:
             for name, view in world.views().items()
         }
     )
-    spots = {"a": Spot("primary"), "b": Spot("primary"), "c": Spot("replica", "a"), "d": Spot("replica", "b")}
+    spots = {
+        "a": Place("primary"),
+        "b": Place("primary"),
+        "c": Place("replica", "a"),
+        "d": Place("replica", "b"),
+    }
 
     def lacking(target: Placement) -> list[tuple[str, str | None, bool]]:
-        problems = [*too_few_databases(target.primary_of, views)]
+        problems = [*database_refusals(target.primary_of, views)]
         assert {problem.peer for problem in problems} <= {"a"}
         change = "set 'cluster-databases 2' in the config file, "
         empty = "run 'SHUTDOWN NOSAVE', delete dump.rdb and appendonlydir, "
@@ -422,10 +434,10 @@ def test_no_replica_lacks_a_database_in_which_there_are_keys() -> None:
             "d": f"on d and e, {change}and start the server again",
             "c": f"on c, {change}{empty}and start the server again",
         }
-        assert all(problem.unless == hints[str(problem.node)] for problem in problems)
-        return [(problem.code, problem.node, "dump.rdb" in str(problem.unless)) for problem in problems]
+        assert all(problem.server_steps == hints[str(problem.node)] for problem in problems)
+        return [(problem.code, problem.node, "dump.rdb" in str(problem.server_steps)) for problem in problems]
 
-    [differ] = warnings(views, {})
+    [differ] = node_warnings(views, {})
     assert (differ.code, differ.node) == ("databases-differ", "b")
     assert differ.message.startswith("b, c, d and e have fewer databases than other nodes. Once clients use ")
     assert differ.hint == "set 'cluster-databases 2' in every node's config file"
@@ -433,7 +445,7 @@ def test_no_replica_lacks_a_database_in_which_there_are_keys() -> None:
     views["a"] = replace(views["a"], databases={0: 5, 1: 3})
     wrong = ("too-few-databases", "c", True)
     assert lacking(Placement(spots)) == [("too-few-databases", "d", False), wrong]
-    assert lacking(Placement(spots | {"d": Spot("primary")})) == [wrong]
+    assert lacking(Placement(spots | {"d": Place("primary")})) == [wrong]
 
 
 @pytest.mark.parametrize(("config", "needed"), [({"cluster-databases": "16"}, 16), ({}, 4)])
@@ -442,5 +454,5 @@ def test_the_hint_names_the_most_databases_that_any_node_has(config: dict[str, s
     views = World(Server("a", slots=slots("0-16383")), Server("b", primary="a")).views()
     views["a"] = replace(views["a"], config=config, databases={1: 5, 3: 1})
     views["b"] = replace(views["b"], config={"cluster-databases": "1"})
-    [problem] = too_few_databases({"b": "a"}, views)
-    assert str(problem.unless).startswith(f"on b, set 'cluster-databases {needed}' in the config file")
+    [problem] = database_refusals({"b": "a"}, views)
+    assert str(problem.server_steps).startswith(f"on b, set 'cluster-databases {needed}' in the config file")

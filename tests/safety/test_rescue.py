@@ -10,9 +10,9 @@ import pytest
 
 from clusterboot.base.command_lines import REBALANCE
 from clusterboot.errors import Problem
-from clusterboot.nodes.ports import redis_cli
+from clusterboot.nodes.ports import redis_cli_line
 from clusterboot.nodes.views import Views
-from clusterboot.safety.rescue import merged_clusters, urgent_problems
+from clusterboot.safety.rescue import merged_cluster_problems, urgent_problems
 from clusterboot.topology.model import Auth, Secret
 from tests.safety.disasters import HOLD, held, ids, living, on, shards
 
@@ -45,9 +45,9 @@ def test_a_takeover_for_dead_primaries_is_advised_first(
     assert [problem.code for problem in problems] == [code] * (code is not None)
     for problem in problems:
         assert problem.commands == commands
-        assert problem.passes == (code == "failover-pending")
+        assert problem.transient == (code == "failover-pending")
         # Only the operator knows whether a node that does not answer is dead.
-        assert ("make sure that a and b are stopped" in str(problem.unless)) == (dead == "ab")
+        assert ("make sure that a and b are stopped" in str(problem.server_steps)) == (dead == "ab")
 
 
 def test_keys_that_are_lost_in_seconds_come_before_dead_primaries() -> None:
@@ -107,9 +107,9 @@ def test_primaries_whose_disks_may_be_newer_start_once_the_copies_are_held(repli
     world = shards("ab")
     world["A"].info |= replica
     [problem] = urgent_problems(living(world), ids(world, "ab"))
-    assert (problem.unless, problem.commands) == (None, (on("ABcC", HOLD),))
+    assert (problem.server_steps, problem.commands) == (None, (on("ABcC", HOLD),))
     [problem] = urgent_problems(held(living(world)), ids(world, "ab"))
-    assert "start a and b with their data and these extra options" in str(problem.unless)
+    assert "start a and b with their data and these extra options" in str(problem.server_steps)
 
 
 def test_a_primary_that_runs_without_cluster_support_is_not_replaced() -> None:
@@ -126,21 +126,21 @@ def test_of_two_merged_clusters_one_stops_before_the_other_takes_over(
         server.info["redis_version"] = version
     for server in others.servers.values():
         server.id = server.id.replace("0", "e")
-    assert not [*merged_clusters(ours.views(), others.views(), [])]
-    [problem] = merged_clusters(living(ours), living(others), ["a"])
+    assert not [*merged_cluster_problems(ours.views(), others.views(), [])]
+    [problem] = merged_cluster_problems(living(ours), living(others), ["a"])
     clients = [f"redis-cli -h 10.0.0.1 -p {port}" for port in (7001, 8001, 7002, 8002, 7003, 8003)]
-    assert problem.unless is None
+    assert problem.server_steps is None
     assert problem.commands == (
         *(f"clusterboot call TOPOLOGY -- {command}" for command in hold),
         *(f"{client} {command}" for client in clients for command in hold),
     )
-    [problem] = merged_clusters(held(living(ours)), held(living(others)), ["a"])
-    stop, line, delete = str(problem.unless).splitlines()
+    [problem] = merged_cluster_problems(held(living(ours)), held(living(others)), ["a"])
+    stop, line, delete = str(problem.server_steps).splitlines()
     assert (stop[:13], delete[:17]) == ("save and stop", "delete nodes.conf")
     assert line.strip() == on("aAbBcC", f"SHUTDOWN SAVE{now}")
     assert problem.commands == tuple(f"{client} CLUSTER FAILOVER TAKEOVER" for client in clients[::2])
     others["a"].lines = (ours.views()["b"].me._replace(flags=frozenset({"master"})),)
-    [problem] = merged_clusters(held(living(ours)), held(living(others)), ["a"])
+    [problem] = merged_cluster_problems(held(living(ours)), held(living(others)), ["a"])
     assert problem.commands[-1] == f"{clients[0]} CLUSTER FORGET {ours['b'].id}"
 
 
@@ -150,17 +150,17 @@ def test_valkey_is_promoted_only_once_no_replica_can_migrate(barrier: str, stopp
     view = held(living(shards()))["A"]
     config = {**view.config, "cluster-migration-barrier": barrier}
     others = Views({"A": replace(view, info={**view.info, "valkey_version": "9.1.2"}, config=config)})
-    [problem] = merged_clusters(held(living(shards())), others, ["A"])
-    assert (problem.unless is not None) == stopped
+    [problem] = merged_cluster_problems(held(living(shards())), others, ["A"])
+    assert (problem.server_steps is not None) == stopped
     assert (
         "redis-cli -h 10.0.0.1 -p 8001 CONFIG SET cluster-migration-barrier 7" in problem.commands
     ) != stopped
 
 
 def test_a_line_for_a_node_outside_the_topology_has_the_login_and_not_the_password() -> None:
-    assert redis_cli("h", 1, None) == "redis-cli -h h -p 1"
+    assert redis_cli_line("h", 1, None) == "redis-cli -h h -p 1"
     logins = (Auth("ops", password_env="PW"), Auth(password_file=Path("my file")), Auth(password=Secret("x")))
-    assert [redis_cli("h", 1, login) for login in logins] == [
+    assert [redis_cli_line("h", 1, login) for login in logins] == [
         'REDISCLI_AUTH="${PW:?}" redis-cli -h h -p 1 --user ops',
         """REDISCLI_AUTH="$(cat 'my file')" redis-cli -h h -p 1""",
         'REDISCLI_AUTH="${PASSWORD:?set it to the password in the topology}" redis-cli -h h -p 1',
@@ -183,10 +183,10 @@ def test_a_primary_that_has_ignored_its_rdb_file_is_killed_and_not_shut_down(inf
     assert [problem.commands for problem in urgent_problems(views, {})] == [(on("aAbBcC", HOLD),)] * ignored
     for problem in urgent_problems(held(views), {}):
         assert problem.code == "rdb-ignored"
-        assert "kill a with 'kill -9'" in str(problem.unless)
-        assert "--appendonly no" in str(problem.unless)
-        # The way out without a dump.rdb is one step, and is the same on the screen and in `unless`.
-        assert f"stop here:\n  {on('a', 'BGREWRITEAOF')}\nkill" in str(problem.unless)
+        assert "kill a with 'kill -9'" in str(problem.server_steps)
+        assert "--appendonly no" in str(problem.server_steps)
+        # The way out without a dump.rdb is one step, and is the same on the screen and in `server_steps`.
+        assert f"stop here:\n  {on('a', 'BGREWRITEAOF')}\nkill" in str(problem.server_steps)
         assert problem.commands == (on("a", "CONFIG SET appendonly yes"),)
 
 

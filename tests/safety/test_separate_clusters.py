@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from clusterboot.base.slots import ALL, NONE
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS
 from clusterboot.errors import Problem
-from clusterboot.goal.adopt import adopt
+from clusterboot.goal.adopt import adopt_cluster
 from clusterboot.nodes.views import Views
-from clusterboot.plan.steps import DropSlots, Meet, plan
-from clusterboot.safety.absent_nodes import retire
-from clusterboot.safety.rescue import give_up
-from clusterboot.safety.separate_clusters import announcing_merge, without_copies
+from clusterboot.plan.steps import DropSlots, Meet, plan_steps
+from clusterboot.safety.absent_nodes import retire_remedy
+from clusterboot.safety.rescue import give_up_keys_remedy
+from clusterboot.safety.separate_clusters import plan_slot_drops, with_merge_caution
 from clusterboot.topology import Tls, Topology
 from tests.harness.problem_cases import sections, shown
 from tests.models.world import World, build, sketch, slots
@@ -30,39 +30,39 @@ def torn() -> tuple[World, Views]:
 
 def test_a_copy_gives_up_its_slots_before_it_meets_the_original_and_keeps_its_keys() -> None:
     world, views = torn()
-    freed, drops = without_copies(views)
+    freed, drops = plan_slot_drops(views)
     assert drops == (DropSlots("b", "d", slots("8192-16383")), DropSlots("c", "a", slots("0-8191")))
-    adopted = adopt(FOUR, freed, rebalance=True)
+    adopted = adopt_cluster(FOUR, freed, rebalance=True)
     assert adopted.refusals == ()
-    steps = plan(FOUR, adopted.target, freed).steps
+    steps = plan_steps(FOUR, adopted.target, freed).steps
     assert {type(step) for step in steps} >= {Meet}
     # As a replica it would start empty, so the keys that only it has are moved to the owner first.
-    assert {name for name, spot in adopted.target.spots.items() if spot.role == "primary"} == set("abcd")
+    assert {name for name, spot in adopted.target.places.items() if spot.role == "primary"} == set("abcd")
     world.do(*drops, *steps)
-    assert (world["a"].slots | world["d"].slots, world["b"].slots | world["c"].slots) == (ALL, NONE)
+    assert (world["a"].slots | world["d"].slots, world["b"].slots | world["c"].slots) == (ALL_SLOTS, NO_SLOTS)
 
 
 def test_without_the_flag_both_copies_are_named_with_their_keys() -> None:
     _, views = torn()
-    assert shown(adopt(FOUR, views).refusals) == sections("adopt.txt")["nodes that lost nodes conf"]
+    assert shown(adopt_cluster(FOUR, views).refusals) == sections("adopt.txt")["nodes that lost nodes conf"]
 
 
 def test_any_advice_that_would_also_merge_keys_says_so() -> None:
     _, views = torn()
     joined = build(FOUR, "a:0-16383 a*9", "abcd").views()
-    for remedy in (retire(["old"]), give_up("old", views)):
+    for remedy in (retire_remedy(["old"]), give_up_keys_remedy("old", views)):
         ghost = Problem("ghost", "a lists a node that is gone.", **remedy)
-        announced = announcing_merge(ghost, views)
+        announced = with_merge_caution(ghost, views)
         assert "keys and older values may come back" in announced.message + announced.advice
-        assert announcing_merge(ghost, joined) == ghost
+        assert with_merge_caution(ghost, joined) == ghost
 
 
 def test_keys_that_are_not_a_copy_may_belong_to_another_cluster() -> None:
     world = build(FOUR, "a:0-8191 b:8192-16383 c:0-5,9 a*9 b*5 c*8", "ab")
     for version, command in (("7.0.15", "DELSLOTSRANGE 0 5 9 9"), ("6.2.14", "DELSLOTS 0 1 2 3 4 5 9")):
         world["c"].info["redis_version"] = version
-        [overlap] = adopt(FOUR, world.views(), rebalance=True).refusals
-        assert str(overlap.unless).startswith("if the data on c (8 keys) belongs to another cluster")
+        [overlap] = adopt_cluster(FOUR, world.views(), rebalance=True).refusals
+        assert str(overlap.server_steps).startswith("if the data on c (8 keys) belongs to another cluster")
         assert overlap.commands[0] == f"clusterboot call TOPOLOGY --node c -- CLUSTER {command}"
 
 
@@ -70,7 +70,7 @@ TWO_CLUSTERS = "a:0-8191 b:8192-16383 c:0-8191 d:8192-16383 a*9 c*8"
 
 
 def refusal_of(world: World, topology: Topology = FOUR) -> Problem:
-    [overlap] = adopt(topology, world.views()).refusals
+    [overlap] = adopt_cluster(topology, world.views()).refusals
     assert (overlap.code, overlap.commands) == ("slots-overlap", ()), "no script merges clusters"
     return overlap
 

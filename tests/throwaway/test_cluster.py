@@ -14,9 +14,9 @@ from clusterboot.base.addresses import BUS_OFFSET
 from clusterboot.errors import NodeFailed, UsageError
 from clusterboot.local.binary import Binary, find_server
 from clusterboot.local.server import Server
-from clusterboot.plan.placement import place
+from clusterboot.plan.placement import place_nodes
 from clusterboot.throwaway import cluster
-from clusterboot.throwaway.cluster import HOST, PORTS, Throwaway, free_ports
+from clusterboot.throwaway.cluster import HOST, PORTS, ThrowawayCluster, free_ports
 from clusterboot.topology import load
 from tests.conftest import need
 from tests.harness.resp import call
@@ -56,21 +56,21 @@ def test_a_server_whose_port_is_taken_starts_elsewhere(bus: int, monkeypatch: py
             return ports
 
         monkeypatch.setattr(cluster, "free_ports", taken)
-        with Throwaway(cluster.new_topology(2, 0), find_server(binary(any_kind()))) as throwaway:
+        with ThrowawayCluster(cluster.new_topology(2, 0), find_server(binary(any_kind()))) as throwaway:
             addresses = throwaway.addresses
             throwaway.wait(20)
             assert throwaway.addresses[0] != addresses[0]
             assert throwaway.addresses[1] == addresses[1]
             for address in throwaway.addresses:
                 assert call(address, "PING") == "PONG"
-            folder = throwaway.keeper.folder
+            folder = throwaway.guardian.directory
         assert not folder.exists()
 
 
 @pytest.mark.server
 def test_servers_that_refuse_a_bus_without_tls_start_again_with_the_setting_for_it() -> None:
     server = find_server(binary(need("redis812")))
-    with Throwaway(cluster.new_topology(3, 0), server) as throwaway:
+    with ThrowawayCluster(cluster.new_topology(3, 0), server) as throwaway:
         throwaway.wait(20)
         assert [call(address, "PING") for address in throwaway.addresses] == ["PONG"] * 3
 
@@ -78,12 +78,14 @@ def test_servers_that_refuse_a_bus_without_tls_start_again_with_the_setting_for_
 def test_logs_have_names_that_a_ci_artifact_may_have_and_no_two_the_same(tmp_path: Path) -> None:
     names = ["a:b", "a_b", "a-b", "a.b", "[::1]"]
     nodes = ", ".join(f"{{name: '{name}', host: h, port: {port}}}" for port, name in enumerate(names, 1))
-    throwaway = Throwaway(load(f"version: 1\nnodes: [{nodes}, 10.0.0.1:7001]\n", "t.yaml"), Binary("none"))
+    throwaway = ThrowawayCluster(
+        load(f"version: 1\nnodes: [{nodes}, 10.0.0.1:7001]\n", "t.yaml"), Binary("none")
+    )
     for port in range(10001, 10007):
         (tmp_path / str(port)).mkdir()
         (tmp_path / str(port) / "log").write_text(str(port))
         throwaway._servers.append(Server("", HOST, port, tmp_path / str(port)))
-    throwaway.keep_logs(tmp_path / "kept")
+    throwaway.copy_logs(tmp_path / "kept")
     logs = {path.name: path.read_text() for path in (tmp_path / "kept").iterdir()}
     assert sorted(logs.values()) == [str(port) for port in range(10001, 10007)]
     # actions/upload-artifact rejects these characters (path-and-artifact-name-validation.ts).
@@ -104,16 +106,16 @@ def test_ports_and_bus_ports_are_free_and_never_overlap() -> None:
 
 def test_on_ports_keeps_the_placement_and_replaces_the_addresses() -> None:
     topology = load(TOPOLOGY, "x.yaml")
-    moved = cluster.on_ports(topology, [10001, 10002, 10003, 10004])
+    moved = cluster.topology_on_ports(topology, [10001, 10002, 10003, 10004])
     assert [node.name for node in moved.nodes] == ["a", "127.0.0.1:10002", "c", "127.0.0.1:10004"]
     names = dict(
         zip((node.name for node in topology.nodes), (node.name for node in moved.nodes), strict=True)
     )
     placed = {
         names[name]: (spot.role, names.get(spot.primary or ""), spot.slots)
-        for name, spot in place(topology).spots.items()
+        for name, spot in place_nodes(topology).places.items()
     }
-    assert {name: (s.role, s.primary, s.slots) for name, s in place(moved).spots.items()} == placed
+    assert {name: (s.role, s.primary, s.slots) for name, s in place_nodes(moved).places.items()} == placed
     assert moved.hub == "127.0.0.1:10002"
     assert moved.retire == ()
     assert [node.zone for node in moved.nodes] == ["x", "y", "x", "y"]

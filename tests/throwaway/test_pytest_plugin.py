@@ -21,7 +21,7 @@ from clusterboot import pytest_plugin
 from clusterboot.errors import ClusterbootError
 from clusterboot.pytest_plugin import RedisCluster
 from clusterboot.throwaway import fixture
-from clusterboot.throwaway.fixture import Turns
+from clusterboot.throwaway.fixture import FixtureLock
 from tests.conftest import need
 from tests.harness.certs import Pki
 from tests.harness.cli import ROOT, clusterboot
@@ -147,23 +147,28 @@ def test_a_test_that_waits_to_be_alone_comes_before_later_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    monkeypatch.setattr("clusterboot.throwaway.fixture._PATIENCE", 0)
+    monkeypatch.setattr("clusterboot.throwaway.fixture._NOTICE_SECONDS", 0)
     order = []
 
-    def use(turns: Turns, name: str, tell: Callable[[str], None] | None = None) -> None:
-        turns.begin(alone=name == "alone", tell=tell)
+    def use(turns: FixtureLock, name: str, tell: Callable[[str], None] | None = None) -> None:
+        turns.acquire(exclusive=name == "alone", notify=tell)
         order.append(name)
-        turns.end()
+        turns.release()
 
-    with Turns("x") as first, Turns("x") as alone, Turns("x") as later, ThreadPoolExecutor() as threads:
-        first.begin(alone=False)
+    with (
+        FixtureLock("x") as first,
+        FixtureLock("x") as alone,
+        FixtureLock("x") as later,
+        ThreadPoolExecutor() as threads,
+    ):
+        first.acquire(exclusive=False)
         notices = Queue[str]()
         threads.submit(use, alone, "alone", notices.put)
         assert "waiting for a test in another pytest run" in notices.get(timeout=120)
-        wait_until(lambda: _locked(first._queue), "it is the first in the queue")
+        wait_until(lambda: _locked(first._queue_fd), "it is the first in the queue")
         threads.submit(use, later, "later", notices.put)
         notices.get(timeout=120)
-        first.end()
+        first.release()
     assert order == ["alone", "later"]
 
 
@@ -173,7 +178,7 @@ def test_without_a_lock_file_no_cluster_is_touched(tmp_path: Path, monkeypatch: 
     lock = tmp_path / f"clusterboot-pytest-{os.getuid()}-x"
     lock.symlink_to("elsewhere")
     with pytest.raises(ClusterbootError, match=f"cannot take turns.*{lock}") as caught:
-        Turns("x")
+        FixtureLock("x")
     assert "set TMPDIR " in str(caught.value.problems[0].hint)
 
 
@@ -209,7 +214,7 @@ def test_without_a_server_the_error_says_how_to_install_one(
 )
 def test_options_that_give_no_cluster_are_refused(options: dict[str, str], said: str) -> None:
     given = dict.fromkeys(("primaries", "replicas", "server", "topology")) | options
-    with pytest.raises(ClusterbootError, match=said), fixture.cluster(**given):
+    with pytest.raises(ClusterbootError, match=said), fixture.ready_cluster(**given):
         pass
 
 
@@ -240,12 +245,12 @@ def test_a_relative_path_starts_at_the_folder_where_it_was_written(
         (pytester.path / file).touch()
     arguments = [f"--redis-cluster-topology={argument}"] if argument else []
     config = pytester.parseconfig(*LOAD, *arguments)
-    assert pytest_plugin._path(config, "topology") == str(pytester.path / path)
+    assert pytest_plugin._path_option(config, "topology") == str(pytester.path / path)
 
 
 def use(file: Path, work: Callable[[RedisCluster], Any]) -> None:
     """Call `work` with a topology file's running cluster, as a fixture would provide it."""
-    with fixture.cluster(None, None, None, str(file)) as (nodes, url, options, _):
+    with fixture.ready_cluster(None, None, None, str(file)) as (nodes, url, options, _):
         cluster = RedisCluster(nodes, url, options)
         try:
             work(cluster)

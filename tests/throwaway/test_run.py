@@ -15,7 +15,7 @@ import pytest
 
 from clusterboot.commands import process
 from clusterboot.errors import Interrupted
-from clusterboot.local.guardian_client import NotStarted, find
+from clusterboot.local.guardian_client import CommandNotStarted, find_command
 from tests.harness.cli import clusterboot
 from tests.harness.marked import wait_until
 from tests.harness.servers import Missing, binary
@@ -198,8 +198,8 @@ def test_a_folder_on_path_that_cannot_be_read_is_skipped(monkeypatch: pytest.Mon
     for name, status in (("ls", 127), ("/locked/ls", 126)):
         with monkeypatch.context() as patched:
             patched.setattr(os, "stat", refuse)
-            with pytest.raises(NotStarted) as caught:
-                find(name)
+            with pytest.raises(CommandNotStarted) as caught:
+                find_command(name)
         assert caught.value.status == status
 
 
@@ -247,7 +247,7 @@ def test_a_signal_before_the_command_began_ends_the_run(start: Callable[..., Run
 
 def test_a_signal_whose_exception_is_swallowed_ends_the_run(monkeypatch: pytest.MonkeyPatch) -> None:
     """This happens if the signal arrives during a finalizer. Python prints such exceptions and continues."""
-    monkeypatch.setattr(process, "_caught", [])
+    monkeypatch.setattr(process, "_caught_signals", [])
     process.check_interrupted()
     handler = signal.getsignal(signal.SIGTERM)
     monkeypatch.setattr(signal, "signal", lambda *_: handler)
@@ -261,12 +261,12 @@ def test_a_signal_whose_exception_is_swallowed_ends_the_run(monkeypatch: pytest.
 
 def test_work_after_an_event_loop_is_interrupted_as_before(monkeypatch: pytest.MonkeyPatch) -> None:
     """For example, starting servers after a look at the running ones."""
-    monkeypatch.setattr(process, "_caught", [])
-    handlers = {number: signal.getsignal(number) for number in process.ending_signals()}
+    monkeypatch.setattr(process, "_caught_signals", [])
+    handlers = {number: signal.getsignal(number) for number in process.stop_signals()}
     try:
         process.catch_signals()
         process.run_async(asyncio.sleep(0))
-        for number in process.ending_signals():
+        for number in process.stop_signals():
             assert signal.getsignal(number) is process._interrupt
     finally:
         for number, handler in handlers.items():

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from clusterboot.base.slots import NONE, Slots
-from clusterboot.topology import Announce, Auth, Node, Retire, Secret, Servers, Tls, Topology, load
+from clusterboot.base.slots import NO_SLOTS, Slots
+from clusterboot.topology import Announce, Auth, Node, RetireEntry, Secret, Servers, Tls, Topology, load
 from tests.topology.samples import FULL
 
 
@@ -53,20 +53,20 @@ def test_members_that_leave_are_reached_like_all_others() -> None:
     assert first.node == Node("10.0.0.7:7001", "10.0.0.7", 7001, 17101, auth=shared)
     assert (second.name, second.id, second.line) == ("10.0.0.7:7002", None, 19)
     node_id = "0f3bfa9ea8a4dcd4aeb0d02dd59ad0e7a4ab3f36"
-    assert only_id == Retire(node_id, node_id, None, 20)
+    assert only_id == RetireEntry(node_id, node_id, None, 20)
     auth = Auth(password=Secret("x"))
-    assert named == Retire("gone", None, Node("gone", "::2", 6379, 16379, auth=auth), 21)
+    assert named == RetireEntry("gone", None, Node("gone", "::2", 6379, 16379, auth=auth), 21)
     assert (with_id.name, with_id.id) == ("10.0.0.8:6379", "1e3bfa9ea8a4dcd4aeb0d02dd59ad0e7a4ab3f36")
     assert with_id.node is not None
     assert (lost.name, lost.id, lost.node) == ("lost", "2e3bfa9ea8a4dcd4aeb0d02dd59ad0e7a4ab3f36", None)
-    assert topology.reached == (*topology.nodes, first.node, second.node, named.node, with_id.node)
+    assert topology.all_nodes == (*topology.nodes, first.node, second.node, named.node, with_id.node)
 
 
 def test_the_smallest_file_has_all_defaults() -> None:
     for text in ("", "retire: []\n"):
         topology = nodes("h:1", more=text)
         assert topology == Topology((Node("h:1", "h", 1),))
-        assert topology.reached == topology.nodes
+        assert topology.all_nodes == topology.nodes
 
 
 @pytest.mark.parametrize(
@@ -109,8 +109,8 @@ _SLOTS = Slots.parse("0-100,200")
         ("slots", [_SLOTS, None], ['{host: h, port: 1, slots: " 200, 0-100"}', "h:2"]),
         ("slots", [_SLOTS, None], ["{host: h, port: 1, slots: [0-100, 200]}", "h:2"]),
         ("slots", [_SLOTS, None], ["host: h\n    port: 1\n    slots: 0-100,200", "h:2"]),
-        ("slots", [NONE, None], ["{host: h, port: 1, slots: none}", "h:2"]),
-        ("slots", [NONE, None], ["{host: h, port: 1, slots: [none]}", "h:2"]),
+        ("slots", [NO_SLOTS, None], ["{host: h, port: 1, slots: none}", "h:2"]),
+        ("slots", [NO_SLOTS, None], ["{host: h, port: 1, slots: [none]}", "h:2"]),
         ("name", ["h:1", "h:2"], ['{name: "h:1", host: h, port: 1}', "h:2"]),
         ("role", ["primary", "replica", "primary"], ["h:1", "{host: h, port: 2, role: replica}", "h:3"]),
         ("port", [1, 2, 3], ["&a {host: h, port: 1}", "{<<: *a, port: 2}", "{port: 3, <<: [{zone: z}, *a]}"]),

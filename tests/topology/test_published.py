@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from clusterboot.disk import topology_file
-from clusterboot.topology import OWN_SETTINGS, load
+from clusterboot.topology import RESERVED_SETTINGS, load
 from clusterboot.topology.keys import SECTIONS, json_schema
 
 ROOT = Path(__file__).parents[2]
@@ -54,7 +54,7 @@ def test_the_documentation_names_every_key() -> None:
     for section in SECTIONS.values():
         for key in section.keys:
             assert re.search(rf"^\|[^|]*`{key}`", DOCUMENT, re.MULTILINE), key
-    for setting in OWN_SETTINGS:
+    for setting in RESERVED_SETTINGS:
         assert f"`{setting}`" in DOCUMENT
 
 

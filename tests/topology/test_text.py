@@ -15,7 +15,7 @@ from clusterboot.errors import TopologyError
 from clusterboot.topology import Auth, Tls, load
 from clusterboot.topology.document import decode
 from clusterboot.topology.file_problems import Problems
-from clusterboot.topology.writer import starter
+from clusterboot.topology.writer import starter_yaml
 from tests.models.world import examples
 
 MIB = 1024 * 1024
@@ -91,7 +91,7 @@ def test_the_search_for_a_cause_in_a_long_value_is_linear(part: str) -> None:
 
 
 NODES = ["127.0.0.1:7001-7006", "redis-{0..2}.svc:6379", "[::1]:7001@17001"]
-LINES = starter(NODES, replicas=1, spare=Endpoint("127.0.0.1", 7007)).splitlines()
+LINES = starter_yaml(NODES, replicas=1, spare=Endpoint("127.0.0.1", 7007)).splitlines()
 COMMENTS = [index for index, line in enumerate(LINES) if index > 0 and re.match(r" *# ", line)]
 
 
@@ -119,5 +119,5 @@ _ODD = st.sampled_from(
 @given(_TEXT | _ODD, _TEXT | _ODD)
 def test_any_name_and_any_path_is_read_as_it_was_given(name: str, path: str) -> None:
     auth, tls = Auth(name, password_file=Path(path)), Tls(ca=Path(path))
-    topology = load(starter(["a:1"], auth, tls), "t.yaml")
+    topology = load(starter_yaml(["a:1"], auth, tls), "t.yaml")
     assert (topology.nodes[0].auth, topology.tls) == (auth, tls)

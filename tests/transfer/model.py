@@ -29,9 +29,9 @@ from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import ClusterbootError, NodeFailed, Problem, node_problem
 from clusterboot.local.binary import Binary
 from clusterboot.operations.backup import backup
-from clusterboot.operations.restore import Request, restore
+from clusterboot.operations.restore import RestoreRequest, restore
 from clusterboot.plan.steps import Failover, MoveSlots
-from clusterboot.results import BackupResult, Existing, RestoreResult
+from clusterboot.results import BackupResult, OnExisting, RestoreResult
 from clusterboot.topology import Node, Topology
 from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.new_backup import NewBackup
@@ -160,7 +160,7 @@ class KeyWorld(World):
             return await backup(self.session(names), new_backup)
 
     async def restore(
-        self, *sources: str | Path, existing: Existing | None = None, dry_run: bool = False
+        self, *sources: str | Path, existing: OnExisting | None = None, dry_run: bool = False
     ) -> RestoreResult:
         """Restore into a, b and c. A source is a path, or the names of live servers, such as "x y"."""
         session = self.session()
@@ -170,7 +170,9 @@ class KeyWorld(World):
             if isinstance(names, str)
         ]
         files = rdb_files([path for path in sources if isinstance(path, Path)])
-        return await restore(session, Request(live, files, self.binaries, existing, dry_run, lambda: None))
+        return await restore(
+            session, RestoreRequest(live, files, self.binaries, existing, dry_run, lambda: None)
+        )
 
 
 Change = Callable[[KeyWorld], object]

@@ -8,10 +8,10 @@ import os
 import pytest
 
 from clusterboot.base import manifest
-from clusterboot.base.slots import ALL, split
+from clusterboot.base.slots import ALL_SLOTS, split_by_weight
 from clusterboot.errors import ClusterbootError
 from clusterboot.transfer.new_backup import NewBackup
-from clusterboot.transfer.rdb_files import rdb_files, verify
+from clusterboot.transfer.rdb_files import rdb_files, verify_checksum
 from tests.harness.cli import run
 from tests.servers.backups import names_in
 
@@ -20,25 +20,25 @@ from tests.servers.backups import names_in
 def folder(tmp_path):
     with NewBackup(tmp_path / "backup") as backup:
         shards = []
-        for number, slots in enumerate(split(ALL, [1, 1]), 1):
+        for number, slots in enumerate(split_by_weight(ALL_SLOTS, [1, 1]), 1):
             file = backup.create(f"{number}.rdb")
             file.write(b"VALKEY080 keys")
             digest = file.sha256.hexdigest()
             shards.append(manifest.Shard(file.path.name, slots, "a", "Valkey 9.1.2", 80, file.size, digest))
-        backup.finish({manifest.NAME: manifest.dumps("2026-01-31T03:00:00Z", shards)})
-    return backup.folder
+        backup.finish({manifest.MANIFEST_FILE: manifest.dumps("2026-01-31T03:00:00Z", shards)})
+    return backup.directory
 
 
 def refusal(*sources):
     with pytest.raises(ClusterbootError) as raised:
-        [[*verify(file)] for file in rdb_files(sources)]
+        [[*verify_checksum(file)] for file in rdb_files(sources)]
     return raised.value.problems[0]
 
 
 def edit_manifest(folder, change):
-    document = json.loads((folder / manifest.NAME).read_text())
+    document = json.loads((folder / manifest.MANIFEST_FILE).read_text())
     change(document)
-    (folder / manifest.NAME).write_text(json.dumps(document))
+    (folder / manifest.MANIFEST_FILE).write_text(json.dumps(document))
 
 
 def test_a_folder_stands_for_its_files_and_a_single_file_keeps_its_slots(folder):
@@ -48,7 +48,7 @@ def test_a_folder_stands_for_its_files_and_a_single_file_keeps_its_slots(folder)
         ("2.rdb", "8192-16383", 80),
     ]
     assert rdb_files([folder / "2.rdb"]) == files[1:]
-    assert sum(verify(files[0])) == files[0].size
+    assert sum(verify_checksum(files[0])) == files[0].size
 
 
 @pytest.mark.parametrize(
@@ -129,7 +129,7 @@ def test_a_full_disk_leaves_nothing(tmp_path, monkeypatch):
 
     monkeypatch.setattr(os, "fsync", full)
     with pytest.raises(ClusterbootError, match="no space left"), NewBackup(tmp_path / "a/b") as backup:
-        backup.finish({"1.rdb": "keys", manifest.NAME: "{}"})
+        backup.finish({"1.rdb": "keys", manifest.MANIFEST_FILE: "{}"})
     assert names_in(tmp_path) == []
 
 
@@ -143,7 +143,7 @@ def test_a_source_with_a_password_is_not_repeated(source):
 
 
 def test_the_topology_in_a_backup_is_not_taken_for_the_live_cluster(tmp_path):
-    for name in (manifest.NAME, manifest.TOPOLOGY):
+    for name in (manifest.MANIFEST_FILE, manifest.TOPOLOGY_FILE):
         (tmp_path / name).touch()
-    outcome = run("restore", tmp_path / manifest.TOPOLOGY, "topology.yaml", exit=2)
+    outcome = run("restore", tmp_path / manifest.TOPOLOGY_FILE, "topology.yaml", exit=2)
     assert "is part of a backup" in outcome.err

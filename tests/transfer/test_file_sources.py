@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from clusterboot.local.binary import Binary
-from clusterboot.local.guardian_client import Keeper
+from clusterboot.local.guardian_client import GuardianClient
 from clusterboot.local.server import LOG
 from clusterboot.topology import Topology
 from clusterboot.transfer import rdb_server
@@ -36,28 +36,28 @@ def write_dump(keys: dict[str, Value], header: bytes = RDB_HEADER) -> None:
     DUMP.write_bytes(rdb_with(keys).replace(RDB_HEADER, header))
 
 
-class FakeGuardian(Keeper):
+class FakeGuardian(GuardianClient):
     """Loads each file into a server of the model, instead of starting a process."""
 
     def __init__(self, world: KeyWorld, directory: Path) -> None:
-        self.folder, self.pids, self.ended = directory, {}, {}
+        self.directory, self.pids, self.server_exits = directory, {}, {}
         self.server_log = "DB loaded from disk"
         self.server_exit: int | None = None
         self.after_load: Callable[[], object] = lambda: None
         self._world = world
         world.add(KeyServer("local", port=0))
 
-    def tell(self, word: str, number: int) -> None:
-        if word == "start":
-            directory = self.folder / str(number)
+    def send(self, verb: str, number: int) -> None:
+        if verb == "start":
+            directory = self.directory / str(number)
             self._world["local"].databases[0] = keys_in(directory / "dump.rdb")
             (directory / LOG).write_text(self.server_log)
             self.after_load()
-        if word == "stop" or self.server_exit is not None:
-            self.ended[number] = self.server_exit or 0
+        if verb == "stop" or self.server_exit is not None:
+            self.server_exits[number] = self.server_exit or 0
 
-    def listen(self) -> None:
-        """Do nothing, because `tell` takes effect immediately."""
+    def poll(self) -> None:
+        """Do nothing, because `send` takes effect immediately."""
 
     def close(self) -> None:
         """Do nothing, because there is no process."""
@@ -70,7 +70,7 @@ def guardian(world: KeyWorld, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
         return world.fleet
 
     guardian = FakeGuardian(world, tmp_path)
-    monkeypatch.setattr(rdb_server, Keeper.__name__, lambda path: guardian)
+    monkeypatch.setattr(rdb_server, GuardianClient.__name__, lambda path: guardian)
     monkeypatch.setattr(rdb_server, Fleet.__name__, connect)
     return guardian
 

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from clusterboot.base.slots import Slots, slot_of
-from clusterboot.results import Existing
+from clusterboot.results import OnExisting
 from tests.transfer.model import (
     KEYS,
     LOW_KEY,
@@ -64,7 +64,7 @@ async def test_a_key_that_expires_while_it_is_read_is_left_out(world: KeyWorld, 
     [("keep", Value("own"), 1, 0), ("replace", KEYS[LOW_KEY], 0, 1)],
 )
 async def test_an_existing_key_is_overwritten_only_on_request(
-    world: KeyWorld, existing: Existing, value: Value, kept: int, replaced: int
+    world: KeyWorld, existing: OnExisting, value: Value, kept: int, replaced: int
 ) -> None:
     world["a"].store({LOW_KEY: Value("own")})
     result = await world.restore("old", existing=existing)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from clusterboot.results import Existing
+from clusterboot.results import OnExisting
 from tests.transfer.model import DENIED, KeyWorld, code_of, warning_codes
 
 SHOP, OTHER_CODE, SAME_FUNCTION = {"shop": "shop buy"}, {"shop": "shop buy twice"}, {"store": "store buy"}
@@ -23,7 +23,7 @@ SHOP, OTHER_CODE, SAME_FUNCTION = {"shop": "shop buy"}, {"shop": "shop buy twice
 async def test_each_primary_gets_a_library_unless_it_keeps_its_own(
     world: KeyWorld,
     present: dict[str, str],
-    existing: Existing | None,
+    existing: OnExisting | None,
     expected: dict[str, str],
     warnings: list[str],
 ) -> None:
@@ -37,7 +37,7 @@ async def test_each_primary_gets_a_library_unless_it_keeps_its_own(
     ("present", "existing"), [(OTHER_CODE, None), (SAME_FUNCTION, None), (SAME_FUNCTION, "replace")]
 )
 async def test_a_conflict_is_refused_before_the_first_write(
-    world: KeyWorld, present: dict[str, str], existing: Existing | None
+    world: KeyWorld, present: dict[str, str], existing: OnExisting | None
 ) -> None:
     world["old"].libraries |= SHOP
     world["b"].libraries |= present

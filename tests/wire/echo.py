@@ -39,7 +39,9 @@ def use(
 
     async def run() -> Any:
         fleet = Fleet(
-            topology(*nodes, **keys), lambda node: (logins or {}).get(node.name, (None, None)), tap=tap
+            topology(*nodes, **keys),
+            lambda node: (logins or {}).get(node.name, (None, None)),
+            on_exchange=tap,
         )
         try:
             return await asyncio.wait_for(work(fleet), 20)

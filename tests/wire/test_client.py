@@ -17,14 +17,14 @@ from redis.exceptions import RedisError
 
 from clusterboot.base.addresses import BUS_OFFSET
 from clusterboot.errors import Exit, NodeFailed
-from clusterboot.topology import Announce, Auth, Credential, Node, Retire, Secret, Tls, Topology
+from clusterboot.topology import Announce, Auth, Credential, Node, RetireEntry, Secret, Tls, Topology
 from clusterboot.wire import resolve
 from clusterboot.wire.ask import poll_while
 from clusterboot.wire.client import Fleet, allow_open_files
 from clusterboot.wire.connection import exchange
-from clusterboot.wire.failures import explain, refused_login
+from clusterboot.wire.failures import explain_failure, login_problem
 from clusterboot.wire.replies import Login, Rejected, Reply
-from clusterboot.wire.replies import explain as explain_reply
+from clusterboot.wire.replies import explain_reply as explain_reply
 from tests.harness.servers import Servers
 from tests.models import virtual_clock
 from tests.models.fake_node import Fake, bulk
@@ -50,7 +50,7 @@ def test_every_error_of_redis_py_and_of_the_network_is_a_problem_of_the_node(kin
         error.reason = "CERTIFICATE_VERIFY_FAILED"
     if isinstance(error, ssl.SSLCertVerificationError):
         error.verify_code, error.verify_message = 18, "self-signed certificate"
-    problem = explain(error, node("a"), "10.0.0.1", None)
+    problem = explain_failure(error, node("a"), "10.0.0.1", None)
     assert (problem.exit, problem.node) == (Exit.NODE, "a")
     assert problem.message[:2] + problem.message[-1] == "a ."
     assert problem.hint
@@ -70,13 +70,13 @@ def test_every_error_of_redis_py_and_of_the_network_is_a_problem_of_the_node(kin
 )
 def test_causes_that_form_a_circle_are_explained(error: Exception, cause: Exception, code: str) -> None:
     error.__context__, cause.__context__ = cause, error
-    assert explain(error, node("a"), "10.0.0.1", Tls()).code == code
+    assert explain_failure(error, node("a"), "10.0.0.1", Tls()).code == code
 
 
 def test_the_hint_for_a_refused_connection_on_this_machine_has_a_command_that_starts_a_server() -> None:
     here = node("a", host="127.0.0.1")
     assert "'clusterboot up TOPOLOGY --spawn' starts" in str(
-        explain(ConnectionRefusedError(), here, "", None).hint
+        explain_failure(ConnectionRefusedError(), here, "", None).hint
     )
 
 
@@ -193,7 +193,7 @@ def test_members_that_leave_have_connections_too() -> None:
         with pytest.raises(KeyError):
             fleet.ip("c")
 
-    use(work, node("a"), retire=(Retire("b", None, at(1, "b")), Retire("c", "c" * 40)))
+    use(work, node("a"), retire=(RetireEntry("b", None, at(1, "b")), RetireEntry("c", "c" * 40)))
 
 
 @pytest.mark.parametrize(
@@ -275,20 +275,20 @@ def test_flaws_of_a_refused_password_are_told(username: str | None, password: st
         (" in the environment variable PW", Auth(username, password_env="PW")),
     ):
         login = node("a")._replace(auth=auth)
-        problem = refused_login(_WRONG, login, password)
+        problem = login_problem(_WRONG, login, password)
         assert "hunter2" not in repr(problem)
         if flaws is None:
             assert problem == plain
         else:
             told = flaws.replace("the password", f"the password{where}")
             assert problem.message == f"{plain.message[:-1]}. Note that {told}."
-        assert refused_login(loading, login, password) == explain_reply(loading, "a")
+        assert login_problem(loading, login, password) == explain_reply(loading, "a")
 
 
 def test_the_hint_for_a_variable_as_a_password_is_password_env() -> None:
     login = node("a")._replace(auth=Auth(password=Secret("${REDIS}")))
     hint = "replace 'password' with 'password_env: REDIS' in the topology"
-    assert refused_login(_WRONG, login, "${REDIS}").hint == hint
+    assert login_problem(_WRONG, login, "${REDIS}").hint == hint
 
 
 @pytest.mark.parametrize(
@@ -344,7 +344,7 @@ def test_a_greeting_answers_only_the_first_question(blocked: float, monkeypatch:
         connection.sendall(b"+PONG\r\n")
 
     async def work(fleet: Fleet) -> None:
-        await fleet.greet(PING)
+        await fleet.prefetch(PING)
         time.sleep(blocked)  # noqa: ASYNC251 (as imports do)
         assert await fleet.ask("a", PING) == ["PONG"]
         assert len(fake.asked) == 1 + (blocked > 0)
@@ -357,8 +357,8 @@ def test_a_greeting_answers_only_the_first_question(blocked: float, monkeypatch:
 
 def test_a_node_that_is_away_is_not_greeted_twice() -> None:
     async def work(fleet: Fleet) -> None:
-        await fleet.greet(PING)
-        greeting = fleet._greetings["a", (PING,)]
+        await fleet.prefetch(PING)
+        greeting = fleet._prefetched["a", (PING,)]
         with pytest.raises(NodeFailed) as failed:
             await fleet.ask("a", PING)
         assert failed.value is greeting.exception()

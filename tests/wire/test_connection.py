@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from redis.asyncio.connection import AbstractConnection
 from redis.exceptions import RedisError, ResponseError
 
-from clusterboot.wire.connection import Connection, ReplyReader, TooLong
+from clusterboot.wire.connection import Connection, ReplyReader, ReplyTooLong
 from clusterboot.wire.replies import Rejected, Reply
 from tests.models.fake_node import Fake, bulk
 from tests.models.world import examples
@@ -127,7 +127,7 @@ def read() -> Iterator[Callable[..., Any]]:
 
             read_replies = runner.run(replies())
             # A thousand nodes would keep a thousand replies of 110 kB.
-            assert len(reader._data) > reader._at or not reader._data
+            assert len(reader._data) > reader._offset or not reader._data
             return read_replies
 
         yield read
@@ -156,7 +156,7 @@ STREAMS = st.lists(st.one_of(FRAMES, VALID, st.binary(max_size=20)), max_size=12
 
 
 def _check_any(read: Callable[..., Any], data: bytes) -> None:
-    with suppress(ValueError, ConnectionResetError):  # which `failures.explain` knows
+    with suppress(ValueError, ConnectionResetError):  # which `failures.explain_failure` knows
         read(data, count=2)
 
 
@@ -242,16 +242,16 @@ def test_only_the_wanted_lines_of_a_long_list_are_kept(
     finally:
         tracemalloc.stop()
     for size in range(1, 30):  # each line is cut at every position
-        monkeypatch.setattr("clusterboot.wire.connection._CHUNK", size)
+        monkeypatch.setattr("clusterboot.wire.connection._CHUNK_BYTES", size)
         assert read(bulk(few), wanted=" name=me:") == ["\n".join([*own, ""])]
 
 
 @pytest.mark.parametrize(
     ("data", "error"),
     [
-        (b"x" * 9 * MIB, TooLong),
-        (b"x" * 9 * MIB + b"\n", TooLong),
-        (b" name=me:\n" * MIB, TooLong),
+        (b"x" * 9 * MIB, ReplyTooLong),
+        (b"x" * 9 * MIB + b"\n", ReplyTooLong),
+        (b" name=me:\n" * MIB, ReplyTooLong),
         (b"id=0 name=x\n" * MIB, ConnectionResetError),
     ],
     ids=["a line without end", "a line that is too long", "too many wanted lines", "a list without end"],

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from clusterboot.errors import NodeFailed, node_problem
-from clusterboot.wire.raw import RawConnection, packed
+from clusterboot.wire.raw import RawConnection, encode_command
 
 MARK = b"0123456789" * 4
 
@@ -88,9 +88,11 @@ def test_odd_and_endless_replies_are_errors(data):
     st.integers(5, 2000),
 )
 def test_strings_that_look_like_replies_stay_strings(strings, size):
-    assert received(packed(*strings), size, lambda connection: connection.ask("SCAN", b"", 1)) == strings
+    assert (
+        received(encode_command(*strings), size, lambda connection: connection.ask("SCAN", b"", 1)) == strings
+    )
 
 
 def test_only_scan_may_answer_with_a_list():
     with pytest.raises(NodeFailed):
-        received(packed(b"a", b"b"), 100, lambda connection: connection.ask("DUMP", b"", 1))
+        received(encode_command(b"a", b"b"), 100, lambda connection: connection.ask("DUMP", b"", 1))

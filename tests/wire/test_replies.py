@@ -8,26 +8,26 @@ from collections.abc import Callable
 
 import pytest
 
-from clusterboot.control.act import command
+from clusterboot.control.act import command_for
 from clusterboot.errors import Exit, Kind, NodeFailed, Problem
 from clusterboot.plan.steps import AddSlots, Meet, Replicate, SetEpoch, Step
-from clusterboot.wire.node_commands import name_of, probe
+from clusterboot.wire.node_commands import acl_probe, command_name
 from clusterboot.wire.replies import (
     Command,
     Rejected,
-    allow,
-    explain,
-    hide,
-    items,
-    loading,
-    no_permission,
+    acl_remedy,
+    as_list,
+    as_strings,
+    explain_reply,
+    hide_secrets,
+    loading_problem,
+    parse_config,
+    permission_problem,
     raise_errors,
-    settings,
-    slow,
-    stopped,
-    too_long,
+    slow_reply_problem,
+    too_long_problem,
+    went_silent_problem,
     with_command,
-    words,
 )
 from tests.harness import resp
 from tests.harness.servers import Servers
@@ -70,7 +70,7 @@ MEET: Command = ("CLUSTER", "MEET", "x", "0")
     ],
 )
 def test_every_kind_of_error_reply(text: str, sent: Command, code: str) -> None:
-    problem = explain(Rejected(text, command=name_of(sent)), "a")
+    problem = explain_reply(Rejected(text, command=command_name(sent)), "a")
     assert (problem.code, problem.node, problem.exit) == (code, "a", Exit.NODE)
     assert problem.message.startswith("a ")
     assert problem.hint
@@ -94,7 +94,7 @@ def test_every_kind_of_error_reply(text: str, sent: Command, code: str) -> None:
     ],
 )
 def test_a_message_names_the_command_or_quotes_the_reply(text: str, sent: Command, message: str) -> None:
-    problem = explain(Rejected(text, command=name_of(sent)), "a")
+    problem = explain_reply(Rejected(text, command=command_name(sent)), "a")
     assert problem.message.startswith(message)
     assert (problem.code == "refused") == (" refused " in message)
     if problem.code == "refused":
@@ -112,8 +112,8 @@ def test_a_message_names_the_command_or_quotes_the_reply(text: str, sent: Comman
     ],
 )
 def test_a_refused_setslot_says_by_its_kind_why(text: str, passes: bool, kind: str) -> None:
-    problem = explain(Rejected(text, command="CLUSTER SETSLOT"), "a")
-    assert (problem.code, problem.passes, problem.kind) == ("refused", passes, kind)
+    problem = explain_reply(Rejected(text, command="CLUSTER SETSLOT"), "a")
+    assert (problem.code, problem.transient, problem.kind) == ("refused", passes, kind)
 
 
 @pytest.mark.parametrize(
@@ -125,7 +125,7 @@ def test_a_refused_setslot_says_by_its_kind_why(text: str, passes: bool, kind: s
     ],
 )
 def test_a_busy_node_is_freed_by_the_command_that_it_names(only: str, hint: str) -> None:
-    problem = explain(Rejected(f"BUSY Redis is busy {only}"), "a")
+    problem = explain_reply(Rejected(f"BUSY Redis is busy {only}"), "a")
     assert problem.hint is not None
     assert (hint in problem.hint, "KILL" in problem.hint) == (True, bool(hint))
     assert hint or problem.hint == "wait for it"
@@ -137,8 +137,8 @@ def test_a_busy_node_is_freed_by_the_command_that_it_names(only: str, hint: str)
 def test_secrets_in_error_replies_are_hidden() -> None:
     """A secret may contain a shorter one. Very short secrets stay, as they would match inside other words."""
     secrets = ("abc", "word", "password")
-    assert hide(secrets, "ERR abc: word, password") == "ERR abc: *****, *****"
-    assert hide((), "ERR password") == "ERR password"
+    assert hide_secrets(secrets, "ERR abc: word, password") == "ERR abc: *****, *****"
+    assert hide_secrets((), "ERR password") == "ERR password"
 
 
 def test_an_error_reply_gets_the_name_of_its_command() -> None:
@@ -163,23 +163,26 @@ PASSING = [
 @pytest.mark.parametrize("text", PASSING)
 def test_refusals_that_another_look_explains_are_transient(text: str) -> None:
     assert Rejected(text).transient
-    assert not Rejected(text).refuses_permission
+    assert not Rejected(text).denied_or_unknown
 
 
 def test_a_missing_permission_names_the_user() -> None:
-    problem = explain(Rejected("NOPERM no permissions to run this command", "ann", "CLUSTER MEET"), "a")
+    problem = explain_reply(Rejected("NOPERM no permissions to run this command", "ann", "CLUSTER MEET"), "a")
     assert problem.message == "a does not allow the user ann to run CLUSTER MEET."
     assert problem.advice.endswith('\nACL SETUSER ann "+cluster|meet"')
 
 
 def test_nodes_that_answer_late_not_at_all_or_while_they_load() -> None:
-    problems = slow("a"), stopped("a"), loading("a")
+    problems = slow_reply_problem("a"), went_silent_problem("a"), loading_problem("a")
     assert [problem.code for problem in problems] == ["answers-slowly", "not-answering", "loading"]
     assert {(problem.node, problem.exit) for problem in problems} == {("a", Exit.NODE)}
-    assert slow("a").message == "a accepts connections but did not answer all queries in time."
-    assert stopped("a").message == "a answered earlier in this run but had stopped answering by the end."
-    assert "--timeout" in str(slow("a").hint)
-    assert "--timeout" in str(stopped("a").hint)
+    assert slow_reply_problem("a").message == "a accepts connections but did not answer all queries in time."
+    assert (
+        went_silent_problem("a").message
+        == "a answered earlier in this run but had stopped answering by the end."
+    )
+    assert "--timeout" in str(slow_reply_problem("a").hint)
+    assert "--timeout" in str(went_silent_problem("a").hint)
 
 
 @pytest.mark.parametrize("text", ["ERR Invalid or out of range slot", "NOPERM no", "Unknown node", "OK"])
@@ -189,7 +192,7 @@ def test_all_other_refusals_are_final(text: str) -> None:
 
 def test_a_command_is_shown_with_its_subcommand_and_never_with_its_arguments() -> None:
     given = (("AUTH", "secret"), ("CONFIG", "SET", "requirepass", "x"), ("ACL", "LIST"), ("CLUSTER",), ())
-    assert list(map(name_of, given)) == ["AUTH", "CONFIG SET", "ACL LIST", "CLUSTER", ""]
+    assert list(map(command_name, given)) == ["AUTH", "CONFIG SET", "ACL LIST", "CLUSTER", ""]
 
 
 STEPS: list[Step] = [
@@ -214,14 +217,14 @@ def test_the_command_and_the_probe_of_every_step(version: dict[str, str], adding
     world: World = fresh(topology("a", "b"))
     world["a"].info.update(version)
     views = world.views()
-    assert [" ".join(command(step, views)) for step in STEPS] == [
+    assert [" ".join(command_for(step, views)) for step in STEPS] == [
         "CLUSTER SET-CONFIG-EPOCH 3",
         f"CLUSTER {adding}",
         "CLUSTER MEET 10.0.0.2 7002",
         "CLUSTER MEET 10.0.0.2 7002 9002",
         f"CLUSTER REPLICATE {views['b'].id}",
     ]
-    assert [" ".join(probe(name_of(command(step, views)))) for step in STEPS] == [
+    assert [" ".join(acl_probe(command_name(command_for(step, views)))) for step in STEPS] == [
         "CLUSTER SET-CONFIG-EPOCH x",
         f"CLUSTER {trying}",
         "CLUSTER MEET x 0",
@@ -241,7 +244,7 @@ def test_real_servers_refuse_in_known_words(server_kind: str, servers: Callable[
         return Rejected(reply)
 
     def code(*sent: str, at: int = 0) -> str:
-        return explain(refused(*sent, at=at), "a").code
+        return explain_reply(refused(*sent, at=at), "a").code
 
     assert code("AUTH", "x") == "password-not-set"
     assert code("AUTH", "nobody", "x") == "wrong-password"
@@ -255,7 +258,7 @@ def test_real_servers_refuse_in_known_words(server_kind: str, servers: Callable[
     world = fresh(topology("a", "b"))
     world["a"].info.update({"redis_version": "6.2.14"} if server_kind == "redis62" else {})
     for step in STEPS:
-        assert not refused(*probe(name_of(command(step, world.views())))).refuses_permission
+        assert not refused(*acl_probe(command_name(command_for(step, world.views())))).denied_or_unknown
     assert nodes.call(0, "CLUSTER", "NODES") == before
     assert nodes.changing(0) == []
 
@@ -268,7 +271,7 @@ def test_real_servers_refuse_in_known_words(server_kind: str, servers: Callable[
     assert nodes.call(0, "ACL", "SETUSER", "weak", "on", ">p", "+ping") == "OK"
     with resp.Connection(nodes.addresses[0]) as weak:
         assert weak.call("AUTH", "weak", "p") == "OK"
-        assert Rejected(str(weak.call(*probe("CLUSTER MEET")))).denied
+        assert Rejected(str(weak.call(*acl_probe("CLUSTER MEET")))).denied
     assert nodes.call(0, "CONFIG", "SET", "requirepass", "secret") == "OK"
     assert code(*INFO) == "auth-required"
     assert code("AUTH", "bad") == "wrong-password"
@@ -295,20 +298,22 @@ RUN, KEY = (
     ],
 )
 def test_all_missing_permissions_are_named(refused: dict[Command, str], lacks: str, rules: list[str]) -> None:
-    problem = no_permission("a", [Rejected(text, "ops", name_of(sent)) for sent, text in refused.items()])
+    problem = permission_problem(
+        "a", [Rejected(text, "ops", command_name(sent)) for sent, text in refused.items()]
+    )
     assert problem.message == f"a does not allow the user ops to {lacks}."
     assert shlex.split(problem.extra_lines[0]) == ["ACL", "SETUSER", "ops", *rules]
 
 
 def test_any_user_name_is_quoted_for_a_shell() -> None:
     name = """it's-"a"-$HOME-`id`-\\-ü"""
-    [line] = allow(name, ["~*"])["extra_lines"]
+    [line] = acl_remedy(name, ["~*"])["extra_lines"]
     shown = subprocess.run(["sh", "-c", f"printf '%s\n' {line}"], capture_output=True, text=True, check=True)
     assert shown.stdout.splitlines() == ["ACL", "SETUSER", name, "~*"]
 
 
 def test_a_reply_that_is_too_long_names_its_command() -> None:
-    problem = too_long("a", "ACL LIST", "more than 8 MiB")
+    problem = too_long_problem("a", "ACL LIST", "more than 8 MiB")
     assert (problem.code, problem.node, problem.exit) == ("reply-too-long", "a", Exit.NODE)
     assert problem.message == "a sent a reply to ACL LIST that is too long for clusterboot: more than 8 MiB."
     assert problem.hint == "run ACL LIST on it with redis-cli to see what makes the reply so long"
@@ -318,14 +323,14 @@ def test_the_first_error_reply_is_raised() -> None:
     raise_errors("a", "OK", 1, None)
     with pytest.raises(NodeFailed) as raised:
         raise_errors("a", "OK", Rejected("LOADING"), Rejected("NOAUTH"))
-    assert raised.value.problems == (explain(Rejected("LOADING"), "a"),)
+    assert raised.value.problems == (explain_reply(Rejected("LOADING"), "a"),)
 
 
 def test_replies_of_the_wrong_type_have_no_items_and_no_words() -> None:
-    assert [items(reply) for reply in (["a", 1], "text", None)] == [["a", 1], [], []]
-    assert [words(reply) for reply in (["a", 1, None], "text")] == [["a", "", ""], []]
+    assert [as_list(reply) for reply in (["a", 1], "text", None)] == [["a", 1], [], []]
+    assert [as_strings(reply) for reply in (["a", 1, None], "text")] == [["a", "", ""], []]
 
 
 def test_settings_of_several_replies_are_one_mapping() -> None:
     replies = (["port", "6379", "maxclients", "0"], Rejected("ERR no"), ["bind", "", "odd"])
-    assert settings(*replies) == {"port": "6379", "maxclients": "0", "bind": ""}
+    assert parse_config(*replies) == {"port": "6379", "maxclients": "0", "bind": ""}

@@ -11,7 +11,7 @@ from hypothesis import strategies as some
 
 from clusterboot.errors import NodeFailed
 from clusterboot.wire.replies import Command, Login, Rejected, Reply
-from clusterboot.wire.traffic import Exchange, shown_command, shown_reply
+from clusterboot.wire.traffic import Exchange, redact_command, redact_reply
 from tests.harness.modules import ROOT
 from tests.models.fake_node import Fake
 from tests.models.world import examples
@@ -48,7 +48,7 @@ KEYS = ("MIGRATE", "host", "7001", "", "0", "250", Login("b"), "KEYS")
     ],
 )
 def test_only_the_size_of_data_is_shown(command: Command, reply: Reply, shown: str) -> None:
-    assert f"{shown_command(command)} → {shown_reply(command, reply)}" == shown
+    assert f"{redact_command(command)} → {redact_reply(command, reply)}" == shown
 
 
 @pytest.mark.parametrize(
@@ -62,7 +62,7 @@ def test_only_the_size_of_data_is_shown(command: Command, reply: Reply, shown: s
     ],
 )
 def test_an_error_is_shown_as_far_as_it_cannot_repeat_data(command: Command, error: str, shown: str) -> None:
-    assert shown_reply(command, Rejected(error)).startswith(shown)
+    assert redact_reply(command, Rejected(error)).startswith(shown)
 
 
 CANARY = "canary"
@@ -78,7 +78,7 @@ REPLIES = some.recursive(
     REPLIES,
 )
 def test_no_reply_of_a_command_that_reads_data_is_shown(name: str, words: list[str], reply: Reply) -> None:
-    assert CANARY not in shown_reply((name, *words), reply).replace(f"{CANARY} ", "")
+    assert CANARY not in redact_reply((name, *words), reply).replace(f"{CANARY} ", "")
 
 
 def test_a_new_connection_is_shown_with_its_user_but_without_the_password() -> None:
@@ -134,5 +134,5 @@ def test_every_cluster_command_that_is_sent_has_a_row_in_the_table() -> None:
     modules = "\n".join(path.read_text() for path in ROOT.rglob("*.py"))
     names = {f"CLUSTER {name}" for name in re.findall(r'\("CLUSTER", "([A-Z-]+)"', modules)}
     # CLUSTER CONFIG is not a command, and SYNCSLOTS is only probed for permission to run it.
-    told = {name for name in names if shown_command((*name.split(), "5")) == f"{name} 5"}
+    told = {name for name in names if redact_command((*name.split(), "5")) == f"{name} 5"}
     assert names - told == {"CLUSTER CONFIG", "CLUSTER SYNCSLOTS"}

@@ -26,7 +26,7 @@ def install(what: str) -> None:
             time.sleep(30)
         raise RuntimeError("a defect")
 
-    clusterboot.disk.topology_file._in_time = end  # every read goes through this function
+    clusterboot.disk.topology_file._read_in_time = end  # every read goes through this function
     clusterboot.local.spawned.spawned_clusters = end
 
 

@@ -39,5 +39,5 @@ async def write_and_wait(writer, batch):
 
 if __name__ == "__main__":
     KeyWriter._write = write_and_wait
-    batches._MAX_KEYS, batches._AT_ONCE = 500, 3
+    batches._MAX_KEYS, batches._BATCHES_IN_FLIGHT = 500, 3
     main()

@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from clusterboot.base.slots import slot_of
-from clusterboot.nodes.borrowed import COUNTING
+from clusterboot.nodes.borrowed import SLOT_STATS
 from clusterboot.rebalance.slot_survey import read_contents
 from tests.clients.load import Data, tag
 from tests.harness.asking import with_views
@@ -140,7 +140,7 @@ def test_load_is_counted_for_a_short_time_and_shared_out(nodes: Take) -> None:
     cluster.nodes.reset_slowlog()
     unknown = cluster.rebalance(file, "--dry-run")
     [load_unknown] = problems(unknown, "warnings", "load-unknown")
-    assert f"CONFIG SET {COUNTING} {word}" in load_unknown["commands"][0]
+    assert f"CONFIG SET {SLOT_STATS} {word}" in load_unknown["commands"][0]
     assert cluster.nodes.changes() == {}
     with _clients(cluster, calls):
         moved = cluster.nodes.up(
@@ -162,7 +162,7 @@ def test_load_is_counted_for_a_short_time_and_shared_out(nodes: Take) -> None:
         ).json()
         assert again["balanced"]["by"] == "load"
         assert min(again["balanced"]["before"].values()) > 0
-        assert {cluster.nodes.ok(index, "CONFIG", "GET", COUNTING)[1] for index in range(3)} == {word}
+        assert {cluster.nodes.ok(index, "CONFIG", "GET", SLOT_STATS)[1] for index in range(3)} == {word}
 
 
 @only("redis810", "valkey91", soak=("redis82", "redis86", "valkey80", "valkey81"))
@@ -251,7 +251,7 @@ def test_estimated_memory_explains_what_a_node_uses(trio: Nodes, kind: str) -> N
         trio.addresses, lambda fleet, views: read_contents(fleet, views.primaries, "memory")
     )
     # A cluster member needs a few hundred kilobytes for itself, and `used` includes them.
-    assert contents.of(range(16384)) == pytest.approx(used, rel=0.06, abs=800_000)
+    assert contents.total(range(16384)) == pytest.approx(used, rel=0.06, abs=800_000)
     if kind == "huge among small":
         [first, *others] = sorted(contents.memory.values(), reverse=True)[:5]
         assert others[-1] > 0.9 * first > 1_000_000

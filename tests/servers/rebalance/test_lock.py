@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from clusterboot.control.lock import hold
+from clusterboot.control.lock import cluster_lock
 from tests.harness.asking import asking
 from tests.servers.pool import Nodes, problems
 
@@ -33,7 +33,7 @@ def test_a_second_run_is_refused_until_the_first_has_ended(trio: Nodes) -> None:
         trio.until(lambda: len(lock_connections()) == 3, "the lost connections are named again")
 
     async def run() -> None:
-        async with asking(trio.addresses) as (fleet, views), hold(fleet, views):
+        async with asking(trio.addresses) as (fleet, views), cluster_lock(fleet, views):
             await asyncio.to_thread(beside)
 
     asyncio.run(run())

@@ -10,9 +10,9 @@ import pytest
 
 from clusterboot.control.act import Actor
 from clusterboot.errors import NodeFailed
-from clusterboot.plan.steps import detaching
+from clusterboot.plan.steps import detach_step
 from clusterboot.rebalance import detach
-from clusterboot.rebalance.epoch_bump import end_disputes
+from clusterboot.rebalance.epoch_bump import resolve_disputes
 from tests.clients.load import Data, tag
 from tests.harness import shards
 from tests.harness.asking import with_views
@@ -112,7 +112,7 @@ def test_a_replica_keeps_its_keys_unless_its_primary_answers_and_it_is_in_sync(n
     def attempt(fault):
         async def detach_after_fault(fleet, views):
             fault()
-            step = detaching(four.addresses[3], four.addresses[0], views)
+            step = detach_step(four.addresses[3], four.addresses[0], views)
             await detach.detach(fleet, Actor(fleet, lambda event: None), [step], views)
 
         four.reset_slowlog()
@@ -226,7 +226,7 @@ def test_the_epoch_stays_while_another_node_has_a_key_in_any_slot_of_the_owner(n
     six.ok(2, "CLUSTER", "SETSLOT", 7, "STABLE")
     six.reset_slowlog()
     with pytest.raises(NodeFailed, match="also apply to slot 7,"):
-        with_views(six.addresses, lambda fleet, views: end_disputes(fleet, Actor(fleet, print), [*views]))
+        with_views(six.addresses, lambda fleet, views: resolve_disputes(fleet, Actor(fleet, print), [*views]))
     assert six.changes() == {}
     # A full run first saves the key, which clients cannot reach.
     six.ready_up(file, "--rebalance")

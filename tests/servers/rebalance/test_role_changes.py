@@ -73,7 +73,7 @@ def test_a_replica_takes_over_only_where_that_can_work(nodes: Take, monkeypatch:
         six.configure({"masteruser": "", "masterauth": ""})
 
         # There is no failover without the other primaries' votes.
-        patch.setattr(module, "_dropped_after", lambda view: 0.3)
+        patch.setattr(module, "_failover_timeout", lambda view: 0.3)
         six.configure({"cluster-node-timeout": "15000"})
         try:
             with pytest.raises(NodeFailed) as failed:
@@ -108,12 +108,14 @@ def test_a_sync_without_progress_is_given_up(
     async def sync(fleet: Asker, step: Replicate, primary: View) -> tuple[str, str, list[int]]:
         return "the replication link is not up", "started", [next(received)]
 
-    monkeypatch.setattr(module, "_sync", sync)
+    monkeypatch.setattr(module, "_sync_state", sync)
     primary = replace(fresh(topology("a")).view("a"), config={"repl-diskless-sync-delay": "120"})
     progress: list[None] = []
     with pytest.raises(NodeFailed) as failed:
         virtual_clock.run(
-            module._synced(cast(Asker, None), Replicate("b", "a"), primary, lambda: progress.append(None))
+            module._wait_for_sync(
+                cast(Asker, None), Replicate("b", "a"), primary, lambda: progress.append(None)
+            )
         )
     assert "there has been no progress for 180 s" in failed.value.problems[0].message
     assert len(progress) == steps
@@ -136,7 +138,7 @@ def test_a_sync_waits_for_slow_saves_but_not_for_a_stuck_one(
     primary, replica = two.addresses
 
     async def wait(fleet: Fleet, views: Views) -> None:
-        synced = module._synced(fleet, Replicate(replica, primary), views[primary], lambda: None)
+        synced = module._wait_for_sync(fleet, Replicate(replica, primary), views[primary], lambda: None)
         await asyncio.wait_for(synced, 60)
 
     with nullcontext() if finishes else pytest.raises(NodeFailed, match="there has been no progress"):
@@ -147,7 +149,7 @@ def test_a_failover_gets_as_long_as_the_server_gives_it() -> None:
     """Valkey 8.1 and later makes the limit configurable."""
     view = fresh(topology("a")).view("a")
     limits = [{}, {"cluster-manual-failover-timeout": "100"}]
-    assert [module._dropped_after(replace(view, config=config)) for config in limits] == [6, 1.1]
+    assert [module._failover_timeout(replace(view, config=config)) for config in limits] == [6, 1.1]
 
 
 _MIGRATION = "cluster-allow-replica-migration"

@@ -159,7 +159,7 @@ def test_an_interrupted_take_over_says_what_is_left_to_do(start: Start) -> None:
 
     file, lost_primaries = six.folder / "first.yaml", tuple(six.addresses[:2])
     ended = failing_rebalance(file, Interrupted, cancel, take_over=lost_primaries)
-    assert ended.waiting == "waiting until all members agree"
+    assert ended.activity == "waiting until all members agree"
     [problem] = ended.problems
     assert problem.code == "not-rebalanced"
     assert f"{six.addresses[4]} takes over from" in problem.message

@@ -64,7 +64,7 @@ def test_a_job_log_that_a_killed_run_has_left_short_is_reported_and_restored(ful
         assert job_log(nodes, 1) == ("1000", "1")
         process.kill()
     nodes.until(lambda: job_log(nodes, 0) == ("1000", "1"), "the helper has restored it")
-    nodes.call(0, *valkey_jobs.CANCEL)  # an error if the run has not started its first job
+    nodes.call(0, *valkey_jobs.CANCEL_JOBS)  # an error if the run has not started its first job
     # Simulate the state that remains if the helper is also killed.
     nodes.ok(0, "CONFIG", "SET", JOB_LOG, 10, BARRIER, 620_000_004)
     warnings = nodes.up(file, "--dry-run", "-o", "json").json()["warnings"]
@@ -90,7 +90,7 @@ def test_a_large_move_ends_well_if_its_source_fails_over_and_returns(start: Star
     file = nodes.file(nodes=[{key: entry[key] for key in entry if key != "slots"} for entry in entries])
     with launch("up", file, "--rebalance") as process:
         nodes.until(
-            lambda: job_log(nodes, 0)[0] == "10" and nodes.ok(0, *valkey_jobs.JOBS), "the move has begun"
+            lambda: job_log(nodes, 0)[0] == "10" and nodes.ok(0, *valkey_jobs.LIST_JOBS), "the move has begun"
         )
         nodes.servers.kill(0)
         nodes.until(lambda: nodes.info(3, "replication")["role"] == "master", "its replica serves")

@@ -110,7 +110,7 @@ def test_the_pattern_of_the_logs_is_short_and_can_be_pasted(
 ) -> None:
     monkeypatch.setenv("HOME", "/home/ada")
     node = SpawnedNode("a", "127.0.0.1", 7001, Path(folder, "127.0.0.1-7001"), None, "", "")
-    assert SpawnedCluster("a", Path("a.yaml"), "", "", (node,)).logs == pattern
+    assert SpawnedCluster("a", Path("a.yaml"), "", "", (node,)).log_pattern == pattern
 
 
 def test_servers_on_different_loopback_addresses_form_one_cluster(server_kind: str, tmp_path: Path) -> None:

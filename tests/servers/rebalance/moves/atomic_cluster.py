@@ -22,7 +22,9 @@ class Cluster(Nodes):
         return self.kind == "valkey91"
 
     def jobs(self, index: int) -> list[Job]:
-        kind, command = (valkey_jobs, valkey_jobs.JOBS) if self.valkey else (redis_jobs, redis_jobs.TASKS)
+        kind, command = (
+            (valkey_jobs, valkey_jobs.LIST_JOBS) if self.valkey else (redis_jobs, redis_jobs.LIST_TASKS)
+        )
         return kind.parse("", self.ok(index, *command))
 
     def running(self, index: int) -> list[Job]:
@@ -44,7 +46,7 @@ class Cluster(Nodes):
 
     def cancel(self) -> None:
         if self.valkey:
-            self.call(SOURCE, *valkey_jobs.CANCEL)
+            self.call(SOURCE, *valkey_jobs.CANCEL_JOBS)
             return
         for index in (TARGET, THIRD, SOURCE):
             self.call(index, "CLUSTER", "MIGRATION", "CANCEL", "ALL")

@@ -35,7 +35,7 @@ def settled(monkeypatch: pytest.MonkeyPatch) -> Settle:
 
         async def settle(fleet: Fleet, views: Views) -> bool:
             mover = Mover(fleet, lambda event: None, keep)
-            was_open = await module.settle(fleet, addresses, views, mover)
+            was_open = await module.settle_slots(fleet, addresses, views, mover)
             views = await views_of(fleet, addresses)
             assert not open_slots(views)
             assert not disputed_slots(views)

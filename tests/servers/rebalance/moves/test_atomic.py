@@ -10,13 +10,13 @@ import pytest
 from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import NodeFailed, Refused
 from clusterboot.moves import job, valkey_jobs
-from clusterboot.moves.half_moved_slots import settle_jobs
+from clusterboot.moves.half_moved_slots import wait_for_jobs
 from clusterboot.moves.job import JobPace
 from clusterboot.moves.move import Mover
-from clusterboot.nodes.versions import Method
+from clusterboot.nodes.versions import MoveMethod
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import MoveSlots
-from clusterboot.results import Transfer
+from clusterboot.results import PlannedMove
 from clusterboot.wire.client import Fleet
 from tests.harness import by_jobs, shards
 from tests.harness.asking import with_views
@@ -32,9 +32,9 @@ on_valkey = pytest.mark.parametrize("server_kind", ["valkey91"], indirect=True)
 
 @pytest.fixture
 def cluster(trio: Nodes, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
-    monkeypatch.setattr(valkey_jobs, "_BACK_OFF", 0.01)
+    monkeypatch.setattr(valkey_jobs, "_RETRY_SECONDS", 0.01)
     monkeypatch.setattr("clusterboot.moves.half_moved_slots.WATCH_SECONDS", 0.5)
-    monkeypatch.setattr(valkey_jobs, "MAX_WAITING_TO_PAUSE", 1.0)
+    monkeypatch.setattr(valkey_jobs, "STARVED_SECONDS", 1.0)
     cluster = Cluster(trio.servers, 3, trio.folder)
     yield cluster
     cluster.cancel()
@@ -64,12 +64,12 @@ def move(
     return with_views(cluster.addresses, run)
 
 
-def mover(cluster: Cluster, method: Method, target: int, *moves: tuple[int, str]) -> None:
+def mover(cluster: Cluster, method: MoveMethod, target: int, *moves: tuple[int, str]) -> None:
     """Move slots the way a rebalance does. Each move is a (source, slots) pair."""
     names = cluster.addresses
     steps = [MoveSlots(names[source], names[target], Slots.parse(slots)) for source, slots in moves]
 
-    transfers = [Transfer(step, {}, method) for step in steps]
+    transfers = [PlannedMove(step, {}, method) for step in steps]
     with_views(names, lambda fleet, views: Mover(fleet, lambda event: None).run(transfers, views))
 
 
@@ -130,9 +130,9 @@ def test_a_job_that_runs_already_is_followed(cluster: Cluster) -> None:
 
 @on_valkey
 def test_a_job_that_cannot_pause_is_split(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(valkey_jobs, "MAX_WAITING_TO_PAUSE", 0.2)
+    monkeypatch.setattr(valkey_jobs, "STARVED_SECONDS", 0.2)
     cluster.hold(on=True)
-    pace = valkey_jobs.Pace(source_with(0))
+    pace = valkey_jobs.ValkeyPace(source_with(0))
     move(cluster, "0-7", until=lambda: pace.slots <= 4, then=lambda moving: cluster.hold(on=False), pace=pace)
     assert pace.slots <= 4
     assert {cluster.owner(number) for number in range(8)} == {TARGET}
@@ -147,7 +147,7 @@ def test_a_job_that_cannot_pause_is_split(cluster: Cluster, monkeypatch: pytest.
 def test_what_jobs_cannot_move_is_copied(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The other source has jobs for the same target. They do not start while the target has open slots."""
     keys = [*fill(cluster, SOURCE, range(16), 10), *fill(cluster, TARGET, range(9000, 9500), 100)]
-    monkeypatch.setattr(valkey_jobs, "MAX_WAITING_TO_PAUSE", 0.3)
+    monkeypatch.setattr(valkey_jobs, "STARVED_SECONDS", 0.3)
     cluster.hold(on=True)
     mover(cluster, "atomic", THIRD, (SOURCE, "0-15"), (TARGET, "9000-9499"))
     assert [cluster.ok(THIRD, "GET", key) for key in keys] == [f"value of {key}" for key in keys]
@@ -186,8 +186,8 @@ def test_a_cancelled_run_cancels_only_its_own_job(
     cluster: Cluster, held: bool, foreign_job: bool, running: int, owner: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if held:
-        monkeypatch.setattr(job, "_GRACE", 0.3)
-        monkeypatch.setattr(job, "_CANCELLED_GRACE", 1.0)
+        monkeypatch.setattr(job, "_GRACE_SECONDS", 0.3)
+        monkeypatch.setattr(job, "_CANCEL_SECONDS", 1.0)
     else:
         fill(cluster, SOURCE, range(8), 10)
         cluster.ok(SOURCE, "CONFIG", "SET", "rdb-key-save-delay", 20_000)
@@ -209,7 +209,7 @@ def settle(cluster: Cluster, during: Callable[[], None]) -> bool:
     """Settle jobs, and call `during` while that is in progress. Return whether there were any jobs."""
 
     async def run(fleet: Fleet, views: Views) -> bool:
-        settling = asyncio.create_task(settle_jobs(fleet, views))
+        settling = asyncio.create_task(wait_for_jobs(fleet, views))
         await asyncio.sleep(0.2)
         during()
         return await settling

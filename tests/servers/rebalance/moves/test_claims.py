@@ -8,7 +8,7 @@ from itertools import count
 
 import pytest
 
-from clusterboot.moves.claims import hear_claims, may_lose_slots
+from clusterboot.moves.claims import clear_stale_flags, may_lose_slots
 from clusterboot.nodes.views import Views
 from clusterboot.wire.client import Fleet
 from tests.harness import shards
@@ -70,7 +70,7 @@ def _guard(nodes: Nodes) -> None:
     def hear(fleet: Fleet, views: Views) -> Awaitable[None]:
         source, target, _ = views.values()
         assert may_lose_slots(target)
-        return hear_claims(fleet, source, target, views, lambda name: nullcontext())
+        return clear_stale_flags(fleet, source, target, views, lambda name: nullcontext())
 
     with_views(nodes.addresses, hear)
 

@@ -17,14 +17,14 @@ import pytest
 from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import Exit, Problem, Refused
 from clusterboot.keys.big_keys import measure_key
-from clusterboot.keys.compare_values import same_value
+from clusterboot.keys.compare_values import has_same_value
 from clusterboot.keys.functions import copy_functions
-from clusterboot.moves.copying import endpoint
-from clusterboot.moves.measure import _databases, measure
+from clusterboot.moves.copying import migrate_address
+from clusterboot.moves.measure import _databases, measure_moves
 from clusterboot.moves.move import Mover
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import MoveSlots
-from clusterboot.results import Transfer
+from clusterboot.results import PlannedMove
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.replies import Command, Rejected, Reply
@@ -65,10 +65,10 @@ def test_the_documented_rules_are_enough_to_compare_values_of_every_type(trio: N
                 key = f"{{0}}{command}{same}"
                 trio.ok(1, command, key, *value)
                 send_asking(trio, 2, (command, key, *other))
-                assert await same_value(fleet, source, target, 0, key) is same, key
+                assert await has_same_value(fleet, source, target, 0, key) is same, key
         trio.ok(1, "SET", "{0}", "1")
         send_asking(trio, 2, ("RPUSH", "{0}", "1"))
-        assert not await same_value(fleet, source, target, 0, "{0}")
+        assert not await has_same_value(fleet, source, target, 0, "{0}")
 
     with_views(trio.addresses, compare, **OPS)
 
@@ -98,15 +98,15 @@ def test_with_tls_the_source_dials_the_port_that_it_can_talk_to(bus: str, listed
     source = replace(world.view("a"), config={"tls-cluster": bus})
     target = world.view("b")
     target = replace(target, info=target.info | {"tcp_port": "7001"}, config={"tls-port": "8001"})
-    assert endpoint(cast(Asker, None), source, target) == (source.ip, port)
+    assert migrate_address(cast(Asker, None), source, target) == (source.ip, port)
 
 
 def step(nodes: Nodes, source: int, target: int, slots: str) -> MoveSlots:
     return MoveSlots(nodes.addresses[source], nodes.addresses[target], Slots.parse(slots))
 
 
-def measured(nodes: Nodes, *steps: MoveSlots) -> tuple[Transfer, ...]:
-    return with_views(nodes.addresses, lambda fleet, views: measure(fleet, steps, views))
+def measured(nodes: Nodes, *steps: MoveSlots) -> tuple[PlannedMove, ...]:
+    return with_views(nodes.addresses, lambda fleet, views: measure_moves(fleet, steps, views))
 
 
 def refused(nodes: Nodes, *steps: MoveSlots) -> Problem:
@@ -147,7 +147,7 @@ def test_slots_do_not_move_to_a_version_that_cannot_read_their_data(trio: Nodes)
     def look(fleet: Fleet, views: Views) -> Awaitable[object]:
         target = trio.addresses[2]
         older = Views({**views, target: replace(views[target], info={"redis_version": "4.0.14"})})
-        return measure(fleet, [step(trio, 0, 2, "0-99")], older)
+        return measure_moves(fleet, [step(trio, 0, 2, "0-99")], older)
 
     with pytest.raises(Refused) as ended:
         with_views(trio.addresses, look)
@@ -214,7 +214,7 @@ def test_a_key_that_would_block_its_node_too_long_is_refused(
     assert repr(big) in problem.message
     assert measured(trio, step(trio, 0, 2, f"{slot_of(small)}"))
     # A slot with a very large number of keys is scanned.
-    monkeypatch.setattr("clusterboot.keys.node_keys._MAX_LISTED", 3)
+    monkeypatch.setattr("clusterboot.keys.node_keys._MAX_LISTED_KEYS", 3)
     for number in range(10):
         trio.ok(0, "SET", f"{big}{number}", "x")
     assert refused(trio, moving).code == "key-too-big"
@@ -227,7 +227,7 @@ def _copied(nodes: Nodes, moving: MoveSlots, node_timeout: int) -> list[Problem]
         mover = Mover(fleet, lambda event: None)
         timeout = {"cluster-node-timeout": str(node_timeout)}
         views = Views({name: replace(view, config=view.config | timeout) for name, view in views.items()})
-        await mover.run([Transfer(moving, {}, "copy")], views)
+        await mover.run([PlannedMove(moving, {}, "copy")], views)
         return [*mover.stuck.values()]
 
     return with_views(nodes.addresses, move)
@@ -276,9 +276,9 @@ def test_arrays_are_weighed_and_compared(trio: Nodes) -> None:
         weight = await measure_key(fleet, source.name, 0, key)
         assert weight.members == 10_000
         assert 0.002 < weight.seconds < 0.005
-        assert await same_value(fleet, source, target, 0, key)
+        assert await has_same_value(fleet, source, target, 0, key)
         trio.ok(0, "ARSET", key, 5, "x")
-        assert not await same_value(fleet, source, target, 0, key)
+        assert not await has_same_value(fleet, source, target, 0, key)
 
     with_views(trio.addresses, look)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from clusterboot.base.slots import slot_of
-from clusterboot.keys.compare_values import alike, same_value
+from clusterboot.keys.compare_values import has_same_value, small_equal_keys
 from clusterboot.keys.key_copies import with_copies
 from clusterboot.nodes.views import Views
 from clusterboot.wire.client import Fleet
@@ -98,7 +98,7 @@ def test_values_with_one_huge_element_or_in_one_block_are_compared(trio: Nodes) 
 
     async def compare(fleet: Fleet, views: Views) -> list[bool]:
         _, source, target = views.values()
-        return [await same_value(fleet, source, target, 0, key) for _, key, *_ in commands]
+        return [await has_same_value(fleet, source, target, 0, key) for _, key, *_ in commands]
 
     assert with_views(trio.addresses, compare) == [True] * 3
 
@@ -110,7 +110,7 @@ def test_a_value_that_is_big_on_either_node_is_not_dumped_with_the_small_ones(tr
 
     async def compare(fleet: Fleet, views: Views) -> frozenset[str]:
         _, source, target = views.values()
-        return await alike(fleet, source, target, 0, ["{0}a", "{0}b"])
+        return await small_equal_keys(fleet, source, target, 0, ["{0}a", "{0}b"])
 
     assert with_views(trio.addresses, compare) == {"{0}a"}
     assert trio.info(2, "commandstats")["cmdstat_dump"].startswith("calls=1,")

@@ -72,7 +72,7 @@ def test_the_hint_keeps_all_keys_of_a_slot_that_two_other_nodes_have(trio: Nodes
         send_asking(trio, index, *(("SET", key, index) for key in own_keys))
     problem = refused(settled, trio.addresses)
     assert problem.code == "open-slot-unclear"
-    stable, mark, listing, bring, *_, delete = re.findall(r"'([A-Z].*?)'", str(problem.unless))
+    stable, mark, listing, bring, *_, delete = re.findall(r"'([A-Z].*?)'", str(problem.server_steps))
     trio.ok(0, *stable.split())
     refusals = []
     for index in (1, 2):

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from clusterboot.base.slots import COUNT
+from clusterboot.base.slots import SLOT_COUNT
 from clusterboot.nodes.parsing import parse_fields
 from tests.harness import shards
 from tests.harness.cli import launch
@@ -49,7 +49,7 @@ def test_all_slots_arrive_although_a_source_dies(server_kind: str, start: Start,
     with launch(*up) if atomic else launch(*driven, module="tests.servers.drivers.signalled_run") as run:
         six.until(lambda: process.poll() is not None or (atomic and _sends(six, victim)), "it sends slots")
         six.servers.kill(victim)
-        final = COUNT - 16000 + 2 * _GIVEN
+        final = SLOT_COUNT - 16000 + 2 * _GIVEN
         six.until(lambda: shards.counts(target)[target] == final or run.poll() is not None, "all arrive", 60)
         run.send_signal(signal.SIGINT)
         out, err = run.communicate(timeout=30)

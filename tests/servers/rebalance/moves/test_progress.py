@@ -14,25 +14,25 @@ from typing import Any
 
 import pytest
 
-from clusterboot.base.deadline import Deadline, progress
+from clusterboot.base.deadline import Deadline, note_progress
 from clusterboot.base.slots import Slots, slot_of
-from clusterboot.events import Event, Moved
+from clusterboot.events import Event, MoveProgress
 from clusterboot.keys import modules
-from clusterboot.keys.big_keys import too_big
-from clusterboot.keys.compare_values import same_value
+from clusterboot.keys.big_keys import big_key_refusals
+from clusterboot.keys.compare_values import has_same_value
 from clusterboot.keys.node_keys import count_keys
 from clusterboot.moves import half_moved_slots, move
 from clusterboot.moves.slot_owners import set_slots
-from clusterboot.nodes.versions import Method
+from clusterboot.nodes.versions import MoveMethod
 from clusterboot.nodes.views import Views
-from clusterboot.operations.up import Request, up
+from clusterboot.operations.up import UpRequest, up
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.rebalance.slot_survey import read_contents
-from clusterboot.results import Transfer
+from clusterboot.results import PlannedMove
 from clusterboot.topology import load
 from clusterboot.wire.client import Fleet
-from clusterboot.wire.node_commands import name_of
-from clusterboot.wire.raw import packed
+from clusterboot.wire.node_commands import command_name
+from clusterboot.wire.raw import encode_command
 from clusterboot.wire.replies import Command, Reply
 from tests.harness.asking import fleet_of, views_of
 from tests.harness.resp import Connection
@@ -56,15 +56,15 @@ class Counting(Deadline):
         super().__init__(60, bounded=False)
         self.requests = self.longest = self.advances = 0
 
-    def _set_limit(self) -> None:
+    def _reschedule(self) -> None:
         self.requests, self.advances = 0, self.advances + 1
-        super()._set_limit()
+        super()._reschedule()
 
     def watch(self, fleet: Fleet) -> Fleet:
         ask = fleet.ask
 
         async def counting(name: str, *commands: Command, **options: Any) -> list[Reply]:
-            self.requests += bool({*map(name_of, commands)} - _POLLS)
+            self.requests += bool({*map(command_name, commands)} - _POLLS)
             self.longest = max(self.longest, self.requests)
             return await ask(name, *commands, **options)
 
@@ -100,9 +100,9 @@ def test_checks_that_read_all_keys_count(trio: Nodes, slots: range) -> None:
 
     async def check(fleet: Fleet, source: Any, *_: object) -> None:
         own = source.me.slots
-        await too_big(fleet, source, own, await count_keys(fleet, source, own), 0.05)
-        await modules._module_type(fleet, source, own)
-        progress()  # otherwise reading the same slots again is a mere repeat
+        await big_key_refusals(fleet, source, own, await count_keys(fleet, source, own), 0.05)
+        await modules._find_module_type(fleet, source, own)
+        note_progress()  # otherwise reading the same slots again is a mere repeat
         await read_contents(fleet, [source], "keys")
 
     assert counted(trio, check).longest <= _MOST_REQUESTS
@@ -114,7 +114,7 @@ def test_comparing_a_long_value_counts(trio: Nodes) -> None:
     send_asking(trio, 2, ("RPUSH", "{0}", *range(60_000)))
 
     async def compare(fleet: Fleet, _: Any, source: Any, target: Any) -> None:
-        assert await same_value(fleet, source, target, 0, "{0}")
+        assert await has_same_value(fleet, source, target, 0, "{0}")
 
     assert counted(trio, compare).longest <= _MOST_REQUESTS
 
@@ -147,7 +147,9 @@ def rebalanced(file: Path) -> Counting:
         deadline, fleet = Counting(), Fleet(topology, lambda node: (None, None))
         try:
             watched = deadline.watch(fleet)
-            await up(Request(topology, watched, lambda event: None, deadline, rebalance=True, keep=str))
+            await up(
+                UpRequest(topology, watched, lambda event: None, deadline, rebalance=True, save_value=str)
+            )
         finally:
             await fleet.close()
         return deadline
@@ -157,7 +159,7 @@ def rebalanced(file: Path) -> Counting:
 
 def test_the_bytes_of_one_big_key_count(trio: Nodes) -> None:
     value, advances = random.Random(0).randbytes(5 * 2**20), []
-    for command in (packed(b"SET", b"{3}", value), packed(b"DUMP", b"{3}")):
+    for command in (encode_command(b"SET", b"{3}", value), encode_command(b"DUMP", b"{3}")):
 
         async def transfer(fleet: Fleet, view: Any, *_: object, command: bytes = command) -> None:
             async with fleet.raw(view.name) as connection:
@@ -167,13 +169,15 @@ def test_the_bytes_of_one_big_key_count(trio: Nodes) -> None:
     assert min(advances) >= 5
 
 
-def move_slot(trio: Nodes, method: Method, report: Callable[[Event], None] = lambda event: None) -> Counting:
+def move_slot(
+    trio: Nodes, method: MoveMethod, report: Callable[[Event], None] = lambda event: None
+) -> Counting:
     """Move one slot from the first node to the second."""
 
     async def run(fleet: Fleet, *views: Any) -> None:
         step = MoveSlots(*trio.addresses[:2], Slots.parse("0"))
         mover = move.Mover(fleet, report)
-        await mover.run([Transfer(step, {0: 10}, method)], Views({view.name: view for view in views}))
+        await mover.run([PlannedMove(step, {0: 10}, method)], Views({view.name: view for view in views}))
 
     return counted(trio, run)
 
@@ -188,8 +192,8 @@ def test_copying_counts_whatever_total_was_reported_before(trio: Nodes) -> None:
 def test_waiting_for_a_save_counts_while_it_advances(trio: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     """The save takes at least 2.5 s, and reports how far it has come once a second."""
     saved: list[float] = []
-    monkeypatch.setattr(move, "_TELL_SECONDS", 0.05)
-    monkeypatch.setattr(Counting, "progress", lambda self, *numbers, of: saved.extend(numbers))
+    monkeypatch.setattr(move, "_PROGRESS_SECONDS", 0.05)
+    monkeypatch.setattr(Counting, "note_progress", lambda self, *numbers, of: saved.extend(numbers))
     set_keys(trio, SOURCE, keys_in(range(500), 5000))
     trio.ok(SOURCE, "CONFIG", "SET", "rdb-key-save-delay", 500)
     trio.ok(SOURCE, "BGSAVE")
@@ -202,13 +206,13 @@ def test_waiting_for_a_save_counts_while_it_advances(trio: Nodes, monkeypatch: p
 def test_keys_that_clients_add_do_not_keep_a_stuck_job_alive(
     trio: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(move, "_TELL_SECONDS", 0.02)
-    monkeypatch.setattr("clusterboot.moves.valkey_jobs.MAX_WAITING_TO_PAUSE", 60)
+    monkeypatch.setattr(move, "_PROGRESS_SECONDS", 0.02)
+    monkeypatch.setattr("clusterboot.moves.valkey_jobs.STARVED_SECONDS", 60)
     cluster, numbers, reported = Cluster(trio.servers, 3, trio.folder), count(), []
     set_keys(trio, SOURCE, keys_in(range(1), 10))
 
     def write_more(event: Event) -> None:
-        if isinstance(event, Moved) and len(reported) < 20:
+        if isinstance(event, MoveProgress) and len(reported) < 20:
             reported.append(event.keys)
             # Redis shows only the target's total, and Valkey the keys in the moving slots.
             index, slots = (SOURCE, range(1)) if cluster.valkey else (1, range(9000, 9001))
@@ -235,7 +239,7 @@ def test_a_new_replica_waits_for_a_slow_save_that_advances(start: Start) -> None
         fleet = fleet_of(nodes.addresses)
         try:
             deadline = Deadline(8, bounded=False)
-            return (await up(Request(topology, fleet, lambda event: None, deadline, rebalance=True))).ready
+            return (await up(UpRequest(topology, fleet, lambda event: None, deadline, rebalance=True))).ready
         finally:
             await fleet.close()
 

@@ -11,12 +11,12 @@ import pytest
 
 from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import ClusterbootError, NodeFailed, Problem, Refused
-from clusterboot.keys.modules import unreadable
-from clusterboot.moves.measure import measure
-from clusterboot.moves.target_memory import no_evictions
+from clusterboot.keys.modules import module_refusals
+from clusterboot.moves.measure import measure_moves
+from clusterboot.moves.target_memory import fail_on_eviction
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import MoveSlots
-from clusterboot.results import Transfer
+from clusterboot.results import PlannedMove
 from clusterboot.wire.client import Fleet
 from tests.conftest import need
 from tests.harness import by_jobs
@@ -30,9 +30,9 @@ from tests.servers.trio import keys_in
 SOURCE, PLAIN, HARDENED = range(3)
 
 
-def measured(nodes: Nodes, target: int, slots: str, source: int = SOURCE) -> Transfer:
+def measured(nodes: Nodes, target: int, slots: str, source: int = SOURCE) -> PlannedMove:
     step = MoveSlots(nodes.addresses[source], nodes.addresses[target], Slots.parse(slots))
-    [transfer] = with_views(nodes.addresses, lambda fleet, views: measure(fleet, [step], views))
+    [transfer] = with_views(nodes.addresses, lambda fleet, views: measure_moves(fleet, [step], views))
     return transfer
 
 
@@ -123,7 +123,7 @@ def test_keys_of_modules_are_not_copied_to_a_node_without_them(kind: str, start:
         def look(fleet: Fleet, views: Views) -> Awaitable[list[Problem]]:
             [view] = views.values()
             plain = replace(view, info={**view.info, "module": ""})
-            return unreadable(fleet, view, plain, Slots.parse(slots))
+            return module_refusals(fleet, view, plain, Slots.parse(slots))
 
         return [problem.code for problem in with_views(node.addresses, look, **login)]
 
@@ -152,7 +152,7 @@ def test_a_copy_stops_when_its_target_evicts_keys(trio: Nodes) -> None:
 
     async def move(fleet: Fleet, views: Views) -> None:
         source, target = (views[trio.addresses[index]] for index in (SOURCE, PLAIN))
-        async with no_evictions(fleet, source, target, Slots.parse("0-9")):
+        async with fail_on_eviction(fleet, source, target, Slots.parse("0-9")):
             write(trio, *(("SET", key, "x" * 1000) for key in keys), to=PLAIN)
 
     with pytest.raises(NodeFailed) as failed, full(trio, PLAIN):

@@ -11,10 +11,10 @@ import pytest
 from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import NodeFailed, Refused, UsageError
 from clusterboot.moves.conflicting_values import ConflictingValues
-from clusterboot.moves.copying import Copy, WindowState
+from clusterboot.moves.copying import WindowCopy, WindowState
 from clusterboot.nodes.views import Views
 from clusterboot.plan.copy_pace import Pace
-from clusterboot.wire.ask import PING, together
+from clusterboot.wire.ask import PING, ask_atomically
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.replies import Command, Reply
 from tests.harness.asking import with_views
@@ -37,7 +37,7 @@ def importing(trio: Nodes) -> Nodes:
 
 async def assert_unwatched(nodes: Nodes, fleet: Fleet) -> None:
     send_asking(nodes, 2, ("SET", KEY, "changed"))
-    assert await together(fleet, nodes.addresses[2], PING) == ["PONG"]
+    assert await ask_atomically(fleet, nodes.addresses[2], PING) == ["PONG"]
 
 
 @pytest.mark.parametrize("why", ["expired", "disk full", "no DUMP"])
@@ -54,7 +54,7 @@ def test_a_key_that_cannot_be_saved_is_unwatched(importing: Nodes, why: str) -> 
     async def give_way(fleet: Fleet, views: Views) -> None:
         _, owner, holder = views.values()
         with pytest.raises(error) if error else nullcontext():
-            await ConflictingValues(fleet, keep).give_way(holder, owner, 0, KEY)
+            await ConflictingValues(fleet, keep).save_and_remove(holder, owner, 0, KEY)
         await assert_unwatched(importing, fleet)
 
     with_views(importing.addresses, give_way, **OPS)
@@ -64,16 +64,18 @@ def test_a_key_that_cannot_be_saved_is_unwatched(importing: Nodes, why: str) -> 
 def test_a_copy_that_cannot_be_withdrawn_is_unwatched(
     importing: Nodes, error: BaseException, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def ask_source(copy: Copy, database: int, *commands: Command) -> list[Reply]:
+    async def ask_source(copy: WindowCopy, database: int, *commands: Command) -> list[Reply]:
         raise error
 
-    monkeypatch.setattr(Copy, "_ask", ask_source)
+    monkeypatch.setattr(WindowCopy, "_ask", ask_source)
 
     async def withdraw(fleet: Fleet, views: Views) -> None:
         _, source, target = views.values()
         state, doubles = WindowState(), ConflictingValues(fleet, None)
         with pytest.raises(type(error)):
-            await Copy(fleet, source, target, Slots(), Pace(), ("", 0), state, doubles)._withdraw(0, KEY)
+            await WindowCopy(
+                fleet, source, target, Slots(), Pace(), ("", 0), state, doubles
+            )._delete_target_copy(0, KEY)
         await assert_unwatched(importing, fleet)
 
     with_views(importing.addresses, withdraw, **OPS)
