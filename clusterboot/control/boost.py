@@ -259,7 +259,7 @@ class Boost:
         original = self._lowered.get(name) or self._borrowed[name]
         wanted = borrowed.lowered_values(original, timeout, self.high_timeout_ms)
         assert wanted is not None, "it was lowered before"
-        # Skip the delay: it is already low, or the user has put full syncs on hold (`safety/held_copies`).
+        # Skip the delay: it is already low, or the user has put full syncs on hold (`safety/held_syncs`).
         wanted.pop(SYNC_DELAY, None)
         with suppress(NodeFailed, TimeoutError):
             async with asyncio.timeout(_SET_TIMEOUT_SECONDS):

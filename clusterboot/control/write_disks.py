@@ -1,4 +1,4 @@
-"""Makes nodes write their memory to disk, so that a restart changes nothing. `nodes/disks` decides when."""
+"""Makes nodes write their memory to disk, so that a restart changes nothing. `nodes/data_files` decides when."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from dataclasses import replace
 from clusterboot.base.deadline import Deadline, note_progress
 from clusterboot.base.wording import duration
 from clusterboot.errors import Exit, NodeFailed, Problem
-from clusterboot.nodes.disks import REWRITE_AOF, SAVE, Disk, outdated_disk_warning
-from clusterboot.nodes.history import AOF_PREAMBLE
+from clusterboot.nodes.data_files import REWRITE_AOF, SAVE, Disk, outdated_disk_warning
 from clusterboot.nodes.parsing import parse_fields, parse_info
+from clusterboot.nodes.replication_history import AOF_PREAMBLE
 from clusterboot.nodes.saves import is_saving, save_progress
 from clusterboot.nodes.views import View
 from clusterboot.wire.ask import COMMAND_STATS, PERSISTENCE, POLL_SECONDS, Asker, poll_while

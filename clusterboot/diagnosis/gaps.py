@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from clusterboot.diagnosis import blocked, bus_tls, wrong_address
+from clusterboot.diagnosis import bus_tls, gap_problems, wrong_address
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, gaps_by_peer
 from clusterboot.errors import Problem
 from clusterboot.nodes.views import group_pairs
@@ -40,7 +40,7 @@ def _just_reconnected(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> 
     # Rely on CLUSTER LINKS, because CLUSTER NODES shows a link as connected while it is still being dialed.
     established = (gap for gap in gaps if evidence.links.get(gap.node, {}).get(gap.address))
     if returned := [gap for gap in established if gap.kind == "fail"]:
-        yield blocked.reconnected_problem(returned), returned
+        yield gap_problems.reconnected_problem(returned), returned
 
 
 def _tls_on_one_side(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
@@ -81,16 +81,18 @@ def _other_source_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence)
 
 def _former_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     peers = gaps_by_peer(gaps).values()
-    former = [its_gaps for its_gaps in peers if all(blocked.is_former_address(bus, gap) for gap in its_gaps)]
+    former = [
+        its_gaps for its_gaps in peers if all(gap_problems.is_former_address(bus, gap) for gap in its_gaps)
+    ]
     if moved := [gap for its_gaps in former for gap in its_gaps]:
-        yield blocked.moved_problem(bus, moved, evidence), moved
+        yield gap_problems.moved_problem(bus, moved, evidence), moved
 
 
 def _announced_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     for name, its_gaps in gaps_by_peer(gaps).items():
         if all(gap.address.host != bus.views[name].ip for gap in its_gaps):
             explained = [gap for gap in gaps if name in (gap.node, gap.peer)]
-            yield blocked.announced_address_problem(bus, its_gaps, evidence), explained
+            yield gap_problems.announced_address_problem(bus, its_gaps, evidence), explained
 
 
 def _network_split(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
@@ -101,7 +103,7 @@ def _network_split(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Ite
     across = [gap for gap in inside if side[gap.node] != side[gap.peer]]
     directions = {(side[gap.node], side[gap.peer]) for gap in across}
     if across and all((there, here) in directions for here, there in directions):
-        yield blocked.split_problem(groups, evidence), across
+        yield gap_problems.split_problem(groups, evidence), across
 
 
 def _cut_off_nodes(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
@@ -114,7 +116,7 @@ def _cut_off_nodes(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Ite
     for names in [[name] for name in isolated] if len(isolated) < 3 else [isolated]:
         explained = [gap for gap in gaps if gap.node in names or gap.peer in names]
         yield (
-            blocked.cut_off_problem(names, [gap for gap in explained if gap.peer in names], evidence),
+            gap_problems.cut_off_problem(names, [gap for gap in explained if gap.peer in names], evidence),
             explained,
         )
 
@@ -127,16 +129,16 @@ def _outgoing_blocked(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> 
             evidence.ports.get(gap.address) == "open" or bus.is_seen(gap.peer) for gap in its_gaps
         )
         if len(its_gaps) > 1 and reachable and not bus.seen_by(name):
-            yield blocked.outgoing_blocked_problem(name, its_gaps, evidence), its_gaps
+            yield gap_problems.outgoing_blocked_problem(name, its_gaps, evidence), its_gaps
 
 
 def _blocked_both_ways(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     directions = {(gap.node, gap.peer): gap for gap in gaps}
     for gap in gaps:
         reverse = directions.get((gap.peer, gap.node))
-        if reverse is not None and not blocked.is_handshake_stuck([gap, reverse], evidence):
+        if reverse is not None and not gap_problems.is_handshake_stuck([gap, reverse], evidence):
             del directions[gap.node, gap.peer]  # so that `reverse` does not report the same pair again
-            yield blocked.both_ways_problem(reverse, gap, evidence), [gap, reverse]
+            yield gap_problems.both_ways_problem(reverse, gap, evidence), [gap, reverse]
 
 
 def _source_address_or_firewall(
@@ -151,7 +153,7 @@ def _unreachable_peers(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
     """Yield one problem per set of peers that the same nodes fail to reach in the same way, up to a limit."""
 
     def signature(its_gaps: Sequence[Gap]) -> tuple[str | None, ...]:
-        texts = blocked.cannot_reach_phrase(bus, its_gaps), blocked.symptom_text(its_gaps, evidence)
+        texts = gap_problems.cannot_reach_phrase(bus, its_gaps), gap_problems.symptom_text(its_gaps, evidence)
         return *texts, evidence.ports.get(its_gaps[0].address)
 
     similar = group_pairs(
@@ -159,9 +161,9 @@ def _unreachable_peers(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
     )
     groups = list(similar.values())
     for its_gaps in groups[:MAX_PER_KIND]:
-        yield blocked.unreachable_problem(bus, its_gaps, evidence), its_gaps
+        yield gap_problems.unreachable_problem(bus, its_gaps, evidence), its_gaps
     if more := [gap for its_gaps in groups[MAX_PER_KIND:] for gap in its_gaps]:
-        yield blocked.more_gaps_problem(more, evidence), more
+        yield gap_problems.more_gaps_problem(more, evidence), more
 
 
 _RULES: tuple[Rule, ...] = (

@@ -13,13 +13,13 @@ from clusterboot.diagnosis.bus import Evidence
 from clusterboot.diagnosis.reasons import Findings
 from clusterboot.diagnosis.replica_buffer import overflow_problem, overflow_remark, raise_limit_remedy
 from clusterboot.errors import Cause, Kind, Lasting, Problem, Urgency, join_steps, not_ready
-from clusterboot.nodes.history import bytes_ahead
 from clusterboot.nodes.masterauth import masterauth_remedy
 from clusterboot.nodes.ports import dialed_port, dials_old_address, peer_port
+from clusterboot.nodes.replication_history import bytes_ahead
 from clusterboot.nodes.versions import missing_modules, version_problem
 from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.nodes.waiting_replicas import HOLD_MIN_SECONDS
-from clusterboot.safety.held_copies import hold_warnings, save_and_stop_step
+from clusterboot.safety.held_syncs import hold_warnings, save_and_stop_step
 from clusterboot.topology import Node
 
 _LOAD_MODULES_STEP = (

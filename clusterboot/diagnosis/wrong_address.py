@@ -19,13 +19,13 @@ from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_loopback_address
 from clusterboot.base.command_lines import UP, call_line, config_set_lines
 from clusterboot.base.slots import SLOT_COUNT
 from clusterboot.base.wording import inflect, it_or_them, join_some, join_words
-from clusterboot.diagnosis.blocked import cannot_reach_phrase, is_handshake_stuck, symptom_text
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, bus_problem
+from clusterboot.diagnosis.gap_problems import cannot_reach_phrase, is_handshake_stuck, symptom_text
 from clusterboot.errors import Lasting, Problem, Remedy, Urgency, join_steps
 from clusterboot.nodes.addressing import ANNOUNCE_BUS_PORT, ANNOUNCE_IP, ANNOUNCE_PORT, PUBLISH_BUS_PORTS
 from clusterboot.nodes.ports import bus_has_tls, default_bus_port
 from clusterboot.nodes.views import View, group_pairs, to_int
-from clusterboot.safety.held_copies import unheld_nodes
+from clusterboot.safety.held_syncs import unheld_nodes
 from clusterboot.safety.newer_replicas import promote_remedy
 
 # Fields of CLUSTER INFO.

@@ -7,9 +7,9 @@ from math import inf
 
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import duration
-from clusterboot.diagnosis.lasting import seconds_to_confirm_all
 from clusterboot.diagnosis.reasons import Findings
 from clusterboot.diagnosis.verdict import UNRESPONSIVE, served_slots, served_suffix
+from clusterboot.diagnosis.wait_times import seconds_to_confirm_all
 from clusterboot.errors import Cause, Exit, OutOfTime, Problem, not_ready
 from clusterboot.forming.run import Run
 from clusterboot.observe.investigate import INVESTIGATION_SECONDS, find_away, find_reasons

@@ -14,7 +14,7 @@ from clusterboot.base.slots import Slots
 from clusterboot.errors import Cause, NodeFailed
 from clusterboot.keys.compare_values import has_same_value, small_equal_keys
 from clusterboot.keys.node_keys import ask_per_key, count_keys_by_db, iter_keys, key_counts
-from clusterboot.nodes.history import bytes_ahead_of_replica
+from clusterboot.nodes.replication_history import bytes_ahead_of_replica
 from clusterboot.nodes.views import KeyDifference, View, Views
 from clusterboot.nodes.waiting_replicas import (
     has_syncs_on_hold,

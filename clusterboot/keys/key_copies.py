@@ -11,8 +11,8 @@ from itertools import starmap
 from clusterboot.errors import NodeFailed
 from clusterboot.keys.node_keys import count_commands, getkeys_commands, key_counts
 from clusterboot.nodes.failovers import took_over_with_data, was_elected
-from clusterboot.nodes.history import shares_history
 from clusterboot.nodes.ports import is_dialing
+from clusterboot.nodes.replication_history import shares_history
 from clusterboot.nodes.views import Peer, View, Views, to_int
 from clusterboot.nodes.waiting_replicas import is_superseded, kept_running
 from clusterboot.wire.ask import Asker, ask_or_raise

@@ -26,7 +26,7 @@ from clusterboot.nodes.memory import memory_and_limit
 from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.plan.steps import AddSlots, Step
-from clusterboot.safety.held_copies import OLD_KEYS_CAUTION
+from clusterboot.safety.held_syncs import OLD_KEYS_CAUTION
 from clusterboot.wire.ask import CLUSTER_INFO, DBSIZE, Asker, ask_atomically
 from clusterboot.wire.replies import Rejected, explain_reply, raise_errors
 

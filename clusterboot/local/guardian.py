@@ -33,7 +33,7 @@ import time
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 
-from clusterboot.local import remains
+from clusterboot.local import cleanup
 
 CONFIG, LOG = "server.conf", "log"
 # Seconds between SIGTERM and SIGKILL for the user's command when clusterboot is gone.
@@ -59,7 +59,7 @@ def main(directory: str, server: str, control: int, inherited: Sequence[int]) ->
         os.dup2(null, fd)
     for fd in (control, *inherited):
         os.set_inheritable(fd, False)
-    is_subreaper = remains.adopt_orphans()
+    is_subreaper = cleanup.adopt_orphans()
     pid = os.fork()
     if pid == 0:
         try:
@@ -69,11 +69,11 @@ def main(directory: str, server: str, control: int, inherited: Sequence[int]) ->
     for fd in (control, *streams, *inherited):
         os.close(fd)
     os.chdir("/")
-    remains.remove_abandoned(os.path.dirname(directory))  # noqa: PTH120 (pathlib would double the startup time)
+    cleanup.remove_abandoned(os.path.dirname(directory))  # noqa: PTH120 (pathlib would double the startup time)
     _, status = os.waitpid(pid, 0)
     if status != 0:
-        remains.ProcessTree(is_subreaper).terminate(GRACE_SECONDS)
-        remains.remove_directory(directory)
+        cleanup.ProcessTree(is_subreaper).terminate(GRACE_SECONDS)
+        cleanup.remove_directory(directory)
     os._exit(min(status, 1))
 
 
@@ -87,12 +87,12 @@ class Guardian:
         self._control = control
         self._command_fds = command_fds
         self._signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])
-        self._is_subreaper = remains.adopt_orphans()
+        self._is_subreaper = cleanup.adopt_orphans()
         self._input = io.BufferedReader(SocketReader(control))
         self._server_pids: dict[int, int] = {}
         self._command_pid = 0
         self._leads_group = False
-        self._tree: remains.ProcessTree | None = None
+        self._tree: cleanup.ProcessTree | None = None
         self._exited_at = 0.0
 
     def guard(self) -> None:
@@ -105,12 +105,12 @@ class Guardian:
                 if verb == "start":
                     self._start_server(number)
                 elif verb == "stop" and number in self._server_pids:
-                    remains.try_on_process(os.killpg, self._server_pids[number], signal.SIGKILL)
+                    cleanup.try_on_process(os.killpg, self._server_pids[number], signal.SIGKILL)
                 elif verb == "command":
                     self._start_command(number)
                 elif verb == "signal" and self._command_pid:
                     # Signal the whole process group only if the command leads it.
-                    remains.try_on_process(
+                    cleanup.try_on_process(
                         os.killpg if self._leads_group else os.kill, self._command_pid, number
                     )
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
@@ -127,15 +127,15 @@ class Guardian:
             self._tree.terminate(GRACE_SECONDS)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         for pid in self._server_pids.values():
-            remains.try_on_process(os.killpg, pid, signal.SIGKILL)
+            cleanup.try_on_process(os.killpg, pid, signal.SIGKILL)
         for pid in self._server_pids.values():
             os.waitpid(pid, 0)
         with suppress(ChildProcessError):
             # A server that is a script may have left processes behind.
             while os.waitpid(-1, os.WNOHANG)[0]:
                 pass
-            remains.ProcessTree(self._is_subreaper).terminate(0.0)
-        remains.remove_directory(self._directory)
+            cleanup.ProcessTree(self._is_subreaper).terminate(0.0)
+        cleanup.remove_directory(self._directory)
 
     def _reap(self, *_: object) -> None:
         with suppress(ChildProcessError):
@@ -164,13 +164,13 @@ class Guardian:
     def _start_server(self, port: int) -> None:
         if not self._server_pids:
             # Keep other guardians from removing the directory. The lock is released when this process exits.
-            remains.lock_directory(self._directory)
+            cleanup.lock_directory(self._directory)
         parent = os.getpid()
         pid = os.fork()
         if pid == 0:
             try:
                 os.setpgid(0, 0)
-                remains.signal_on_parent_exit(parent, signal.SIGKILL)
+                cleanup.signal_on_parent_exit(parent, signal.SIGKILL)
                 _reset_signals(())
                 os.umask(0o077)
                 os.chdir(f"{self._directory}/{port}")
@@ -197,7 +197,7 @@ class Guardian:
         if pid == 0:
             try:
                 os.setpgid(0, group)
-                remains.signal_on_parent_exit(parent, signal.SIGTERM)
+                cleanup.signal_on_parent_exit(parent, signal.SIGTERM)
                 for stream, fd in zip(self._command_fds, _STANDARD_FDS, strict=False):
                     os.dup2(stream, fd)
                 for fd in self._command_fds[len(_STANDARD_FDS) :]:
@@ -223,7 +223,7 @@ class Guardian:
             self._send(f"failed {reason.decode()} 0")
             return
         self._command_pid, self._leads_group = pid, group == 0
-        self._tree = remains.ProcessTree(
+        self._tree = cleanup.ProcessTree(
             self._is_subreaper, self._server_pids.values, pid if self._leads_group else 0
         )
         self._send(f"began {pid} {group}")
@@ -239,7 +239,7 @@ class SocketReader(io.RawIOBase):
     def __init__(self, control: int) -> None:
         """Arrange for signals to wake this reader, which must be the only one in the process."""
         self._control = control
-        self._wakeup_fd, self._poller = remains.open_wakeup_pipe()
+        self._wakeup_fd, self._poller = cleanup.open_wakeup_pipe()
         self._poller.register(control, select.POLLIN)
 
     def readable(self) -> bool:
@@ -264,4 +264,4 @@ def _reset_signals(ignore: Sequence[int], mask: Collection[int] = ()) -> None:
 
 def _make_group_leader(pid: int) -> None:
     """Make a child a process group leader. The child does this too, because either process may run first."""
-    remains.try_on_process(os.setpgid, pid, pid)
+    cleanup.try_on_process(os.setpgid, pid, pid)

@@ -24,7 +24,7 @@ from pathlib import Path
 
 from clusterboot.base.background import python_command
 from clusterboot.errors import ClusterbootError, Exit
-from clusterboot.local import remains
+from clusterboot.local import cleanup
 
 # The same exit statuses as env(1) and timeout(1). See "Exit Status" in the POSIX page for env.
 EXIT_FAILED, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 125, 126, 127
@@ -67,7 +67,7 @@ class GuardianClient:
         """Start a guardian for the binary `server`. With `runs_command`, it can also run the user's command."""
         # The name is random, so that no other user can create the directory first. That matters because the
         # guardian starts before the directory exists.
-        name = f"{remains.DIRECTORY_PREFIX}{os.urandom(8).hex()}"
+        name = f"{cleanup.DIRECTORY_PREFIX}{os.urandom(8).hex()}"
         self.directory = Path(os.path.realpath(tempfile.gettempdir()), name)
         self.pids: dict[int, int] = {}
         self.server_exits: dict[int, int] = {}
@@ -95,7 +95,7 @@ class GuardianClient:
                 start_new_session=not runs_command,
             )
         try:
-            self._lock = remains.make_directory(str(self.directory))
+            self._lock = cleanup.make_directory(str(self.directory))
         except BaseException:
             self.close()
             raise
@@ -165,11 +165,11 @@ class GuardianClient:
 
     def _kill_and_clean_up(self) -> None:
         for pid in self.pids.values():
-            remains.try_on_process(os.killpg, pid, signal.SIGKILL)
+            cleanup.try_on_process(os.killpg, pid, signal.SIGKILL)
         if self.command_pid and self.exit_status is None:
-            for pid in {self.command_pid} | remains.descendants(self.command_pid):
-                remains.try_on_process(os.kill, pid, signal.SIGKILL)
-        remains.remove_directory(str(self.directory))
+            for pid in {self.command_pid} | cleanup.descendants(self.command_pid):
+                cleanup.try_on_process(os.kill, pid, signal.SIGKILL)
+        cleanup.remove_directory(str(self.directory))
 
     def _write(self, data: bytes) -> None:
         try:
@@ -253,7 +253,7 @@ def execute(
     """
     path = find_command(command[0])
     group = 0 if _foreground_group() is None else os.getpgrp()
-    wakeup_fd, poller = remains.open_wakeup_pipe()
+    wakeup_fd, poller = cleanup.open_wakeup_pipe()
     for name in _FORWARDED_SIGNALS:
         if name not in ignore:
             signal.signal(name, lambda *_: None)

@@ -18,10 +18,10 @@ from clusterboot.control.write_disks import read_disk
 from clusterboot.errors import ClusterbootError, Exit, Kind, Problem, Refused, warning
 from clusterboot.keys.big_keys import max_dump_bytes
 from clusterboot.keys.node_keys import add_missing_keys, ask_in_db, ask_per_key, batches
-from clusterboot.nodes.history import has_exchanged_meet, was_promoted
+from clusterboot.nodes.replication_history import has_exchanged_meet, was_promoted
 from clusterboot.nodes.views import View, Views, group_pairs
 from clusterboot.results import RecordAddedKeys
-from clusterboot.safety.held_copies import OLD_KEYS_CAUTION
+from clusterboot.safety.held_syncs import OLD_KEYS_CAUTION
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.replies import Command
 

@@ -19,7 +19,6 @@ from math import inf
 
 from clusterboot.base.slots import NO_SLOTS, SLOT_COUNT, Slots
 from clusterboot.errors import NodeFailed, Refused
-from clusterboot.moves.arrival import STATS_AND_MEMORY, TargetLosses
 from clusterboot.moves.job import (
     MAX_SILENT_SECONDS,
     Job,
@@ -31,6 +30,7 @@ from clusterboot.moves.job import (
     retryable_or_raise,
     slots_moving_refusal,
 )
+from clusterboot.moves.target_losses import STATS_AND_MEMORY, TargetLosses
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, to_int
 from clusterboot.plan.copy_pace import leading_slots

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from clusterboot.base.slots import Slots
 from clusterboot.base.wording import megabytes
 from clusterboot.errors import NodeFailed, Problem, refusal
-from clusterboot.moves.arrival import STATS, TargetLosses
+from clusterboot.moves.target_losses import STATS, TargetLosses
 from clusterboot.nodes.memory import data_size
 from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.results import PlannedMove

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from clusterboot.nodes.history import took_over
+from clusterboot.nodes.replication_history import took_over
 from clusterboot.nodes.views import View, Views, to_int
 
 # `View.last_heard` stays below this for a peer that has been silent since the node started.

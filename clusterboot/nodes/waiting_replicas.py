@@ -6,9 +6,15 @@ from collections.abc import Iterator, Mapping
 from math import inf
 
 from clusterboot.nodes.borrowed import SYNC_DELAY
-from clusterboot.nodes.history import bytes_ahead, has_replicated, shares_history, took_over, was_promoted
 from clusterboot.nodes.lost_primaries import link_down_seconds
 from clusterboot.nodes.ports import is_dialing
+from clusterboot.nodes.replication_history import (
+    bytes_ahead,
+    has_replicated,
+    shares_history,
+    took_over,
+    was_promoted,
+)
 from clusterboot.nodes.views import View, Views, group_pairs, to_int
 
 DISKLESS_SYNC = "repl-diskless-sync"

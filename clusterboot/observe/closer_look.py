@@ -14,7 +14,7 @@ from clusterboot.observe.clone_search import find_clones
 from clusterboot.observe.look import look_at
 from clusterboot.observe.survey import SMALL_CLUSTER
 from clusterboot.safety import rescue
-from clusterboot.safety.held_copies import unheld_nodes
+from clusterboot.safety.held_syncs import unheld_nodes
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import Asker
 

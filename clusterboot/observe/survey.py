@@ -9,7 +9,7 @@ from clusterboot.base.wording import count_of
 from clusterboot.errors import Cause, NodeFailed, Problem
 from clusterboot.nodes import parsing
 from clusterboot.nodes.borrowed import SETTINGS
-from clusterboot.nodes.history import AOF_PREAMBLE, started_without_aof, was_promoted
+from clusterboot.nodes.replication_history import AOF_PREAMBLE, started_without_aof, was_promoted
 from clusterboot.nodes.views import View, to_int
 from clusterboot.wire.ask import (
     CLUSTER_LINKS,

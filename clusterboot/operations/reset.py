@@ -20,7 +20,7 @@ from clusterboot.control.write_disks import FLUSH_FUNCTIONS, read_disk, write_di
 from clusterboot.errors import Exit, Kind, NodeFailed, OutOfTime, Problem, not_ready, raise_problems
 from clusterboot.events import Phase, Reporter, Warnings
 from clusterboot.nodes.borrowed import handshake_seconds
-from clusterboot.nodes.disks import SAVE, Disk, outdated_disk_warning
+from clusterboot.nodes.data_files import SAVE, Disk, outdated_disk_warning
 from clusterboot.nodes.views import View, Views
 from clusterboot.observe.clone_search import find_clones
 from clusterboot.observe.investigate import AWAY_CHECK_SECONDS, find_away

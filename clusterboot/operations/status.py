@@ -10,11 +10,11 @@ from functools import partial
 
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import count_of
-from clusterboot.diagnosis.lasting import seconds_to_confirm_any
 from clusterboot.diagnosis.priority import prioritize
 from clusterboot.diagnosis.reasons import Findings, memory_problems, missing_slots_problem
 from clusterboot.diagnosis.slow_nodes import slow_node_warnings
 from clusterboot.diagnosis.verdict import UNRESPONSIVE, Judge, lost_slots, served_slots
+from clusterboot.diagnosis.wait_times import seconds_to_confirm_any
 from clusterboot.errors import Cause, ClusterbootError, Exit, Kind, NodeFailed, Problem, Urgency
 from clusterboot.events import Note, Phase, Reporter
 from clusterboot.goal.examine import Goal, examine
@@ -41,7 +41,7 @@ from clusterboot.plan.steps import AddSlots
 from clusterboot.results import NodeRow, StatusResult, node_rows
 from clusterboot.safety import preflight
 from clusterboot.safety.absent_nodes import with_start_advice
-from clusterboot.safety.held_copies import blocking_hold_problems
+from clusterboot.safety.held_syncs import blocking_hold_problems
 from clusterboot.safety.preflight import away_node_ids
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker, now

@@ -18,7 +18,7 @@ from clusterboot.base.slots import NO_SLOTS, Slots, union
 from clusterboot.base.wording import inflect, it_or_them, join_words
 from clusterboot.errors import Problem, join_steps, refusal
 from clusterboot.nodes.disputes import find_disputes
-from clusterboot.nodes.history import was_promoted
+from clusterboot.nodes.replication_history import was_promoted
 from clusterboot.nodes.versions import move_version_refusal
 from clusterboot.nodes.views import Item, Views
 from clusterboot.plan.steps import AddSlots, MoveSlots

@@ -11,8 +11,8 @@ from clusterboot.forming.run import Run, next_goal
 from clusterboot.goal.examine import Goal
 from clusterboot.moves.job import job_fields
 from clusterboot.moves.valkey_jobs import LIST_JOBS
-from clusterboot.nodes.disks import REWRITE_AOF, SAVE, Disk, has_aof_move_bug
-from clusterboot.nodes.history import AOF_PREAMBLE
+from clusterboot.nodes.data_files import REWRITE_AOF, SAVE, Disk, has_aof_move_bug
+from clusterboot.nodes.replication_history import AOF_PREAMBLE
 from clusterboot.nodes.views import Views
 from clusterboot.wire.ask import Asker, now
 from clusterboot.wire.replies import Rejected

@@ -53,8 +53,8 @@ from clusterboot.rebalance.after_moves import DiskUpdate
 from clusterboot.rebalance.balance import measure_slots
 from clusterboot.rebalance.detach import detach, was_interrupted
 from clusterboot.rebalance.epoch_bump import resolve_disputes
+from clusterboot.rebalance.permissions import needed_permissions
 from clusterboot.rebalance.retire import retire
-from clusterboot.rebalance.rights import needed_permissions
 from clusterboot.rebalance.role_changes import fail_over, move_replicas, not_rebalanced_problem
 from clusterboot.rebalance.take_over import TakeoverStage
 from clusterboot.safety import preflight

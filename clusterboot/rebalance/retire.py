@@ -27,7 +27,7 @@ from clusterboot.control.write_disks import (
 )
 from clusterboot.errors import NodeFailed, Problem, Refused, refusal
 from clusterboot.keys.key_copies import nodes_losing_keys
-from clusterboot.nodes.disks import Disk
+from clusterboot.nodes.data_files import Disk
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.saves import is_saving
 from clusterboot.nodes.views import View, Views

@@ -22,7 +22,7 @@ from clusterboot.nodes.lost_primaries import find_lost_primaries, has_majority, 
 from clusterboot.nodes.ports import may_dial
 from clusterboot.nodes.versions import missing_modules
 from clusterboot.nodes.views import Peer, View, Views, to_int
-from clusterboot.safety.held_copies import (
+from clusterboot.safety.held_syncs import (
     OLD_KEYS_CAUTION,
     delete_nodes_conf_step,
     detach_remedy,

@@ -14,8 +14,8 @@ from clusterboot.base.slots import union
 from clusterboot.base.wording import inflect, with_verb
 from clusterboot.errors import Cause, Exit, Kind, Lasting, Problem, Remedy, refusal, warning
 from clusterboot.nodes.addressing import possible_addresses
-from clusterboot.nodes.history import was_promoted
 from clusterboot.nodes.lost_primaries import LOST_FLAGS, is_lost_to_all, successor_of
+from clusterboot.nodes.replication_history import was_promoted
 from clusterboot.nodes.versions import can_replicate
 from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.safety.rescue import give_up_keys_remedy

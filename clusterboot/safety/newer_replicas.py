@@ -16,8 +16,8 @@ from clusterboot.base.command_lines import RERUN_STATUS, STATUS, TAKEOVER, call_
 from clusterboot.base.wording import count_of, duration, inflect, it_or_them, join_some, join_words, with_verb
 from clusterboot.errors import Lasting, Problem, Remedy, Urgency, refusal
 from clusterboot.nodes.borrowed import SYNC_DELAY
-from clusterboot.nodes.history import bytes_ahead, was_promoted
 from clusterboot.nodes.lost_primaries import link_down_seconds, successor_of
+from clusterboot.nodes.replication_history import bytes_ahead, was_promoted
 from clusterboot.nodes.views import KeyDifference, View, Views, to_int
 from clusterboot.nodes.waiting_replicas import (
     DISKLESS_SYNC,
@@ -29,7 +29,7 @@ from clusterboot.nodes.waiting_replicas import (
     newest_replica,
     waiting_replicas,
 )
-from clusterboot.safety.held_copies import (
+from clusterboot.safety.held_syncs import (
     OLD_KEYS_CAUTION,
     detach_remedy,
     hold_lines,

@@ -26,7 +26,7 @@ from clusterboot.nodes.masterauth import masterauth_refusals, masterauth_warning
 from clusterboot.nodes.versions import bus_version_problems, replica_version_refusals
 from clusterboot.nodes.views import Peer, View, Views, group_pairs, to_int
 from clusterboot.plan.steps import Meet
-from clusterboot.safety.held_copies import OLD_KEYS_CAUTION, hold_warnings
+from clusterboot.safety.held_syncs import OLD_KEYS_CAUTION, hold_warnings
 from clusterboot.safety.unlisted_nodes import UnknownId, start_empty_step, unlisted_refusals
 from clusterboot.topology import Node, Topology
 

@@ -15,7 +15,6 @@ from clusterboot.base.command_lines import REBALANCE, RERUN_STATUS, TAKEOVER, ca
 from clusterboot.base.wording import count_of, duration, inflect, it_or_them, join_some, join_words, with_verb
 from clusterboot.errors import Cause, Lasting, Problem, Remedy, join_steps
 from clusterboot.nodes.borrowed import BARRIER
-from clusterboot.nodes.history import started_without_aof
 from clusterboot.nodes.lost_primaries import (
     LostPrimary,
     find_lost_primaries,
@@ -26,9 +25,10 @@ from clusterboot.nodes.lost_primaries import (
     members_unaware_of,
 )
 from clusterboot.nodes.ports import peer_port, redis_cli_line
+from clusterboot.nodes.replication_history import started_without_aof
 from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.safety.absent_nodes import HOLD_BEFORE_START_HINT, READ_LOG_STEP, STOP_IF_RUNNING_STEP
-from clusterboot.safety.held_copies import (
+from clusterboot.safety.held_syncs import (
     OLD_KEYS_CAUTION,
     delete_nodes_conf_step,
     hold_commands,

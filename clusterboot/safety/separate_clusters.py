@@ -19,7 +19,7 @@ from clusterboot.nodes.versions import is_readable, rdb_format_of
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.placement import Placement
 from clusterboot.plan.steps import DropSlots, connected_groups
-from clusterboot.safety.held_copies import OLD_KEYS_CAUTION
+from clusterboot.safety.held_syncs import OLD_KEYS_CAUTION
 from clusterboot.safety.unlisted_nodes import nodes_from_backups
 from clusterboot.topology import Topology
 

@@ -10,11 +10,11 @@ import pytest
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, Slots
 from clusterboot.diagnosis.bus import BusView, Evidence
 from clusterboot.diagnosis.diagnose import diagnose
-from clusterboot.diagnosis.lasting import seconds_to_confirm_any
 from clusterboot.diagnosis.reasons import Findings
 from clusterboot.diagnosis.replica_buffer import BufferStats
 from clusterboot.diagnosis.replicas import sync_problems, with_sync_crash_advice
 from clusterboot.diagnosis.verdict import Judge, NodeHealth, Verdict
+from clusterboot.diagnosis.wait_times import seconds_to_confirm_any
 from clusterboot.errors import Exit, Problem, Urgency, refusal
 from clusterboot.nodes.views import Views
 from clusterboot.plan.placement import Place, Placement, place_nodes

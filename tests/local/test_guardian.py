@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from clusterboot.errors import ClusterbootError
-from clusterboot.local import guardian, remains
+from clusterboot.local import cleanup, guardian
 from clusterboot.local.guardian_client import GuardianClient
 from tests.harness.cli import runs
 from tests.harness.marked import wait_until
@@ -40,7 +40,7 @@ def begin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     yield begin
     for keeper in begun:
         keeper.close()
-    assert not list(tmp_path.glob(f"{remains.DIRECTORY_PREFIX}*"))
+    assert not list(tmp_path.glob(f"{cleanup.DIRECTORY_PREFIX}*"))
 
 
 def ended(keeper: GuardianClient) -> int:
@@ -109,26 +109,26 @@ def test_only_unlocked_folders_of_the_user_are_swept(tmp_path: Path, monkeypatch
     (elsewhere / "precious").touch()
     dead, held, foreign = (place / name for name in ("clusterboot-run-1", "clusterboot-run-2", "foreign"))
     for folder in (dead, held, foreign):
-        os.close(remains.make_directory(str(folder)))
+        os.close(cleanup.make_directory(str(folder)))
         (folder / "10000").mkdir()
         (folder / "10000" / "log").touch()
     (dead / "link").symlink_to(elsewhere)
     (place / "clusterboot-run-3").symlink_to(elsewhere)
     (place / "clusterboot-run-4").touch()
-    lock = remains.lock_directory(str(held))
+    lock = cleanup.lock_directory(str(held))
     with monkeypatch.context() as patch:
         patch.setattr(os, "getuid", lambda: 4711)
-        remains.remove_abandoned(str(place))
+        cleanup.remove_abandoned(str(place))
     assert dead.exists()
-    remains.remove_abandoned(str(place))
+    cleanup.remove_abandoned(str(place))
     names = {path.name for path in place.iterdir()}
     assert names == {"clusterboot-run-2", "clusterboot-run-3", "clusterboot-run-4", "foreign"}
     assert (held / "10000" / "log").exists()
     assert (elsewhere / "precious").exists()
     os.close(lock)
-    remains.remove_abandoned(str(place))
+    cleanup.remove_abandoned(str(place))
     assert not held.exists()
-    remains.remove_abandoned(str(tmp_path / "nowhere"))
+    cleanup.remove_abandoned(str(tmp_path / "nowhere"))
 
 
 def test_a_folder_that_is_swept_before_it_is_locked_is_created_again(
@@ -136,20 +136,20 @@ def test_a_folder_that_is_swept_before_it_is_locked_is_created_again(
 ) -> None:
     """One run is starting while another run sweeps old directories."""
     folder = tmp_path / "clusterboot-run-1"
-    hold, swept = remains.lock_directory, []
+    hold, swept = cleanup.lock_directory, []
 
     def lock_after_sweep(name: str) -> int:
         if not swept:
             swept.append(name)
-            remains.remove_abandoned(str(tmp_path))
+            cleanup.remove_abandoned(str(tmp_path))
             assert not folder.exists()
         return hold(name)
 
-    monkeypatch.setattr(remains, "lock_directory", lock_after_sweep)
-    lock = remains.make_directory(str(folder))
+    monkeypatch.setattr(cleanup, "lock_directory", lock_after_sweep)
+    lock = cleanup.make_directory(str(folder))
     assert swept
     assert os.path.samestat(os.fstat(lock), folder.stat())
-    remains.remove_abandoned(str(tmp_path))
+    cleanup.remove_abandoned(str(tmp_path))
     assert folder.exists()
     os.close(lock)
 
@@ -160,12 +160,12 @@ def test_the_family_of_a_process_is_found_with_and_without_proc(monkeypatch: pyt
     with subprocess.Popen(["sh", "-c", script], stdout=subprocess.PIPE, process_group=0) as shell:
         assert shell.stdout.readline() == b"there\n"
         try:
-            wait_until(lambda: len(remains.descendants(shell.pid)) == 3, "all three children are there")
-            with_proc = remains.descendants(shell.pid)
-            assert remains.descendants(os.getpid(), [shell.pid]).isdisjoint({shell.pid, *with_proc})
+            wait_until(lambda: len(cleanup.descendants(shell.pid)) == 3, "all three children are there")
+            with_proc = cleanup.descendants(shell.pid)
+            assert cleanup.descendants(os.getpid(), [shell.pid]).isdisjoint({shell.pid, *with_proc})
             # ps does not show up in the result, because it is a child of this process and not of the shell.
             monkeypatch.setattr(os.path, "exists", lambda path: False)
-            assert remains.descendants(shell.pid) == with_proc
+            assert cleanup.descendants(shell.pid) == with_proc
         finally:
             os.killpg(shell.pid, signal.SIGKILL)
 
@@ -174,7 +174,7 @@ def test_where_orphans_go_to_init_the_group_of_the_command_is_ended(tmp_path: Pa
     """As on macOS, this covers a process that was known before and one that is found only by its group."""
     code = f"""
 import os, subprocess, time
-from clusterboot.local.remains import Family
+from clusterboot.local.cleanup import Family
 script = "sleep 600 & echo $! >{tmp_path}/orphan; trap : TERM; sleep 0.2"
 shell = subprocess.Popen(["sh", "-c", script], process_group=0)
 family = Family(False, group=shell.pid)

@@ -14,7 +14,7 @@ from clusterboot.nodes.failovers import was_elected
 from clusterboot.nodes.views import Views
 from clusterboot.nodes.waiting_replicas import is_superseded
 from clusterboot.safety.absent_nodes import with_start_advice
-from clusterboot.safety.held_copies import hold_warnings
+from clusterboot.safety.held_syncs import hold_warnings
 from tests.safety.disasters import HOLD, held, ids, living, on, shards
 
 DOWN = node_problem("connection-refused", "a cannot be reached: nothing is listening at 10.0.0.1:7001.")

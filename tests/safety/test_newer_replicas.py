@@ -8,10 +8,10 @@ import pytest
 
 from clusterboot.diagnosis.priority import prioritize
 from clusterboot.errors import node_problem
-from clusterboot.nodes.history import was_promoted
+from clusterboot.nodes.replication_history import was_promoted
 from clusterboot.nodes.views import KeyDifference
 from clusterboot.nodes.waiting_replicas import may_be_newer
-from clusterboot.safety.held_copies import blocking_hold_problems, hold_warnings
+from clusterboot.safety.held_syncs import blocking_hold_problems, hold_warnings
 from clusterboot.safety.newer_replicas import newer_replica_problems
 from tests.safety.disasters import HOLD, held, living, on, shards
 

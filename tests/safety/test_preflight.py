@@ -20,7 +20,7 @@ from clusterboot.plan import restart_order
 from clusterboot.plan.placement import Place, Placement
 from clusterboot.plan.restart_order import Restart
 from clusterboot.plan.steps import Failover, plan_steps
-from clusterboot.safety.held_copies import hold_warnings
+from clusterboot.safety.held_syncs import hold_warnings
 from clusterboot.safety.preflight import (
     database_refusals,
     node_refusals,

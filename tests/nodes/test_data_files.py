@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from clusterboot.nodes.disks import Disk, has_aof_move_bug, outdated_disk_warning
+from clusterboot.nodes.data_files import Disk, has_aof_move_bug, outdated_disk_warning
 from tests.models.world import Server, World
 
 AOF, CHANGED = {"aof_enabled": "1"}, {"rdb_changes_since_last_save": "7"}

@@ -7,7 +7,7 @@ from math import inf
 
 import pytest
 
-from clusterboot.diagnosis.lasting import seconds_to_confirm_all, seconds_to_confirm_any
+from clusterboot.diagnosis.wait_times import seconds_to_confirm_all, seconds_to_confirm_any
 from clusterboot.errors import Lasting, node_problem, not_ready, refusal
 
 PASSES, MAY_PASS, FOR_UP, NETWORK, SETTING, COSTS_KEYS = Lasting

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from clusterboot.base.slots import Slots
-from clusterboot.moves.arrival import TargetLosses
+from clusterboot.moves.target_losses import TargetLosses
 from clusterboot.nodes.views import View
 
 
