@@ -34,7 +34,7 @@ def _messages_of(path: Path, root: Path) -> Iterator[Message]:
     # `problem` is a method of `local.server.Server`, and `of` is a method of all exceptions. The rest are in
     # `errors` and `diagnosis`.
     makers = {"Problem", "problem", "of", "warning", "refusal", "not_ready", "node_problem"}
-    makers |= {"symptom", "bus_problem", "danger", "costs_keys", *_makers(tree)}
+    makers |= {"symptom", "bus_problem", "urgent_problem", "key_loss_problem", *_makers(tree)}
     for statement in tree.body:
         match statement:
             case ast.Assign(targets=[ast.Name(id=name)], value=ast.Call(args=[ast.Name(id=base)])):
