@@ -1,6 +1,7 @@
 # Two commands do everything on a fresh machine with Python 3.11+ and a package registry:
 #   make demo   environment, embedded server, six local nodes, one cluster, and nothing left running
-#   make test   environment, everything the tests need, all checks
+#   make test   environment, servers, lint, types, the fast tests, and each command on real servers
+# make test-all also runs the slow tests, which make test-slow runs alone.
 # The rest: make redis-py (the client with the oldest redis-py), make containers (Docker Compose and the image),
 # make soak (the long tests, more kinds of servers, and make mutants), make bench (the benchmarks), make pictures
 # (for the docs), make package (the package, and every way to install it), make format, make clean.
@@ -15,14 +16,19 @@ OLDEST_REDIS_PY := 6.2
 # If it is set, every process that the tests start recompiles all modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test check redis-py containers soak mutants bench pictures package format schema clean
+.PHONY: demo test test-slow test-all check redis-py containers soak mutants bench pictures package format schema clean
 
 demo: $(VENV)/.installed
 	@sh examples/demo.sh $(BIN)/clusterboot topologies/local.yaml
 
-# Most tests wait for servers, so five at a time are not too many for two cores.
 test: check $(VENV)/.servers
-	$(PYTEST) -m "not soak" -n 5 --dist worksteal
+	$(PYTEST) -m "not slow and not soak" -n 3 --dist worksteal
+
+# Most of these tests wait for servers, so five at a time are not too many for two cores.
+test-slow: $(VENV)/.servers
+	$(PYTEST) -m "slow and not soak" -n 5 --dist worksteal
+
+test-all: test test-slow
 
 check: $(VENV)/.developing
 	$(BIN)/ruff check

@@ -1,11 +1,13 @@
 """Fixtures for all tests, built from tests/harness.
 
-Tests that start servers get the marker `server` from here, and run last.
+Tests that start servers get the marker `server` from here, and run last. Unless they are marked `smoke`, they
+also get `slow`, which keeps them out of `make test`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import shutil
 import signal
@@ -34,7 +36,7 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
 for _name in ("OUTPUT", "TIMEOUT", "QUIET", "VERBOSE", "DEBUG", "WAIT", "LOG"):
     os.environ.pop(f"CLUSTERBOOT_{_name}", None)
 
-_STARTS_SERVERS = {"server_kind", "any_server", "servers"}
+_STARTS_SERVERS = {"server_kind", "any_server", "servers", "require"}
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -42,13 +44,29 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if _STARTS_SERVERS & set(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.server)
+        if any(map(item.get_closest_marker, ("server", "network"))) and not _is_smoke_test(item):
+            item.add_marker(pytest.mark.slow)
     items.sort(key=_order)
+
+
+def pytest_collection_finish() -> None:
+    # Otherwise every full garbage collection walks through all modules and thousands of collected tests.
+    gc.freeze()
+
+
+def _is_smoke_test(item: pytest.Item) -> bool:
+    """`smoke` selects all cases of a test, and `smoke("redis70")` only those on that kind of server."""
+    marker = item.get_closest_marker("smoke")
+    return marker is not None and (not marker.args or _server_kind(item) in marker.args)
+
+
+def _server_kind(item: pytest.Item) -> str:
+    return item.callspec.params.get("server_kind", "") if hasattr(item, "callspec") else ""
 
 
 def _order(item: pytest.Item) -> tuple[bool, str]:
     """Tests with servers come last, kind by kind, so that each worker starts as few pools as possible."""
-    parameters = item.callspec.params if hasattr(item, "callspec") else {}
-    return item.get_closest_marker("server") is not None, parameters.get("server_kind", "")
+    return item.get_closest_marker("server") is not None, _server_kind(item)
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

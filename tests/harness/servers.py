@@ -36,7 +36,7 @@ KINDS = (
 NEW_REDIS = ("redis86", "redis810")
 # These delete such keys when they start.
 DELETES_KEYS = (*NEW_REDIS, "valkey80", "valkey81", "valkey91")
-# Test subjects, and the kinds that differ in each. `make test` runs a test on these, `make soak` on all.
+# Test subjects, and the kinds that differ in each. `make test-all` tests these, `make soak` all.
 DIFFER = {
     # Redis without and with atomic slot migration, and Valkey, which moves slots with jobs.
     "moving": ("redis70", "redis810", "valkey91"),

@@ -32,6 +32,7 @@ from tests.servers.pool import finish, problems, read_until
 FILES = ["1.rdb", "2.rdb", "3.rdb", "manifest.json", "topology.yaml"]
 
 
+@pytest.mark.smoke
 def test_replicas_send_the_files_and_a_dead_node_matters_only_if_it_has_slots(cluster, tmp_path):
     source = cluster(6, node_timeout=60_000).form(replicas=1)
     Data(600).fill(source.address)

@@ -15,6 +15,7 @@ from tests.servers.pool import run
 
 
 @pytest.mark.about("clusterboot")
+@pytest.mark.smoke
 def test_equal_answers_are_printed_once_and_errors_exit_with_5(nodes: Take) -> None:
     four = nodes(4)
     file = four.file(replicas=1)

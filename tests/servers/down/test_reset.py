@@ -46,6 +46,7 @@ def test_after_a_reset_the_nodes_stay_alone_and_up_works_again(nodes: Take) -> N
     assert [len(meets) for meets in four.servers.meets().values()] == [3]
 
 
+@pytest.mark.smoke
 def test_keys_and_functions_are_deleted_only_with_flush(nodes: Take) -> None:
     two = nodes(2)
     file = two.file(replicas=1)

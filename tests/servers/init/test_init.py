@@ -29,6 +29,7 @@ def describes(folder: Path, address: str, *options: str | Path) -> str:
 
 
 @pytest.mark.about("clusterboot")
+@pytest.mark.smoke
 def test_init_describes_a_cluster_with_uneven_slots_and_an_empty_primary(nodes: Take, tmp_path: Path) -> None:
     five = nodes(5)
     a, b, c, d, e = five.addresses

@@ -56,6 +56,7 @@ def test_primaries_that_give_each_other_slots_lose_no_key(nodes: Take) -> None:
 
 
 @pytest.mark.about("clusterboot")
+@pytest.mark.smoke
 def test_without_rebalance_no_slot_moves_and_the_flag_is_named(trio: Nodes) -> None:
     before = shards.views(trio.addresses)
     stay, leave = [trio.addresses[0], trio.addresses[2]], trio.addresses[1]

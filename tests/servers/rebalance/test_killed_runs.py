@@ -36,6 +36,7 @@ pytestmark = pytest.mark.about("clusterboot")
         ),
     ],
 )
+@pytest.mark.smoke("valkey91")
 def test_the_next_run_completes_a_killed_one(
     nodes: Take, moment: str, first: int, step: int, with_helper: bool
 ) -> None:

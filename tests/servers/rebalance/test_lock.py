@@ -14,6 +14,7 @@ from tests.servers.pool import Nodes, problems
 pytestmark = pytest.mark.about("clusterboot")
 
 
+@pytest.mark.smoke
 def test_a_second_run_is_refused_until_the_first_has_ended(trio: Nodes) -> None:
     def lock_connections() -> list[tuple[int, str]]:
         """The connections whose name is the lock, as (node index, client ID)."""

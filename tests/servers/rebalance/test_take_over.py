@@ -165,6 +165,7 @@ def test_an_interrupted_take_over_says_what_is_left_to_do(start: Start) -> None:
     assert f"{six.addresses[4]} takes over from" in problem.message
 
 
+@pytest.mark.smoke
 def test_primaries_that_may_be_alive_are_not_replaced(start: Start) -> None:
     six = start(6, node_timeout=1000, extra=NO_DELAY)
     form_shards(six)
@@ -177,6 +178,12 @@ def test_primaries_that_may_be_alive_are_not_replaced(start: Start) -> None:
     assert refused(*take_over(six, 0)) == "not-dead"
     for index in (0, 1):
         six.servers.kill(index)
+    # Until it is flagged, a dead node is listed as connected during each attempt to reconnect. Then node 1
+    # counts as a voter, and the run asks for an election before it refuses.
+    six.until(
+        lambda: all(six.ok(index, "CLUSTER", "NODES").count("master,fail") == 2 for index in range(2, 6)),
+        "all survivors have flagged both primaries",
+    )
     for index in range(2, 6):
         six.ok(index, "SLOWLOG", "RESET")
     assert refused(*take_over(six, 0)) == "others-missing"

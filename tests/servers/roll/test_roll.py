@@ -33,6 +33,7 @@ def versions(nodes: Nodes) -> set[str]:
 @pytest.mark.parametrize(
     ("old", "new"), [("redis70", "redis810"), ("valkey91", "valkey91"), ("valkey80-tls", "valkey80")]
 )
+@pytest.mark.smoke("valkey91")
 def test_no_write_is_lost_while_every_server_restarts(start: Start, old: str, new: str) -> None:
     six = start(6, kind=old, node_timeout=2000, extra=QUICK)
     file = six.file(replicas=1)

@@ -20,6 +20,7 @@ from tests.servers.trio import on
 pytestmark = pytest.mark.about("clusterboot")
 
 
+@pytest.mark.smoke
 def test_fresh_nodes_are_not_ready_and_every_reason_is_given(nodes: Take) -> None:
     three = nodes(3)
     file = three.file("my topology.yaml")
@@ -36,6 +37,7 @@ def test_fresh_nodes_are_not_ready_and_every_reason_is_given(nodes: Take) -> Non
     run(up, *words)
 
 
+@pytest.mark.smoke
 def test_the_address_of_one_member_is_enough_for_status(start: Start) -> None:
     three = start(3, node_timeout=1000)
     file = three.file()

@@ -49,6 +49,7 @@ class Cluster:
 
         def named() -> bool:
             reasons[:] = problems(run("status", self.file, "-o", "json", exit=None), "reasons")[:1]
+            print(reasons)  # shown if the test fails
             return any(words in f"{reason['code']} {reason['message']}" for reason in reasons)
 
         self.nodes.until(named, f"status says {words!r}")

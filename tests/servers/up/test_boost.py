@@ -47,6 +47,7 @@ def _old(nodes: Nodes) -> Nodes:
     return nodes
 
 
+@pytest.mark.smoke
 def test_settings_are_lowered_on_all_nodes_in_one_step_and_restored(nodes: Take) -> None:
     three = _old(nodes(3))
     three.reset_slowlog()
@@ -73,6 +74,7 @@ def test_settings_are_lowered_on_all_nodes_in_one_step_and_restored(nodes: Take)
         *(pytest.param(name, range(1, 18), marks=pytest.mark.soak) for name in SIGNALS),
     ],
 )
+@pytest.mark.smoke
 def test_a_signal_at_any_command_restores_all(any_nodes: Take, name: str, moments: Sequence[int]) -> None:
     three = any_nodes(3)
     for k in moments:
@@ -116,6 +118,7 @@ def test_a_signal_during_a_reset_restores_everything(any_nodes: Take) -> None:
     assert three.all_timers() == [OLD] * 3
 
 
+@pytest.mark.smoke
 def test_the_helper_restores_what_a_killed_run_has_lowered(nodes: Take) -> None:
     three = nodes(3)
     # Once while the timers are being lowered, and once after two nodes' timeouts are restored.
@@ -126,6 +129,7 @@ def test_the_helper_restores_what_a_killed_run_has_lowered(nodes: Take) -> None:
     assert three.all_timers() == [OLD] * 3
 
 
+@pytest.mark.smoke
 def test_lowered_settings_are_named_by_a_dry_run_and_restored_by_refused_runs_and_resets(
     any_nodes: Take,
 ) -> None:

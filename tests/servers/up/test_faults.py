@@ -21,6 +21,7 @@ def got(nodes: Nodes, index: int, *words: str) -> bool:
 
 
 @pytest.mark.parametrize("timeout", [0.3, 2])
+@pytest.mark.smoke
 def test_a_stopped_and_a_dead_node_are_named_within_any_timeout(start: Start, timeout: float) -> None:
     """On a busy machine, even a healthy node may be too slow for a short timeout."""
     three = start(3, password="secret")

@@ -44,6 +44,7 @@ def test_the_hint_keeps_the_keys_of_a_standalone_server(kind: str, others: int, 
 
 
 @pytest.mark.about("clusterboot")
+@pytest.mark.smoke
 def test_slots_that_a_node_lists_for_another_owner_are_refused(
     nodes: Take,
 ) -> None:

@@ -49,6 +49,7 @@ def test_each_topology_from_stdin_has_its_own_servers(any_server: str, tmp_path:
         assert len(run("ls", "-o", "json").json()["clusters"]) == 1 - stopped
 
 
+@pytest.mark.smoke
 def test_spawned_servers_are_listed_and_stopped(server_kind: str, start: Start, tmp_path: Path) -> None:
     """A node that is already running is not changed."""
     running = start(1, kind=server_kind)

@@ -20,6 +20,8 @@ from tests.servers.grow_and_shrink import FilledCluster
 from tests.servers.pool import Nodes
 from tests.servers.trio import layout
 
+pytestmark = pytest.mark.server
+
 
 class Tasks(FilledCluster):
     """Four primaries with data, and a foreign task that moves slots from the first to the second."""
