@@ -93,6 +93,11 @@ def within(module: str, names: set[str]) -> bool:
 
 
 @functools.cache
+def syntax_tree(path: Path) -> ast.Module:
+    return ast.parse(path.read_bytes())
+
+
+@functools.cache
 def imported(path: Path, *, types: bool = False) -> set[str]:
     """The full names that a module imports, even inside functions. Type-checking imports need `types`."""
     names: set[str] = set()
@@ -110,9 +115,10 @@ def imported(path: Path, *, types: bool = False) -> set[str]:
                 module = ".".join([*package[: len(package) - tree.level + 1], *filter(None, [module])])
             names.update(f"{module}.{alias.name}" for alias in tree.names)
         for child in inner:
-            walk(child)
+            if not isinstance(child, ast.expr):
+                walk(child)
 
-    walk(ast.parse(path.read_text()))
+    walk(syntax_tree(path))
     return names
 
 
@@ -165,7 +171,7 @@ def test_a_pure_module_touches_nothing_outside() -> None:
         if within(module, PURE) and module not in IMPURE:
             assert not uses(path) & IMPURE, module
             assert not {name.partition(".")[0] for name in imported(path)} & WORLD, module
-            nodes = ast.walk(ast.parse(path.read_text()))
+            nodes = ast.walk(syntax_tree(path))
             called = {getattr(node.func, "id", "") for node in nodes if isinstance(node, ast.Call)}
             assert not called & SIDE_EFFECTS, module
 
@@ -199,7 +205,7 @@ def bound_names(tree: ast.AST) -> Iterator[tuple[str, int]]:
 def trees() -> Iterator[tuple[Path, ast.Module]]:
     for folder in ("clusterboot", "tests", "benchmarks"):
         for path in sorted((ROOT.parent / folder).rglob("*.py")):
-            yield path, ast.parse(path.read_text())
+            yield path, syntax_tree(path)
 
 
 def test_names_say_what_a_value_is_and_functions_fit_on_a_screen() -> None:
@@ -223,7 +229,7 @@ def test_only_what_shows_problems_compares_their_codes() -> None:
         f"{path}:{node.lineno}: {ast.unparse(node)}"
         for module, path in ALL
         if not within(module, CODE_READERS | OTHER_CODES)
-        for node in ast.walk(ast.parse(path.read_text()))
+        for node in ast.walk(syntax_tree(path))
         if isinstance(node, ast.Compare) and re.search(r"\.code\b", ast.unparse(node))
     ]
     assert not comparisons, "\n".join(comparisons)
@@ -235,9 +241,13 @@ def test_no_hint_is_edited() -> None:
         f"{path}:{node.lineno}: {ast.unparse(node)}"
         for module, path in ALL
         if not within(module, CODE_READERS)
-        for node in ast.walk(ast.parse(path.read_text()))
+        for node in ast.walk(syntax_tree(path))
         if (isinstance(node, ast.Attribute) and node.attr == "hint")
-        or (isinstance(node, ast.Call) and re.search(r"\._replace\([^()]*\bhint=", ast.unparse(node)))
+        or (
+            isinstance(node, ast.Call)
+            and getattr(node.func, "attr", "") == "_replace"
+            and any(keyword.arg == "hint" for keyword in node.keywords)
+        )
     ]
     assert not edits, "\n".join(edits)
 

@@ -39,6 +39,7 @@ _EXTERNAL = {
 }
 
 
+@cache
 def prose(name: str, text: str) -> str:
     """Return the words of a file; for Python, its comments and strings."""
     if name.endswith(".py"):

@@ -5,7 +5,9 @@
 
 from __future__ import annotations
 
+import compileall
 from pathlib import Path
+from py_compile import PycInvalidationMode
 
 import pytest
 
@@ -18,7 +20,10 @@ _SECONDS = 120.0
 
 @pytest.fixture(scope="module")
 def copied(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return tree.copy(tmp_path_factory.mktemp("rules"))
+    directory = tree.copy(tmp_path_factory.mktemp("rules"))
+    # Bytecode that is checked by hash cannot hide a change, and spares each run the other modules.
+    compileall.compile_dir(directory, quiet=1, invalidation_mode=PycInvalidationMode.CHECKED_HASH)
+    return directory
 
 
 def test_with_all_rules_in_place_the_tests_pass(copied: Path) -> None:
