@@ -82,7 +82,7 @@ class ScriptedFleet:
     """Answers `ask` as the model says, unless the node's next act says otherwise."""
 
     def __init__(self, names: Iterable[str], script: Mapping[str, Sequence[Act]]) -> None:
-        self.lines: dict[tuple[str, ...], Any] = {}
+        self.peer_cache: dict[tuple[str, ...], Any] = {}
         self.nodes = {name: FakeNode(name, index) for index, name in enumerate(names)}
         for node in self.nodes.values():
             node.knows.add(node.name)
@@ -101,7 +101,7 @@ class ScriptedFleet:
     def add(self, node: object) -> None:
         """Accept another node under any name. Nothing listens at its address."""
 
-    def apart(self) -> AbstractContextManager[Self]:
+    def separate_connections(self) -> AbstractContextManager[Self]:
         """Return itself, because there are no connections."""
         return nullcontext(self)
 
