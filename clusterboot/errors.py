@@ -193,7 +193,7 @@ class Problem(NamedTuple):
         location     where it is, if it is in a topology file
 
     What to do about it, in the order shown:
-        unless       steps that the operator must first take on a server or verify, one per line (see
+        server_steps steps that the operator must first take on a server or verify, one per line (see
                      `join_steps`). They are not part of the hint
         hint         the next step. A caller that knows more never edits it, but either adds remarks
                      (`with_remarks`) or replaces it (`with_hint`)
@@ -209,7 +209,7 @@ class Problem(NamedTuple):
         kind         any special handling by a run
         urgency      the display order
         lasting      how long it persists
-        replaces     the less urgent problems to hide: by code, by exit status, or by (code, node) for one
+        hides        the less urgent problems to hide: by code, by exit status, or by (code, node) for one
                      node. The default is `state-fail`, because a cluster that is down is only a consequence
                      of whatever else is wrong
     """
@@ -277,24 +277,18 @@ class Problem(NamedTuple):
         extra_lines: tuple[str, ...] = (),
     ) -> Problem:
         """Return the problem with all of its advice replaced."""
-        return self._replace(
-            hint=hint,
-            server_steps=server_steps,
-            commands=commands,
-            retire=retire,
-            extra_lines=extra_lines,
-            remarks=(),
-        )
+        problem = self._replace(hint=hint, remarks=(), extra_lines=extra_lines)
+        return problem._replace(server_steps=server_steps, commands=commands, retire=retire)
 
     def with_hint_as_fallback(self, server_steps: str, condition: str) -> Problem:
-        """Return the problem with the steps `server_steps` first, and then its hint as a conditional last step.
+        """Return the problem with `server_steps` first, and then its hint as a conditional last step.
 
         `condition` is the condition for that last step, such as "if a node has no data".
         """
         return self._replace(server_steps=join_steps(server_steps, f"{condition}, {self.hint}"), hint=None)
 
     def as_server_step(self) -> Problem:
-        """Return the problem with its hint moved to `server_steps`, where scripts expect steps on a server."""
+        """Return the problem with its hint moved to `server_steps`, where scripts expect such steps."""
         return self._replace(server_steps=self.hint, hint=None)
 
     def with_resume_command(self, command: str) -> Problem:
@@ -312,7 +306,7 @@ class Problem(NamedTuple):
 
 
 def join_steps(*lines: str) -> str:
-    """Join the non-empty lines into a value for `server_steps`. A step may end with an indented line to paste."""
+    """Join the non-empty lines into `server_steps`. A step may end with an indented line to paste."""
     return "\n".join(filter(None, lines))
 
 
@@ -391,7 +385,7 @@ class NodeFailed(ClusterbootError):
 class Interrupted(ClusterbootError):
     """Signal n stopped the run (exit status 128 + n).
 
-    The problems include any settings that could not be restored. `activity` is what the run was doing at the
+    The problems include any settings that could not be reverted. `activity` is what the run was doing at the
     time, such as "waiting for b: loading data".
     """
 

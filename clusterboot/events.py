@@ -63,7 +63,7 @@ class Looked(NamedTuple):
 
 
 class MoveProgress(NamedTuple):
-    """The slots and keys moved in the first `seconds` of a move, and the totals (`total_keys` is estimated)."""
+    """The slots and keys moved in the first `seconds` of a move, and the totals (estimated for keys)."""
 
     slots: int
     total_slots: int

@@ -55,11 +55,11 @@ class NodeRow(NamedTuple):
 
 
 class BoostReport(NamedTuple):
-    """Which settings a run lowered temporarily to save time (the "boost"), and whether all were restored.
+    """Which settings a run lowered temporarily to save time (the "boost"), and whether all were reverted.
 
     `settings` maps setting names to their lowered values. `nodes` counts the nodes that accepted those
     values. `restored` counts the nodes that were confirmed to have their original values again. `reason` says
-    why there was no boost, or why a node was not restored.
+    why there was no boost, or why a node was not reverted.
     """
 
     used: bool
@@ -103,7 +103,7 @@ class UpResult(NamedTuple):
     that were started. `moved` and `retired` (node names) are the work of `--rebalance`. For a dry run,
     `planned_moves` is what would move, and `open_slots` counts the open slots that would be finished first.
     `balanced` is set if the slots' contents were measured, and `repaired` if the run finished open slots or
-    restored settings.
+    reverted settings.
     """
 
     topology: Topology
@@ -189,9 +189,7 @@ def node_rows(
     from clusterboot.nodes.views import group_pairs
 
     names = {node_id: name for name, node_id in ids.items()}
-    unseen_by = group_pairs(
-        (other, name) for name, health in verdict.nodes.items() for other in health.unseen
-    )
+    unseen_by = group_pairs((peer, name) for name, health in verdict.nodes.items() for peer in health.unseen)
 
     def row(node: Node) -> NodeRow:
         view = views.get(node.name)
@@ -228,7 +226,7 @@ class ValidateResult(NamedTuple):
 
 
 class InitResult(NamedTuple):
-    """A new topology. `text` was written to `file` (None means stdout), and `next_command` is the command to run."""
+    """A new topology. `text` was written to `file` (None means stdout); the user runs `next_command`."""
 
     file: str | None
     text: str
@@ -295,8 +293,8 @@ class RestoreResult(NamedTuple):
     existing key. A skipped key counts as `expired`, as `outdated` (the shard that held it did not own its
     slot), or as `kept` (the target kept its own key of that name).
 
-    `memory` is roughly how many more bytes the primaries need, and `fullest_percent` is the highest percentage of
-    maxmemory that any primary reaches.
+    `memory` is roughly how many more bytes the primaries need, and `fullest_percent` is the highest
+    percentage of maxmemory that any primary reaches.
     """
 
     shards: int = 0

@@ -1,1 +1,1 @@
-"""Small values and helpers that know nothing about a cluster."""
+"""Small values and functions that know nothing about a cluster."""

@@ -1,7 +1,7 @@
 """Time limits for commands, runs and waits, with progress tracking.
 
-Code that runs in an `enforced` block reports to that deadline through `note_progress` and `work_counter`, so that
-the deadline need not be passed to every function that handles keys.
+Code that runs in an `enforced` block reports to that deadline through `note_progress` and `work_counter`,
+so that the deadline need not be passed to every function that handles keys.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class Deadline:
     def note_work(self, amount: int, key: object) -> None:
         """Record how far a pass over some work has come. Only going further than earlier passes counts.
 
-        Any `note_progress` clears these records, because a run that has advanced may have to repeat its checks.
+        Any progress clears these records, because a run that has advanced may have to repeat its checks.
         """
         if amount > self._furthest.get(key, 0):
             self._furthest[key] = amount

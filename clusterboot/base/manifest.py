@@ -57,22 +57,20 @@ def loads(text: bytes) -> list[Shard]:
         document = json.loads(text)
     except (ValueError, RecursionError):
         raise ValueError("it is not valid JSON") from None
-    if _required_field(document, "version", int) != VERSION:
+    if _require(document, "version", int) != VERSION:
         raise NewerVersion
-    return [_parse_shard(entry) for entry in _required_field(document, "shards", list)]
+    return [_parse_shard(entry) for entry in _require(document, "shards", list)]
 
 
 def _parse_shard(entry: Any) -> Shard:
-    file, slots, node, server = (
-        _required_field(entry, name, str) for name in ("file", "slots", "node", "server")
-    )
+    file, slots, node, server = (_require(entry, name, str) for name in ("file", "slots", "node", "server"))
     if not _FILE_NAME.fullmatch(file):
         raise ValueError("'file' does not name a file in the same directory")
-    rdb, size = (_required_field(entry, name, int) for name in ("rdb", "bytes"))
-    return Shard(file, Slots.parse(slots), node, server, rdb, size, _required_field(entry, "sha256", str))
+    rdb, size = (_require(entry, name, int) for name in ("rdb", "bytes"))
+    return Shard(file, Slots.parse(slots), node, server, rdb, size, _require(entry, "sha256", str))
 
 
-def _required_field(mapping: Any, name: str, kind: type) -> Any:
+def _require(mapping: Any, name: str, kind: type) -> Any:
     if not isinstance(mapping, dict) or type(mapping.get(name)) is not kind:
         raise ValueError(f"'{name}' is missing or has the wrong type")
     return mapping[name]

@@ -1,1 +1,1 @@
-"""Reading and writing files: topology files, passwords, backups, and the records of spawned clusters."""
+"""Reading and writing files: topology files, passwords, the log, and the records of spawned clusters."""

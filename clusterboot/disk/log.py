@@ -55,9 +55,8 @@ class LogFile:
 
     def __call__(self, exchange: Exchange) -> None:
         """Log a command and its reply."""
-        reply = {
-            "error" if exchange.failed else "reply": truncate_with_note(exchange.reply, MAX_REPLY_LENGTH)
-        }
+        text = truncate_with_note(exchange.reply, MAX_REPLY_LENGTH)
+        reply = {"error" if exchange.failed else "reply": text}
         self._write(node=exchange.node, command=exchange.command, **reply, seconds=round(exchange.seconds, 6))
 
     def log_failure(self, problems: Iterable[Problem]) -> None:

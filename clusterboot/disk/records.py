@@ -62,7 +62,7 @@ def state_directory() -> Path:
 def private_directory(*names: str, create: bool) -> Path:
     """Check and return the state directory's subdirectory at the path `names`. With `create`, create it.
 
-    Raises Refused if it is not safe to use. Also raises OSError, which callers can convert with `explain_os_errors`.
+    Raises Refused if it is not safe to use, and OSError, which `explain_os_errors` converts.
     """
     path = state_directory()
     if create:
@@ -107,10 +107,8 @@ def _check_subdirectory(path: Path) -> None:
 
 
 def _unsafe_error(reason: str) -> Refused:
-    hint = "set CLUSTERBOOT_STATE to a new directory that you own"
-    return Refused.of(
-        "state-unsafe", f"the state directory {state_directory()} is not safe to use: {reason}.", hint=hint
-    )
+    message = f"the state directory {state_directory()} is not safe to use: {reason}."
+    return Refused.of("state-unsafe", message, hint="set CLUSTERBOOT_STATE to a new directory that you own")
 
 
 @contextmanager
@@ -149,7 +147,7 @@ def _file_stem(key: str) -> str:
 
 
 class Record(NamedTuple):
-    """A record whose lock is held. `lock_record` creates it, and lists the errors that its methods raise."""
+    """A locked record. `lock_record` creates it, and lists the errors that its methods raise."""
 
     key: str
     kind: str = "spawned"
@@ -297,7 +295,7 @@ def forget_lowered_settings(topology: Topology, names: Iterable[str]) -> None:
     """Remove the nodes in `names` from the records in borrowed/, and delete any records that become empty."""
     reverted = set(names)
     addresses = {node.address for node in topology.all_nodes if node.name in reverted}
-    # Ignore errors such as a read-only disk. The next run finds that the settings are already restored.
+    # Ignore errors such as a read-only disk. The next run finds that the settings are already reverted.
     with suppress(ClusterbootError):
         for key, record in read_all(_BORROWED)[0].items():
             if not addresses.isdisjoint(record):

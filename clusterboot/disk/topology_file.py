@@ -104,15 +104,13 @@ def _read_file(file: str) -> bytes:
     try:
         with open(file, "rb", opener=opener) as stream:
             if not stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
-                raise _read_error(
-                    file, "it is not a regular file; save the topology to a file, or pipe it to -"
-                )
+                reason = "it is not a regular file; save the topology to a file, or pipe it to -"
+                raise _read_error(file, reason)
             return stream.read(MAX_BYTES)
     except OSError as error:
         reason = _REASON_BY_ERRNO.get(error.errno or 0) or str(error.strerror)
-        raise _read_error(
-            file, reason, _not_found_hint(file) if error.errno in _NOT_FOUND else None
-        ) from None
+        hint = _not_found_hint(file) if error.errno in _NOT_FOUND else None
+        raise _read_error(file, reason, hint) from None
     except ValueError:
         raise _read_error(file, "its name contains characters that are not allowed in file names") from None
 
@@ -137,7 +135,7 @@ def read_passwords(
 ) -> Mapping[str, Credential]:
     """Return the username and password by node name. Both are None for a node without `auth`.
 
-    `typed` is the password from the prompt, used for all nodes that have no other source. `time_left` returns the
+    `typed` is the password from the prompt, for all nodes without another source. `time_left` returns the
     seconds until the deadline. Raises UsageError with a problem for each password that is unset or
     unreadable, and OutOfTime if reading a file takes too long.
     """

@@ -17,7 +17,7 @@ from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_ip_address, is_l
 from clusterboot.base.command_lines import call_line, config_set_lines
 from clusterboot.base.wording import inflect, join_some, join_words, with_verb
 from clusterboot.errors import Problem, refusal
-from clusterboot.nodes.ports import peer_port
+from clusterboot.nodes.ports import bus_has_tls, peer_port
 from clusterboot.nodes.views import View, Views, group_pairs, to_int
 from clusterboot.topology import Announce, Node, Topology
 
@@ -27,11 +27,8 @@ _PERSIST_HINT = "and update the config files to match, then rerun the same comma
 PUBLISH_BUS_PORTS = "also publish the bus ports, each as client port + 10000"
 _ANNOUNCE_HINT = f"make each node announce its own address, {_PERSIST_HINT}"
 
-ANNOUNCE_IP, ANNOUNCE_PORT, ANNOUNCE_BUS_PORT = (
-    "cluster-announce-ip",
-    "cluster-announce-port",
-    "cluster-announce-bus-port",
-)
+ANNOUNCE_IP = "cluster-announce-ip"
+ANNOUNCE_PORT, ANNOUNCE_BUS_PORT = "cluster-announce-port", "cluster-announce-bus-port"
 
 
 def meet_address(node: Node, view: View | None) -> tuple[str, int, int | None]:
@@ -82,21 +79,13 @@ def address_contradictions(topology: Topology, views: Views) -> Iterator[Problem
 
 
 def _announce_refusals(node: Node, announce: Announce, view: View) -> Iterator[Problem]:
-    expected = {
-        ANNOUNCE_IP: announce.host,
-        ANNOUNCE_PORT: announce.port,
-        ANNOUNCE_BUS_PORT: announce.bus_port or node.bus_port,
-    }
+    bus_port = announce.bus_port or node.bus_port
+    expected = {ANNOUNCE_IP: announce.host, ANNOUNCE_PORT: announce.port, ANNOUNCE_BUS_PORT: bus_port}
     announced = announced_values(view)
     if announced[ANNOUNCE_IP] == "" and _may_be_equal(view.ip, announce.host):
         del announced[ANNOUNCE_IP]  # other nodes use the source address of its packets
-    wrong = {
-        setting: value
-        for setting, value in announced.items()
-        if value is not None
-        and expected[setting] is not None
-        and not _may_be_equal(value, str(expected[setting]))
-    }
+    known = {key: value for key, value in announced.items() if value is not None and expected[key]}
+    wrong = {key: value for key, value in known.items() if not _may_be_equal(value, str(expected[key]))}
     if wrong:
         announces = ", ".join(f"{value or 'nothing'} as {setting}" for setting, value in wrong.items())
         says = ", ".join(str(expected[setting]) for setting in wrong)
@@ -126,8 +115,8 @@ def announced_values(view: View) -> dict[str, str | None]:
 
 def _setting_name(setting: str, view: View) -> str:
     """Return the name of `setting` on a node: the TLS client port has a separate setting."""
-    clients = view.config.get("tls-port", "0") != "0" and view.me.port == peer_port(view, tls=True)
-    tls = clients or view.config.get("tls-cluster") == "yes"
+    tls_clients = view.config.get("tls-port", "0") != "0" and view.me.port == peer_port(view, tls=True)
+    tls = tls_clients or bus_has_tls(view)
     return "cluster-announce-tls-port" if tls and setting == ANNOUNCE_PORT else setting
 
 
@@ -199,7 +188,7 @@ def _public_addresses(node: Node, view: View) -> Iterator[_Address]:
     host = announced[ANNOUNCE_IP]
     port, bus_port = to_int(announced[ANNOUNCE_PORT] or ""), to_int(announced[ANNOUNCE_BUS_PORT] or "")
     if not host and node.announce is not None:
-        # Assume the topology's address. If the node does not announce it, `address_contradictions` reports that.
+        # Assume the topology's address. `address_contradictions` reports a node that does not announce it.
         host, port = node.announce.host, node.announce.port or port
         bus_port = node.announce.bus_port or bus_port
     for_clients = view.shows_client_address(view.ip)
@@ -255,24 +244,17 @@ def _unique_address_remedy(nodes: Sequence[Node], settings: Sequence[str], views
         return {"hint": _ANNOUNCE_HINT, "commands": config_set_lines(announced)}
     if not is_loopback_address(view.ip):
         # The nodes are reached through published ports, as with containers.
-        commands = config_set_lines(
-            {node.name: {**ips[node.name], **_topology_ports(node)} for node in nodes}
-        )
+        commands = config_set_lines({node.name: ips[node.name] | _topology_ports(node) for node in nodes})
         return {"hint": _ANNOUNCE_HINT, "commands": commands, "server_steps": PUBLISH_BUS_PORTS}
     hint = f"set {ANNOUNCE_IP} on each node to an address that other nodes and clients can reach (with "
-    return {
-        "hint": f"{hint}published ports, also set {ANNOUNCE_PORT} and {ANNOUNCE_BUS_PORT}), {_PERSIST_HINT}"
-    }
+    hint += f"published ports, also set {ANNOUNCE_PORT} and {ANNOUNCE_BUS_PORT}), {_PERSIST_HINT}"
+    return {"hint": hint}
 
 
 def _corrected_ports(node: Node, settings: Sequence[str], views: Views) -> dict[str, int]:
     """Return the correct values for the port `settings`, but only for those that the node has set."""
     view = views[node.name]
-    ports = {
-        _setting_name(setting, view): port
-        for setting, port in _topology_ports(node).items()
-        if setting in settings
-    }
+    ports = {_setting_name(key, view): port for key, port in _topology_ports(node).items() if key in settings}
     return {name: port for name, port in ports.items() if view.config.get(name, "0") != "0"}
 
 
@@ -290,8 +272,4 @@ def _lacks_port(view: View) -> bool:
 
     Its own line still shows 0 if tls-cluster is turned on later.
     """
-    return (
-        not view.me.port
-        and view.config.get("tls-cluster") != "yes"
-        and announced_values(view)[ANNOUNCE_PORT] is None
-    )
+    return not view.me.port and not bus_has_tls(view) and announced_values(view)[ANNOUNCE_PORT] is None

@@ -1,8 +1,8 @@
 """Settings that a run temporarily changes ("borrows") on nodes, and how their originals are saved. Pure.
 
 A node's original values are packed into one number, the "mark", which is stored in the node's
-cluster-migration-barrier. So any later run, on any machine, can restore them. A mark is a very large number,
-and its only effect as a barrier is to prevent replica migration. In the code, `own` means original values.
+cluster-migration-barrier. So any later run, on any machine, can revert to them. A mark is very large,
+and its only effect as a barrier is to prevent replica migration.
 
 While a cluster forms, clusterboot speeds it up by lowering timers. This is called the "boost", and a node
 with low timers is "lowered". The speed of gossip depends on cluster-node-timeout. A first sync waits for the
@@ -40,32 +40,24 @@ ALLOW_MIGRATION = "cluster-allow-replica-migration"
 SLOT_STATS = "cluster-slot-stats-enabled"
 JOB_LOG = "cluster-slot-migration-log-max-len"
 
-# Older servers accept only one setting per command. They get the settings in this order, and are restored in
+_PINNED_ONLY = (JOB_LOG, SLOT_STATS, ALLOW_MIGRATION)
+# Older servers accept only one setting per command. They get the settings in this order, and are reverted in
 # reverse. That way, whenever a node's timeout is low, its mark is set and its elections are off.
-SETTINGS = (
-    BARRIER,
-    JOB_LOG,
-    SLOT_STATS,
-    ALLOW_MIGRATION,
-    NO_FAILOVER,
-    SYNC_DELAY,
-    DISKLESS_LOAD,
-    NODE_TIMEOUT,
-)
+SETTINGS = (BARRIER, *_PINNED_ONLY, NO_FAILOVER, SYNC_DELAY, DISKLESS_LOAD, NODE_TIMEOUT)
 
 # The server defaults, in the order in which a user should set them.
 DEFAULTS = {NODE_TIMEOUT: "15000", SYNC_DELAY: "5", DISKLESS_LOAD: "disabled", NO_FAILOVER: "no"}
 
 # A new primary serves clients 0.5 s after it learns another primary's slots, at the earliest. To reach that
 # minimum, a run waits REJOIN_SECONDS after the node has learned the slots, and then sets its
-# cluster-node-timeout to REJOIN (ms). The server checks its cluster state every 100 ms.
+# cluster-node-timeout to REJOIN_TIMEOUT_MS. The server checks its cluster state every 100 ms.
 REJOIN_TIMEOUT_MS, REJOIN_SECONDS = 400 + TIMEOUT_SUFFIX, 0.45
 
 Settings = Mapping[str, str]
 
 # The values that a run sets, in the order of `SETTINGS`. The remaining settings' values depend on the node.
 _BOOST_VALUES = {NO_FAILOVER: "yes", SYNC_DELAY: "0", DISKLESS_LOAD: "on-empty-db"}
-_BORROWED_VALUES = {JOB_LOG: "10", ALLOW_MIGRATION: "no", **_BOOST_VALUES}
+_RUN_VALUES = {JOB_LOG: "10", ALLOW_MIGRATION: "no", **_BOOST_VALUES}
 
 # Values of cluster-slot-stats-enabled without CPU statistics, and what CONFIG GET returns once those are
 # added. Memory statistics must be kept, because they cannot be turned on again without a restart.
@@ -111,12 +103,10 @@ def _position(value: str | None, values: _Values) -> int | None:
 
 
 def encode_mark(original: Settings) -> str | None:
-    """Pack the original values `original` into a mark; return None if a value is missing or does not fit."""
+    """Pack the `original` values into a mark; return None if a value is missing or does not fit."""
     base, fields = _MARK_KINDS[0 if NODE_TIMEOUT in original else 2 if JOB_LOG in original else 1]
-    original = {
-        SYNC_DELAY: "0",
-        **original,
-    }  # a placeholder: a run never changes a delay that the node does not report
+    # The 0 is a placeholder: a run never changes a delay that the node does not report.
+    original = {SYNC_DELAY: "0", **original}
     packed = 0
     for setting, values in fields.items():
         position = _position(original.get(setting), values)
@@ -146,7 +136,7 @@ def oversized_setting(original: Settings) -> str | None:
 
 
 def decode_mark(config: Settings) -> dict[str, str] | None:
-    """Return the original values stored in a node's mark, or None if nothing is lowered or held.
+    """Return the original values stored in a node's mark, or None if nothing is lowered or pinned.
 
     A user might have chosen a barrier that happens to look like a mark. So the mark counts only if at least
     one other setting also has the value that a run sets.
@@ -167,9 +157,7 @@ def _is_borrowed(setting: str, config: Settings) -> bool:
     """Whether a setting has the value that a run gives it."""
     if setting == NODE_TIMEOUT:
         return is_boost_timeout(config.get(NODE_TIMEOUT, ""))
-    return (
-        has_cpu_stats(config) if setting == SLOT_STATS else config.get(setting) == _BORROWED_VALUES[setting]
-    )
+    return has_cpu_stats(config) if setting == SLOT_STATS else config.get(setting) == _RUN_VALUES[setting]
 
 
 def boost_settings(node_count: int) -> dict[str, str]:
@@ -200,21 +188,16 @@ def handshake_seconds(node_timeout: float) -> float:
 def original_timers(view: View, config: Settings) -> dict[str, str]:
     """Return a node's original values for the settings to lower, from its `config`.
 
-    On a node that is already lowered, these are the values to restore. `cluster-replica-no-failover` and
+    On a node that is already lowered, these come from its mark. `cluster-replica-no-failover` and
     `repl-diskless-load` are omitted if the user has changed them from the default. `repl-diskless-load` is
     also omitted on Redis, because changing it helps only on Valkey.
     """
     marked = decode_mark(config) or {}
     config = {**config, **values_to_revert(config)}
-    switches = (
-        [NO_FAILOVER, DISKLESS_LOAD] if view.kind == "valkey" or DISKLESS_LOAD in marked else [NO_FAILOVER]
-    )
+    sets_load = view.kind == "valkey" or DISKLESS_LOAD in marked
+    switches = [NO_FAILOVER, DISKLESS_LOAD] if sets_load else [NO_FAILOVER]
     switches = [setting for setting in switches if config.get(setting) in _LOWERED_MARK[setting]]
-    return {
-        setting: config[setting]
-        for setting in (BARRIER, SYNC_DELAY, NODE_TIMEOUT, *switches)
-        if setting in config
-    }
+    return {name: config[name] for name in (BARRIER, SYNC_DELAY, NODE_TIMEOUT, *switches) if name in config}
 
 
 def originals_to_pin(
@@ -222,16 +205,14 @@ def originals_to_pin(
 ) -> dict[str, str]:
     """Return a node's original values for the barrier and the settings to override; empty if there are none.
 
-    Settings that another run has overridden are included, so that this run restores them. Settings that the
+    Settings that another run has overridden are included, so that this run reverts them. Settings that the
     user has turned off or changed, or that the server does not have, are omitted.
     """
     reverted = {**config, **values_to_revert(config)}
     pinned = decode_mark(config) or {}
     asked = {NO_FAILOVER: elections, ALLOW_MIGRATION: migration, SLOT_STATS: slot_stats, JOB_LOG: job_log}
     settings = [setting for setting in asked if setting in reverted and (asked[setting] or setting in pinned)]
-    original = {
-        setting: reverted[setting] for setting in settings if reverted[setting] in _JOB_LOG_MARK[setting]
-    }
+    original = {name: reverted[name] for name in settings if reverted[name] in _JOB_LOG_MARK[name]}
     return {**original, BARRIER: reverted[BARRIER]} if original and BARRIER in reverted else {}
 
 
@@ -240,7 +221,7 @@ def lowered_values(original: Settings, timeout: float, high: int = 0) -> dict[st
 
     The timeout is capped at the node's original value, or at `high` if that is higher.
 
-    The result includes settings that the node already has, because another run may be restoring them at the
+    The result includes settings that the node already has, because another run may be reverting them at the
     same moment. That way, whenever the node's timeout is low, its mark is set and its elections are off.
     """
     mark = encode_mark(original)
@@ -265,24 +246,24 @@ def with_cpu_stats(stats: str, cpu_value: str) -> str:
 
 
 def pinned_values(original: Settings, config: Settings, cpu_value: str) -> dict[str, str] | None:
-    """Return the values that override the settings in `original`, or None if the original barrier is too large.
+    """Return the values that override the settings in `original`, or None if its barrier is too large.
 
     `cpu_value` is the value that turns on CPU statistics on this server, "yes" or "cpu".
 
-    Timers that another run left lowered are restored in the same step, because the new mark omits them.
+    Timers that another run left lowered are reverted in the same step, because the new mark omits them.
     """
     mark = encode_mark(original)
     if mark is None:
         return None
     stats = config.get(SLOT_STATS, "")
     new_stats = stats if has_cpu_stats(config) else with_cpu_stats(stats, cpu_value)
-    pinned = {**_BORROWED_VALUES, SLOT_STATS: new_stats, BARRIER: mark}
+    pinned = {**_RUN_VALUES, SLOT_STATS: new_stats, BARRIER: mark}
     values = {**values_to_revert(config), **{setting: pinned[setting] for setting in original}}
     return {setting: values[setting] for setting in SETTINGS if setting in values}
 
 
 def describe_borrowed(original: Settings) -> str:
-    """Return a phrase for the most important change that a run has made; `original` has the original values."""
+    """Return a phrase for the most important change that a run has made, given the `original` values."""
     if NODE_TIMEOUT in original:
         return "lowered settings, with elections off"
     if original.keys() & {NO_FAILOVER, ALLOW_MIGRATION}:
@@ -296,27 +277,19 @@ def is_lowered_without_mark(config: Settings) -> bool:
 
 
 def timeout_to_revert(config: Settings) -> dict[str, str]:
-    """Return the timeout to restore first, while elections stay off; empty if there is none."""
-    original = decode_mark(config) or {}
-    if (
-        NODE_TIMEOUT not in original
-        or not is_boost_timeout(config.get(NODE_TIMEOUT, ""))
-        or config[NODE_TIMEOUT] == original[NODE_TIMEOUT]
-    ):
+    """Return the timeout to revert first, while elections stay off; empty if there is none."""
+    original, current = (decode_mark(config) or {}).get(NODE_TIMEOUT), config.get(NODE_TIMEOUT, "")
+    if original is None or not is_boost_timeout(current) or current == original:
         return {}
-    # If elections are on, restoring only the timeout would make the mark invalid, so restore everything.
-    return (
-        {NODE_TIMEOUT: original[NODE_TIMEOUT]}
-        if config.get(NO_FAILOVER) == "yes"
-        else values_to_revert(config)
-    )
+    # If elections are on, reverting only the timeout would make the mark invalid, so revert everything.
+    return {NODE_TIMEOUT: original} if config.get(NO_FAILOVER) == "yes" else values_to_revert(config)
 
 
 def values_to_revert(config: Settings) -> dict[str, str]:
-    """Return everything to set on a node to restore its original values, with the mark last; may be empty.
+    """Return everything to set on a node to revert it to its original values, the mark last; may be empty.
 
     A value that a user has changed in the meantime is kept. The timeout is included even if it has already
-    been restored, because another run may be lowering it.
+    been reverted, because another run may be lowering it.
     """
     original = decode_mark(config) or {}
     to_revert = {setting for setting in original if setting == BARRIER or _is_borrowed(setting, config)}
@@ -338,9 +311,8 @@ def mark_repair_values(original: Settings, config: Settings) -> dict[str, str]:
     to_revert = {setting: original[setting] for setting in borrowed if config[setting] != original[setting]}
     if config.get(BARRIER) == encode_mark(original):
         to_revert[BARRIER] = original[BARRIER]
-    mark = encode_mark(
-        {**(original if NODE_TIMEOUT in original else to_revert), BARRIER: config.get(BARRIER, "")}
-    )
+    to_store = original if NODE_TIMEOUT in original else to_revert
+    mark = encode_mark({**to_store, BARRIER: config.get(BARRIER, "")})
     return {BARRIER: mark} if mark and to_revert.keys() - {BARRIER, SYNC_DELAY, DISKLESS_LOAD} else to_revert
 
 
@@ -372,7 +344,7 @@ def mark_from_record(view: View, record: Settings) -> dict[str, str] | None:
     Earlier versions saved the original values in a `record`, together with the server's `run_id`. The result
     is the equivalent mark, or the original values themselves if they do not fit into a mark.
 
-    Those versions restored elections last, so a lowered node has them off. But a restart drops a run's
+    Those versions reverted elections last, so a lowered node has them off. But a restart drops a run's
     changes. If the server has restarted and elections are still off, that comes from its config file.
     """
     if BARRIER not in view.config:
@@ -406,7 +378,7 @@ def lowered_nodes(views: Views) -> list[str]:
 
 
 def is_reverted(original: Settings, config: Settings) -> bool:
-    """Whether everything that this run borrowed from a node has been restored."""
+    """Whether everything that this run borrowed from a node has been reverted."""
     return decode_mark(config) is None and not mark_repair_values(original, config)
 
 

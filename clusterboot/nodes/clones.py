@@ -21,7 +21,7 @@ from clusterboot.topology import Auth, Node
 
 # A link that is this many milliseconds old is stable, so no two servers share its ID.
 _STABLE_LINK_MS = 500
-_SECONDS_PER_UNIT = (("day", 86_400), ("hour", 3_600), ("minute", 60), ("second", 1))
+_TIME_UNITS = (("day", 86_400), ("hour", 3_600), ("minute", 60), ("second", 1))
 
 
 def stable_link_ids(links: Iterable[object], server: Mapping[str, str]) -> frozenset[str] | None:
@@ -30,12 +30,9 @@ def stable_link_ids(links: Iterable[object], server: Mapping[str, str]) -> froze
     `links` is its reply to CLUSTER LINKS. `server` has the fields of INFO server, including its clock.
     """
     now_ms = to_int(server.get("server_time_usec", "")) // 1000
-    old = (
-        link
-        for link in outbound_links(links)
-        if now_ms - to_int(link.get("create-time", "")) >= _STABLE_LINK_MS
-    )
-    return frozenset(link.get("node", "") for link in old) if now_ms else None
+    cutoff = now_ms - _STABLE_LINK_MS
+    stable = (link for link in outbound_links(links) if to_int(link.get("create-time", "")) <= cutoff)
+    return frozenset(link.get("node", "") for link in stable) if now_ms else None
 
 
 def listed_addresses(node: Node, view: View) -> Iterator[Endpoint]:
@@ -55,10 +52,7 @@ def same_id_refusal(
     Servers at the `hidden` addresses do not answer clusterboot, or answer without a run_id.
     """
     silent = [at for at in hidden if at not in clones]
-    servers = [
-        _describe_server(node.name, node),
-        *(_describe_server(str(at), view) for at, view in clones.items()),
-    ]
+    servers = [_describe_server(str(name), view) for name, view in [(node.name, node), *clones.items()]]
     servers += [f"{at} (does not answer clusterboot)" for at in silent]
     copies = [str(at) for at in (*clones, *silent)]
     # If both have as many keys, keep the server that is in the topology. Uptime cannot decide, because an
@@ -76,8 +70,8 @@ def same_id_refusal(
         copies[0],
         f"save and stop the copy, because clients have written to both servers. {where}To inspect the keys "
         "that only the copy has, start it on another port with '--cluster-enabled no'",
-        server_steps="make sure that the command below stops the copy (usually the server that started later), and "
-        "that no service unit restarts it",
+        server_steps="make sure that the command below stops the copy (usually the server that started "
+        "later), and that no service unit restarts it",
         commands=(stop,),
         urgency=Urgency.CLONE,
         hides=frozenset({"state-fail"}),
@@ -85,13 +79,7 @@ def same_id_refusal(
 
 
 def _describe_server(name: str, view: View) -> str:
-    return f"{name} ({_format_uptime(view.uptime)}, {count_of(view.keys, 'key')})"
-
-
-def _format_uptime(seconds: int) -> str:
-    if seconds < 0:
-        return "running"
-    unit, size = next(
-        ((unit, size) for unit, size in _SECONDS_PER_UNIT if seconds >= 2 * size), _SECONDS_PER_UNIT[-1]
-    )
-    return f"up for {count_of(seconds // size, unit)}"
+    seconds = view.uptime
+    unit, size = next(((unit, size) for unit, size in _TIME_UNITS if seconds >= 2 * size), _TIME_UNITS[-1])
+    uptime = "running" if seconds < 0 else f"up for {count_of(seconds // size, unit)}"
+    return f"{name} ({uptime}, {count_of(view.keys, 'key')})"

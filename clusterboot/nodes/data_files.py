@@ -42,9 +42,8 @@ class Disk(NamedTuple):
     def has_run(self, *commands: str) -> bool:
         """Whether any of these commands has succeeded since the node started. Probes do not count."""
         for command in commands:
-            stats = dict(
-                pair.partition("=")[::2] for pair in self.info.get(f"cmdstat_{command}", "").split(",")
-            )
+            line = self.info.get(f"cmdstat_{command}", "")
+            stats = dict(pair.partition("=")[::2] for pair in line.split(","))
             if to_int(stats.get("calls", "")) > to_int(stats.get("failed_calls", "")):
                 return True
         return False
@@ -90,11 +89,8 @@ def outdated_disk_warning(disk: Disk, reason: str) -> Problem:
     message = f"{view.name} would load outdated data at its next start, because {reason}."
     problem = warning("disk-outdated", message, view.name, kind=Kind.KEYS_AT_RISK)
     if not disk.has_aof and disk.config.get("save") == "":
-        return problem.with_hint(
-            server_steps=f"before {view.name} restarts, delete its dump.rdb if it has one"
-        )
-    command = f"{redis_cli_line(view.ip, peer_port(view, tls=False), None)} {REWRITE_AOF if disk.has_aof else 'BGSAVE'}"
-    return problem.with_hint(
-        "before it restarts, run this with an administrator's login and TLS options, if any:",
-        commands=(command,),
-    )
+        step = f"before {view.name} restarts, delete its dump.rdb if it has one"
+        return problem.with_hint(server_steps=step)
+    client = redis_cli_line(view.ip, peer_port(view, tls=False), None)
+    hint = "before it restarts, run this with an administrator's login and TLS options, if any:"
+    return problem.with_hint(hint, commands=(f"{client} {REWRITE_AOF if disk.has_aof else 'BGSAVE'}",))

@@ -24,10 +24,8 @@ def last_copy_reason(former: Collection[str], views: Views) -> str | None:
     the latest ones have the highest.
     """
     epoch = min(line.epoch for line in views.lines if line.id in former)
-    owners = sorted(
-        (line for line in views.lines if line.slots and line.epoch > epoch), key=lambda line: -line.epoch
-    )
-    candidates = [*dict.fromkeys(line.id for line in owners)]
+    newest_first = sorted(views.lines, key=lambda line: -line.epoch)
+    candidates = [*dict.fromkeys(line.id for line in newest_first if line.slots and line.epoch > epoch)]
     if not views.names.keys() >= {*candidates}:
         return "a node that may have replaced it is down"
     latest = candidates[: len(former)]
@@ -40,12 +38,8 @@ def last_copy_reason(former: Collection[str], views: Views) -> str | None:
     new = [views[views.names[node_id]] for node_id in latest]
     # Clients may have emptied the shard, but a copy of the directory is cheap.
     empty = not all(view.keys for view in new) and any(view.keys for view in views.values())
-    if (
-        reassigned
-        or empty
-        or len(new) < len(former)
-        or not all(took_over_with_data(view, views) for view in new)
-    ):
+    have_data = all(took_over_with_data(view, views) for view in new)
+    if reassigned or empty or len(new) < len(former) or not have_data:
         return "no running node is known to have taken over its data"
     return None
 
@@ -75,11 +69,9 @@ def _has_empty_slots(primary: View, views: Views) -> bool:
     That is the only trace of slots that were given away with SETSLOT, or on Redis 6.2.
     """
     slots = len(primary.me.slots)
-    others = [
-        (len(view.me.slots), view.keys) for view in views.primaries if view.me.slots and view is not primary
-    ]
+    others = [view for view in views.primaries if view.me.slots and view is not primary]
     return bool(others) and all(
-        slots > _IMBALANCE_FACTOR * their_slots
-        and _IMBALANCE_FACTOR * primary.keys * their_slots < keys * slots
-        for their_slots, keys in others
+        slots > _IMBALANCE_FACTOR * len(other.me.slots)
+        and _IMBALANCE_FACTOR * primary.keys * len(other.me.slots) < other.keys * slots
+        for other in others
     )

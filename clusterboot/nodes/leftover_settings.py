@@ -7,28 +7,20 @@ from collections.abc import Iterator
 from clusterboot.base.command_lines import UP
 from clusterboot.base.wording import count_of, inflect, join_some, join_words, with_verb
 from clusterboot.errors import Kind, Problem, warning
-from clusterboot.nodes.borrowed import (
-    BARRIER,
-    DEFAULTS,
-    NO_FAILOVER,
-    NODE_TIMEOUT,
-    decode_mark,
-    describe_borrowed,
-    is_lowered_without_mark,
-    is_mark,
-    lowered_nodes,
-)
+from clusterboot.nodes import borrowed
+from clusterboot.nodes.borrowed import BARRIER, DEFAULTS, NO_FAILOVER, NODE_TIMEOUT, decode_mark, is_mark
 from clusterboot.nodes.views import Views, group_pairs
 
 
 def borrowed_setting_warnings(views: Views) -> Iterator[Problem]:
     """Yield a warning if nodes have settings that another run lowered."""
-    marks = ((name, decode_mark(views[name].config) or {}) for name in lowered_nodes(views))
-    for change, names in group_pairs((describe_borrowed(mark), name) for name, mark in marks).items():
+    marks = ((name, decode_mark(view.config)) for name, view in views.items())
+    changes = group_pairs((borrowed.describe_borrowed(mark), name) for name, mark in marks if mark)
+    for change, names in changes.items():
         yield warning(
             "lowered-timers-found",
-            f"{count_of(len(names), 'node has', 'nodes have')} {change}, set by a run that is still active or "
-            f"was interrupted: {join_some(names)}.",
+            f"{count_of(len(names), 'node has', 'nodes have')} {change}, set by a run that is still active "
+            f"or was interrupted: {join_some(names)}.",
             names[0],
             hint=f"if no other run is active, '{UP}' restores the original values",
             kind=Kind.SETTINGS_LOWERED,
@@ -38,13 +30,13 @@ def borrowed_setting_warnings(views: Views) -> Iterator[Problem]:
 def unmarked_setting_warnings(views: Views) -> Iterator[Problem]:
     """Yield warnings about nodes without a valid mark that have elections off, or a mark-like barrier."""
     unmarked = {name: view for name, view in views.items() if decode_mark(view.config) is None}
-    if names := [name for name, view in unmarked.items() if is_lowered_without_mark(view.config)]:
+    if names := [name for name, view in unmarked.items() if borrowed.is_lowered_without_mark(view.config)]:
         config = views[names[0]].config
         defaults = (f"CONFIG SET {key} {value}" for key, value in DEFAULTS.items() if key in config)
         yield warning(
             "lowered-timers-found",
-            f"{with_verb(names, 'has')} {NODE_TIMEOUT} {config[NODE_TIMEOUT]} and elections off, left by an interrupted "
-            "run of an earlier version. This machine has no record of the original values.",
+            f"{with_verb(names, 'has')} {NODE_TIMEOUT} {config[NODE_TIMEOUT]} and elections off, left by an "
+            "interrupted run of an earlier version. This machine has no record of the original values.",
             names[0],
             hint=f"if no run is active, set your own values on {join_words(names)}. For the defaults, use: "
             f"{', '.join(defaults)}",
@@ -52,11 +44,9 @@ def unmarked_setting_warnings(views: Views) -> Iterator[Problem]:
         )
         unmarked = {name: view for name, view in unmarked.items() if name not in names}
     # The flag in the node's own line (since Redis 5.0) covers users who are not allowed to run CONFIG.
-    if names := [
-        name
-        for name, view in unmarked.items()
-        if view.config.get(NO_FAILOVER) == "yes" or "nofailover" in view.me.flags
-    ]:
+    flagged = {name for name, view in unmarked.items() if "nofailover" in view.me.flags}
+    names = [name for name in unmarked if name in flagged or views[name].config.get(NO_FAILOVER) == "yes"]
+    if names:
         failure = "primary fails" if len(names) == 1 else "primaries fail"
         yield warning(
             "elections-off",
@@ -66,7 +56,7 @@ def unmarked_setting_warnings(views: Views) -> Iterator[Problem]:
             hint=f"if this is unintended, run CONFIG SET {NO_FAILOVER} no on {join_words(names)}, and make "
             "the same change in the config file",
         )
-    # Either a user restored the other settings after an interrupted run, or this is the user's own value.
+    # Either a user reverted the other settings after an interrupted run, or this is the user's own value.
     if names := [name for name, view in unmarked.items() if is_mark(view.config.get(BARRIER, ""))]:
         yield warning(
             "migration-off",

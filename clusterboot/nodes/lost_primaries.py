@@ -17,8 +17,7 @@ from clusterboot.nodes.views import Peer, View, Views, to_int
 # The default of repl-ping-replica-period. Servers add it to the maximum data age that still lets a replica be
 # elected.
 _PING_SECONDS = 10
-# The flags for a node that others have lost contact with. Without a majority, 'fail?' never becomes
-# 'fail'.
+# The flags for a node that others have lost contact with. Without a majority, 'fail?' never becomes 'fail'.
 LOST_FLAGS = frozenset({"fail", "fail?", "noaddr"})
 
 
@@ -66,16 +65,13 @@ def successor_of(node_id: str, views: Views) -> View | None:
     the same replication ID as the replica that heard from the primary last.
     """
     replicas = [view for view in views.values() if view.me.primary == node_id]
-    candidates = [view for view in replicas if view.shard_keys]
-    candidates = candidates or [
-        view for view in replicas if not (view.keys or view.in_sync) and view.repl_offset
-    ]
+    empty = [view for view in replicas if not (view.keys or view.in_sync) and view.repl_offset]
+    candidates = [view for view in replicas if view.shard_keys] or empty
     if not candidates:
         return None
     last = min(candidates, key=lambda view: (link_down_seconds(view) is None, link_down_seconds(view) or 0))
-    comparable = (
-        view for view in candidates if view.info.get("master_replid") == last.info.get("master_replid")
-    )
+    replid = last.info.get("master_replid")
+    comparable = (view for view in candidates if view.info.get("master_replid") == replid)
     return max(comparable, key=lambda view: (view.repl_offset, view.shard_keys))
 
 
@@ -114,15 +110,14 @@ def _voter_ids(views: Views) -> set[str]:
 
 
 def takeover_order(views: Views, dead: Collection[str]) -> Iterator[tuple[LostPrimary, bool]]:
-    """Yield the lost primaries in takeover order, each with whether its replica (`successor`) can be elected.
+    """Yield the lost primaries in takeover order, each with whether its `successor` can be elected.
 
-    Only primaries that have an heir and whose ID is in `dead` are included. An election needs a majority of
-    the primaries, so heirs take over without a vote until there is one. A primary comes first if another
+    Only primaries with a successor and whose ID is in `dead` are included. An election needs a majority of
+    the primaries, so replicas take over without a vote until there is one. A primary comes first if another
     server may be answering at its address, because its replicas would sync from that server.
     """
-    lost = sorted(
-        find_lost_primaries(views), key=lambda gone: ("noaddr" not in gone.line.flags, gone.slots.ranges)
-    )
+    lost = list(find_lost_primaries(views))
+    lost.sort(key=lambda gone: ("noaddr" not in gone.line.flags, gone.slots.ranges))
     voters, missing = len(_voter_ids(views)), len(lost)
     for primary in lost:
         if primary.id in dead and primary.successor is not None:

@@ -11,11 +11,11 @@ from clusterboot.errors import Problem, warning
 from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.topology import Topology
 
-# Both are percentages of maxmemory. At NEARLY_FULL, there is still time to move slots, which itself needs
+# Both are shares of maxmemory. At NEARLY_FULL_PERCENT, there is still time to move slots, which itself needs
 # some memory, before a server rejects writes or evicts keys. Balancing is suggested only if it would leave
-# every primary at or below ROOM, with room to grow. Above that, only more memory helps.
+# every primary at or below SAFE_PERCENT, with room to grow. Above that, only more memory helps.
 NEARLY_FULL_PERCENT, SAFE_PERCENT = 90, 80
-# A client's buffers and one write may use _ONE_WRITE bytes, but at most the fraction _SHARE of maxmemory.
+# A client's buffers and one write may use this many bytes, but at most this fraction of maxmemory.
 _WRITE_BYTES, _WRITE_FRACTION = 1_000_000, 0.02
 # Memory that a server uses besides its keys and their tables. `used_memory_dataset` also omits the tables.
 _OVERHEAD_FIELDS = (
@@ -82,10 +82,8 @@ def has_backlog(view: View) -> bool:
 
 def backlog_growth(view: View) -> int:
     """Return how many bytes a node's replication backlog can still grow; they count toward maxmemory."""
-    size, used = (
-        to_int(view.info.get(name, "")) for name in ("repl_backlog_size", "mem_replication_backlog")
-    )
-    return max(0, size - used)
+    size = to_int(view.info.get("repl_backlog_size", ""))
+    return max(0, size - to_int(view.info.get("mem_replication_backlog", "")))
 
 
 def percent_full(used: float, limit: int) -> int:
@@ -113,9 +111,6 @@ def uneven_memory_warnings(topology: Topology, views: Views) -> Iterator[Problem
         explicit_slots = any(node.slots is not None for node in topology.nodes)
         without = ", remove 'slots' from its nodes" if explicit_slots else ""
         hint = f"set 'balance: memory' in the topology file{without}, then {hint}"
-    yield warning(
-        "memory-uneven",
-        f"{first} uses {full[first]}% of its maxmemory, but no other primary uses more than {full[second]}%.",
-        first,
-        hint=hint,
-    )
+    usage = f"{first} uses {full[first]}% of its maxmemory"
+    message = f"{usage}, but no other primary uses more than {full[second]}%."
+    yield warning("memory-uneven", message, first, hint=hint)

@@ -73,7 +73,7 @@ def parse_nodes(text: str, cache: LineCache | None = None) -> tuple[Peer, ...]:
 
 
 def flag_unlinked(peers: tuple[Peer, ...], links: Iterable[object]) -> tuple[Peer, ...]:
-    """Return `peers`, marked as disconnected if the CLUSTER LINKS reply has no established link to them."""
+    """Return `peers`, flagged as disconnected if the CLUSTER LINKS reply has no established link to them."""
     linked = {id_ for id_, established in link_states(links) if established}
     return flag_disconnected(peers, {peer.id for peer in peers} - linked)
 
@@ -95,7 +95,7 @@ def outbound_links(links: Iterable[object]) -> Iterator[dict[str, str]]:
 
 
 def flag_silent(peers: tuple[Peer, ...], reply: str, cluster: Mapping[str, str]) -> tuple[Peer, ...]:
-    """Return `peers`, marked as disconnected if they do not answer. This is a guess, without CLUSTER LINKS.
+    """Return `peers`, flagged as disconnected if they do not answer. This is a guess, without CLUSTER LINKS.
 
     `reply` is the CLUSTER NODES reply that `peers` came from, and `cluster` has the CLUSTER INFO fields. It
     takes a few seconds to detect a node that was dialed but never answered.
@@ -129,7 +129,7 @@ def last_pong_times(reply: str, view: View) -> dict[str, float]:
 
 
 def flag_disconnected(peers: tuple[Peer, ...], lost: Collection[str]) -> tuple[Peer, ...]:
-    """Return `peers`, marked as disconnected if their ID is in `lost`."""
+    """Return `peers`, flagged as disconnected if their ID is in `lost`."""
     return tuple(
         peer._replace(connected=False) if peer.connected and peer.id in lost and not peer.myself else peer
         for peer in peers
@@ -188,10 +188,7 @@ def parse_info(*replies: object) -> tuple[dict[str, str], dict[int, int]]:
     fields = parse_fields(*replies)
     if "module" in fields:
         fields["module"] = "\n".join(line for line in _lines(replies) if line.startswith("module:"))
-    databases = {
-        name: value
-        for name, value in fields.items()
-        if name.startswith("db") and name[2:].isdigit() and value.startswith("keys=")
-    }
+    names = (name for name in fields if name.startswith("db") and name[2:].isdigit())
+    databases = {name: fields[name] for name in names if fields[name].startswith("keys=")}
     keys = {to_int(name[2:]): to_int(value[5:].partition(",")[0]) for name, value in databases.items()}
     return {name: value for name, value in fields.items() if name in _INFO_FIELDS} | databases, keys

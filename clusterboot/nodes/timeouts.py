@@ -11,8 +11,8 @@ from __future__ import annotations
 # Every timeout that a run sets ends in these digits, to distinguish it from one that a user has set since.
 # The digits alone prove nothing, because a user's timeout may end in them too.
 TIMEOUT_SUFFIX = 37
-# Setting the timeout to NUDGE for NUDGE_SECONDS makes a node ping all other nodes. A node decides every
-# 100 ms which nodes to ping (clusterCron).
+# Setting this timeout for this long makes a node ping all other nodes. A node decides every 100 ms which
+# nodes to ping (clusterCron).
 NUDGE_TIMEOUT_MS, NUDGE_SECONDS = 1000 + TIMEOUT_SUFFIX, 0.15
 
 # Up to this many nodes open their links fast enough for a low timeout, unless they are busy.

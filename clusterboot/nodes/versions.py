@@ -129,15 +129,10 @@ def bus_version_problems(views: Views, *, members: bool = False) -> Iterator[Pro
             known = {peer.id for peer in reader.peers}
             if misread := [view for view in senders if (view.id in known) == members]:
                 sender = min(misread, key=lambda view: view.id).name
-                problem = warning if members else refusal
-                yield problem(
-                    "versions-cannot-meet",
-                    f"{reader.name} and {sender} cannot be in the same cluster: {version} {fault} bus messages "
-                    f"from {other}.",
-                    reader.name,
-                    sender,
-                    _HINT_MEMBERS if members else _HINT_NOT_MET,
-                )
+                problem, hint = (warning, _HINT_MEMBERS) if members else (refusal, _HINT_NOT_MET)
+                reason = f"{version} {fault} bus messages from {other}"
+                message = f"{reader.name} and {sender} cannot be in the same cluster: {reason}."
+                yield problem("versions-cannot-meet", message, reader.name, sender, hint)
                 return
 
 
@@ -193,14 +188,10 @@ def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[P
     for group in _group_by_versions(older, views):
         name, source = group[0]
         names = [replica for replica, _ in group]
-        yield warning(
-            "failover-not-followed",
-            f"{with_verb(names, 'replicates')} {source if len(group) == 1 else 'their newer primaries'} only "
-            f"until the next full sync: {_incompatibility(views[source], views[name])}.",
-            name,
-            source,
-            f"upgrade {join_words(names)} soon, or replace {it_or_them(names)} with newer nodes",
-        )
+        what = f"{with_verb(names, 'replicates')} {source if len(group) == 1 else 'their newer primaries'}"
+        message = f"{what} only until the next full sync: {_incompatibility(views[source], views[name])}."
+        hint = f"upgrade {join_words(names)} soon, or replace {it_or_them(names)} with newer nodes"
+        yield warning("failover-not-followed", message, name, source, hint)
 
 
 def version_problem(replica: View, primary: View | None) -> Problem | None:
@@ -209,11 +200,9 @@ def version_problem(replica: View, primary: View | None) -> Problem | None:
         return None
     if can_replicate_for_now(primary, replica) and replica.info.get("master_sync_in_progress") == "1":
         return None
-    name, hint = replica.name, _HINT_RUNNING.format(replica.name)
-    message = f"{name} is not in sync with {primary.name}: {_incompatibility(primary, replica)}."
-    return not_ready(
-        "versions-cannot-replicate", message, name, primary.name, hint, lasting=Lasting.UNTIL_FIXED
-    )
+    name, peer, hint = replica.name, primary.name, _HINT_RUNNING.format(replica.name)
+    message = f"{name} is not in sync with {peer}: {_incompatibility(primary, replica)}."
+    return not_ready("versions-cannot-replicate", message, name, peer, hint, lasting=Lasting.UNTIL_FIXED)
 
 
 def missing_modules(view: View | None, others: Iterable[View]) -> str:

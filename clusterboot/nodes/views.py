@@ -80,7 +80,7 @@ class Peer(NamedTuple):
 
     @property
     def healthy(self) -> bool:
-        """Whether the lister is connected to it and has set none of the TROUBLE flags."""
+        """Whether the lister is connected to it and has set none of the `UNHEALTHY_FLAGS`."""
         return self.connected and not (self.flags & UNHEALTHY_FLAGS)
 
     @property
@@ -110,9 +110,7 @@ class KeyDifference(NamedTuple):
     complete: bool = False
     error: str = ""  # the error with which a node cut the comparison short
     cluster_down: bool = False  # whether that error was only that the cluster is down
-    covered_by_newest: bool = (
-        True  # whether the shard's newest out-of-sync replica has everything that this one has
-    )
+    covered_by_newest: bool = True  # whether the shard's newest out-of-sync replica has all that this one has
 
     @property
     def harmless(self) -> bool:
@@ -127,8 +125,8 @@ class View:
     `info`, `cluster` and `config` have the fields of INFO, CLUSTER INFO and CONFIG GET as text.
 
     `shard_keys` is set for a replica whose primary is gone or came back without some keys. It counts the
-    replica's keys in the shard's slots that the primary lacks. `reassigned_keys` has that count instead if the
-    primary has other keys, which means that it was given these slots without their keys.
+    replica's keys in the shard's slots that the primary lacks. `reassigned_keys` has that count instead if
+    the primary has other keys, which means that it was given these slots without their keys.
 
     `misconf` is the error that a node returns for every client write and for PING if it cannot save. If PING
     is not permitted, it is the permission error. It is empty if writes work.
@@ -191,9 +189,8 @@ class View:
         Such a slot owner rejects writes. Such a replica exits on the next write since Redis 7.0
         (processCommand). Older replicas still answer PING, so they count as writable.
         """
-        return not (
-            self.misconf.startswith("MISCONF") if self.me.is_replica else self.misconf and self.me.slots
-        )
+        me = self.me
+        return not (self.misconf.startswith("MISCONF") if me.is_replica else self.misconf and me.slots)
 
     @property
     def good_replicas(self) -> tuple[int, int]:
@@ -267,7 +264,7 @@ class View:
 
     @property
     def hides_unowned_keys(self) -> bool:
-        """Whether it may hide keys outside `accessible_slots` (clusterCanAccessKeysInSlot, since Redis 8.4)."""
+        """Whether it may hide keys outside `accessible_slots` (clusterCanAccessKeysInSlot, Redis 8.4+)."""
         return self.hides_info or (self.kind == "redis" and self.version[:2] >= _HIDES_KEYS_SINCE)
 
     @property

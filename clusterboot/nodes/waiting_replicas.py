@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from math import inf
 
+from clusterboot.nodes import replication_history as history
 from clusterboot.nodes.borrowed import SYNC_DELAY
 from clusterboot.nodes.lost_primaries import link_down_seconds
 from clusterboot.nodes.ports import is_dialing
-from clusterboot.nodes.replication_history import (
-    bytes_ahead,
-    has_replicated,
-    shares_history,
-    took_over,
-    was_promoted,
-)
-from clusterboot.nodes.views import View, Views, group_pairs, to_int
+from clusterboot.nodes.replication_history import bytes_ahead
+from clusterboot.nodes.views import View, Views, to_int
 
 DISKLESS_SYNC = "repl-diskless-sync"
 SYNC_MAX_REPLICAS = f"{DISKLESS_SYNC}-max-replicas"
@@ -39,15 +34,13 @@ def waiting_replicas(views: Views) -> Mapping[str, list[View]]:
 
     Replicas connect to an address, so that server's ID may differ from their primary's.
     """
-
-    def pairs() -> Iterator[tuple[str, View]]:
-        for view in views.values():
-            if view.me.is_replica and not view.in_sync:
-                dialed = (name for name, other in views.items() if is_dialing(view, other))
-                if source := views.names.get(view.me.primary or "") or next(dialed, None):
-                    yield source, view
-
-    return group_pairs(pairs())
+    waiting: dict[str, list[View]] = {}
+    for view in views.values():
+        if view.me.is_replica and not view.in_sync:
+            dialed = (name for name, other in views.items() if is_dialing(view, other))
+            if source := views.names.get(view.me.primary or "") or next(dialed, None):
+                waiting.setdefault(source, []).append(view)
+    return waiting
 
 
 def kept_running(primary: View, replica: View) -> bool:
@@ -55,7 +48,7 @@ def kept_running(primary: View, replica: View) -> bool:
     link_down = link_down_seconds(replica)
     if link_down is None:  # the replica has restarted, so its replication ID may be new
         return primary.uptime > replica.uptime + 1
-    return shares_history(replica, primary) and primary.uptime > link_down + 1
+    return history.shares_history(replica, primary) and primary.uptime > link_down + 1
 
 
 def is_superseded(replica: View, primary: View) -> bool:
@@ -71,7 +64,7 @@ def is_superseded(replica: View, primary: View) -> bool:
     elected = "cluster_stats_messages_auth-ack_received" in primary.cluster
     by_operator = "told_to_fail_over" in primary.info or not elected
     protected = has_hold_delay(primary) and by_operator and replica.info.get("sync_full") != "0"
-    return follows and restarted_later and took_over(primary) and not protected
+    return follows and restarted_later and history.took_over(primary) and not protected
 
 
 def is_unchanged_since_load(view: View) -> bool:
@@ -81,7 +74,7 @@ def is_unchanged_since_load(view: View) -> bool:
     """
     started = to_int(view.info.get("server_time_usec", "")) // 10**6 - view.uptime
     unsaved = to_int(view.info.get("rdb_last_save_time", "")) <= started + 2
-    return unsaved and view.info.get("rdb_changes_since_last_save") == "0" and not was_promoted(view)
+    return unsaved and view.info.get("rdb_changes_since_last_save") == "0" and not history.was_promoted(view)
 
 
 def is_contained_in(replica: View, source: View) -> bool:
@@ -91,10 +84,8 @@ def is_contained_in(replica: View, source: View) -> bool:
     """
     own, other = (to_int(view.info.get("second_repl_offset", "")) for view in (replica, source))
     same_origin = replica.info.get("master_replid2") == source.info.get("master_replid2")
-    older_file = (
-        same_origin and 0 < own <= other and not has_replicated(replica) and is_unchanged_since_load(replica)
-    )
-    return bytes_ahead(replica, source) <= 0 or older_file
+    older_file = same_origin and 0 < own <= other and not history.has_replicated(replica)
+    return bytes_ahead(replica, source) <= 0 or (older_file and is_unchanged_since_load(replica))
 
 
 def may_be_newer(replica: View, source: View) -> bool:
@@ -116,9 +107,8 @@ def has_outlived(replica: View, primary: View) -> bool:
     ahead, link_down = bytes_ahead(replica, primary), link_down_seconds(replica)
     # Without a common history, the replica is newer if it stayed connected until the primary stopped.
     connected = ahead == inf and link_down is not None and link_down >= primary.uptime - 1
-    return is_unchanged_since_load(primary) and (
-        0 < ahead < inf or (connected and primary.info.get("aof_enabled") == "0")
-    )
+    is_newer = 0 < ahead < inf or (connected and primary.info.get("aof_enabled") == "0")
+    return is_newer and is_unchanged_since_load(primary)
 
 
 def loses_nothing(replica: View, source: View) -> bool:

@@ -61,8 +61,8 @@ class AddressError(ValueError):
 class AddressPattern:
     """A parsed short form: every host combined with every port, and each port paired with its bus port.
 
-    `host` has a {} placeholder for each entry in `host_ranges`. Each entry is a range of numbers and the width to
-    zero-pad them to, or 0 for no padding.
+    `host` has a {} placeholder for each entry in `host_ranges`. Each entry is a range of numbers and the
+    width to zero-pad them to, or 0 for no padding.
     """
 
     host: str
@@ -94,9 +94,8 @@ def parse(text: str) -> AddressPattern:
     if "://" in text:
         if may_have_login(text):
             raise AddressError(f"an address must be host:port, without a scheme or credentials; {_AUTH_HINT}")
-        raise AddressError(
-            f"an address must be host:port, without {excerpt(text.partition('://')[0] + '://')}"
-        )
+        scheme = text.partition("://")[0] + "://"
+        raise AddressError(f"an address must be host:port, without {excerpt(scheme)}")
     address, at, bus = _BRACED_PORTS.sub(r"\1-\2", text).rpartition("@")
     if not at:
         address = bus
@@ -156,7 +155,7 @@ def _without_hostnames(text: str) -> str:
     return _ADDRESS_COLUMN.sub(short_form, text)
 
 
-def canonical_endpoint(host: str, port: int) -> Endpoint:
+def endpoint_of(host: str, port: int) -> Endpoint:
     """Return the canonical form of an address, so that all its spellings compare equal."""
     return Endpoint(host.lower(), port)
 
@@ -165,7 +164,7 @@ def parse_endpoint(text: str) -> Endpoint | None:
     """Return the canonical form of the address in `text`, or None unless it is exactly one address."""
     with suppress(AddressError):
         pattern = parse(text)
-        return canonical_endpoint(*next(pattern.addresses())[:2]) if pattern.count == 1 else None
+        return endpoint_of(*next(pattern.addresses())[:2]) if pattern.count == 1 else None
     return None
 
 
@@ -176,15 +175,13 @@ def _split_host_port(address: str) -> tuple[str, str]:
         if not closed or not rest.startswith(":"):
             raise AddressError(f"{excerpt(address)} has no port; an IPv6 address looks like [::1]:7001")
         if ":" not in host:
-            raise AddressError(
-                f"only an IPv6 address goes in brackets, as in [::1]:7001, not {excerpt(host)}"
-            )
+            rule = "only an IPv6 address goes in brackets, as in [::1]:7001"
+            raise AddressError(f"{rule}, not {excerpt(host)}")
         return host, rest[1:]
     host, colon, port = address.rpartition(":")
     if not colon:
-        example = (
-            f"{address}:6379" if re.fullmatch(r"(\d+\.){3}\d+|[A-Za-z][\w.-]{,60}", address) else EXAMPLES
-        )
+        is_host = re.fullmatch(r"(\d+\.){3}\d+|[A-Za-z][\w.-]{,60}", address)
+        example = f"{address}:6379" if is_host else EXAMPLES
         raise AddressError(f"{excerpt(address)} has no port; use host:port, as in {example}")
     if ":" in host:
         if _parse_ipv6(address) or _parse_ipv6(host):
@@ -196,12 +193,10 @@ def _split_host_port(address: str) -> tuple[str, str]:
 def _parse_ports(text: str, noun: str) -> range:
     match = _PORTS.fullmatch(text)
     if match is None:
+        rule = f"the {noun} must be a number from 1 to {MAX_PORT} or a range such as 7001-7006"
         if _BRACES.search(text):
-            raise AddressError(
-                f"a port range must look like 7001-7006 or {{7001..7006}}, not {excerpt(text)}"
-            )
-        wanted = f"a number from 1 to {MAX_PORT} or a range such as 7001-7006"
-        raise AddressError(f"the {noun} must be {wanted}, not {excerpt(text)}")
+            rule = "a port range must look like 7001-7006 or {7001..7006}"
+        raise AddressError(f"{rule}, not {excerpt(text)}")
     low, high = int(match[1]), int(match[2] or match[1])
     for digits in filter(None, match.groups()):
         if digits.startswith("0") and digits != "0":

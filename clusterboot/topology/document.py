@@ -40,8 +40,8 @@ _INT = re.compile(r"[-+]?(?:0|[1-9][0-9]{0,17})")
 _FLOAT = re.compile(r"[-+]?(?:\.[0-9]+|(?:0|[1-9][0-9]*)(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]{1,4})?")
 _YAML_KEYWORDS: dict[str, object] = {
     **dict.fromkeys(("", "~", "null", "Null", "NULL"), EMPTY),
-    **{spelled: True for word in ("true", "yes", "on") for spelled in (word, word.title(), word.upper())},
-    **{spelled: False for word in ("false", "no", "off") for spelled in (word, word.title(), word.upper())},
+    **{variant: True for word in ("true", "yes", "on") for variant in (word, word.title(), word.upper())},
+    **{variant: False for word in ("false", "no", "off") for variant in (word, word.title(), word.upper())},
     **{sign + word: float(sign + "inf") for sign in ("", "-", "+") for word in (".inf", ".Inf", ".INF")},
     **{word: float("nan") for word in (".nan", ".NaN", ".NAN")},
 }
@@ -61,19 +61,16 @@ def decode(data: bytes, problems: Problems) -> str:
         return data.decode(encoding).removeprefix("\ufeff")
     except UnicodeDecodeError as error:
         valid = data[: error.start].decode(encoding).removeprefix("\ufeff")
-        why = (
-            "the encoding of topology files" if encoding == "utf-8" else "which its byte-order mark declares"
-        )
-        message = (
-            f"the file has a byte (0x{data[error.start]:02x}) that is not valid {encoding.upper()}, {why}"
-        )
+        message = f"the file has a byte (0x{data[error.start]:02x}) that is not valid {encoding.upper()}, "
+        is_default = encoding == "utf-8"
+        message += "the encoding of topology files" if is_default else "which its byte-order mark declares"
         problems.fail("topology-encoding", message, span_of_index(valid, len(valid)), hint)
 
 
 def read_yaml(text: str, problems: Problems) -> _Value:
     """Return the value and the span of the only document in `text`.
 
-    An unreadable part becomes BROKEN and is reported as a problem. Raises TopologyError if the parser fails.
+    An unreadable part becomes INVALID and is reported as a problem. Raises TopologyError if the parser fails.
     """
     if match := _CONTROL_CHARACTER.search(text):
         message = f"the control character U+{ord(match[0]):04X} is not allowed in a topology file"

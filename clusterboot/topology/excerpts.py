@@ -1,6 +1,6 @@
-"""Helpers for messages about a file: positions in it, and safely quoted values.
+"""Parts of messages about a file: positions in it, and safely quoted values.
 
-A value can contain a password or control characters, so messages quote it only through `excerpt` or `rejected_suffix`.
+A value can contain a password or control characters, so messages quote it only through this module.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _MAX_QUOTED_LENGTH = 40
 class Span:
     """A position in the text, counted from 1 (columns in characters), and how the value there is written.
 
-    `text` is the raw scalar (None for lists and mappings), and `unquoted` is True if it is unquoted. `source` is
+    `text` is the raw scalar (None for lists and mappings), which may be `unquoted`. `source` is
     the value as it appears in the file (only the opening bracket for a list or a mapping). `keys` has the
     spans of a mapping's keys, and `items` has the spans of the values in a mapping or a list.
     """
@@ -59,7 +59,7 @@ def may_have_login(text: str) -> bool:
     return any(char in text for char in "@＠﹫")
 
 
-def is_safe_to_show(text: str) -> bool:
+def is_showable(text: str) -> bool:
     """Return whether `text` is safe to print as is, with no password and no unprintable characters."""
     return text.isprintable() and not may_have_login(text) and not PASSWORD_AFTER_KEYWORD.search(text)
 
@@ -73,7 +73,7 @@ def excerpt(text: str) -> str:
     return f"'{''.join(char if char.isprintable() else repr(char)[1:-1] for char in shown)}'"
 
 
-def rejected_suffix(text: str) -> str:
+def found_clause(text: str) -> str:
     """Return ", not 'text'", or an empty string if `text` may contain a password."""
     return "" if may_have_login(text) else f", not {excerpt(text)}"
 

@@ -62,7 +62,7 @@ class Problems:
         raise AssertionError("a problem was added")
 
     def is_full(self) -> bool:
-        """Return whether the limit has been reached. If so, `raise_if_any` reports that there are more problems."""
+        """Return whether the limit has been reached. If so, `raise_if_any` mentions further problems."""
         self._overflowed = len(self._problems) >= MAX_PROBLEMS
         return self._overflowed
 

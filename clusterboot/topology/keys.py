@@ -25,9 +25,9 @@ Schema = dict[str, Any]
 class Spec(NamedTuple):
     """The requirement on a value.
 
-    `expected` describes it for messages, where it follows "must be". `schema` is its JSON Schema. `convert` checks
-    anything that the schema cannot express, and returns the value to store. For an invalid value, `convert`
-    raises ValueError, with a message if `expected` is not enough.
+    `expected` describes it for messages, where it follows "must be". `schema` is its JSON Schema. `convert`
+    checks anything that the schema cannot express, and returns the value to store. For an invalid value,
+    `convert` raises ValueError, with a message if `expected` is not enough.
 
     If the value can be a mapping with fixed keys, `section` names its entry in `SECTIONS`. If it can be a
     list or a mapping with free-form keys, `entry` is the requirement on each value in it.
@@ -130,7 +130,7 @@ def _check_slot_range(given: str | int) -> str | int:
     return given
 
 
-def _type_schema(kind: str, **limits: Any) -> Schema:
+def _schema(kind: str, **limits: Any) -> Schema:
     """Return the schema for a value of this type. `limits` are JSON Schema keywords."""
     return dict(sorted({"type": kind, **limits}.items()))
 
@@ -139,47 +139,40 @@ _STRING, _INTEGER, _BOOLEAN = {"type": "string"}, {"type": "integer"}, {"type": 
 _SLOT_RANGE = {"anyOf": [_STRING, _INTEGER]}
 _SLOTS = {"oneOf": [_SLOT_RANGE, {"items": _SLOT_RANGE, "minItems": 1, "type": "array"}]}
 _SETTING = {"anyOf": [_STRING, _INTEGER, {"type": "number"}, _BOOLEAN]}
-_LINE = _type_schema("string", maxLength=1000, minLength=1)
-_HOST = _type_schema("string", maxLength=1000)
+_LINE = _schema("string", maxLength=1000, minLength=1)
+_HOST = _schema("string", maxLength=1000)
 _NODE = {"oneOf": [_STRING, {"$ref": "#/$defs/NodeForm"}]}
 _MEMBER = {"oneOf": [_STRING, {"$ref": "#/$defs/RetireForm"}]}
 _AUTH = {"$ref": "#/$defs/AuthForm"}
 _TLS = {"oneOf": [_BOOLEAN, {"$ref": "#/$defs/TlsForm"}]}
-_NAME = _type_schema("string", maxLength=128, pattern=r"^[A-Za-z0-9_\[][A-Za-z0-9_.:\[\]-]*$")
-_VARIABLE = _type_schema("string", maxLength=1000, pattern="^[A-Za-z_][A-Za-z0-9_]*$")
-_SETTINGS = _type_schema("object", additionalProperties=_SETTING, propertyNames={"pattern": "^[a-z0-9-]+$"})
+_NAME = _schema("string", maxLength=128, pattern=r"^[A-Za-z0-9_\[][A-Za-z0-9_.:\[\]-]*$")
+_PATH = _schema("string", maxLength=4096, minLength=1)
+_VARIABLE = _schema("string", maxLength=1000, pattern="^[A-Za-z_][A-Za-z0-9_]*$")
+_SETTINGS = _schema("object", additionalProperties=_SETTING, propertyNames={"pattern": "^[a-z0-9-]+$"})
 
 NAME = Spec("1 to 128 letters, digits or any of . _ - : [ ]", _NAME)
 HOST = Spec("a single hostname or IP address", _HOST, check_host)
 ANNOUNCED_HOST = Spec("a hostname or an IP address", _HOST, check_host)
 SERVER_NAME = Spec("a hostname", _HOST, check_host)
-PORT = Spec("a whole number from 1 to 65535", _type_schema("integer", maximum=65535, minimum=1))
-ID = Spec(
-    "a node ID of 40 hex digits, in quotes", _type_schema("string", pattern="^[0-9a-fA-F]{40}$"), str.lower
-)
+PORT = Spec("a whole number from 1 to 65535", _schema("integer", maximum=65535, minimum=1))
+ID = Spec("a node ID of 40 hex digits, in quotes", _schema("string", pattern="^[0-9a-fA-F]{40}$"), str.lower)
 TEXT = Spec("a single line of text without leading or trailing spaces", _LINE, _check_line)
 PRIMARY = Spec("the name or address of a primary in this file", _LINE, _check_line)
 HUB = Spec("the name or address of a node in this file", _LINE, _check_line)
 COMMAND = Spec("the name or path of a server binary", _LINE, _check_line)
-FILE = Spec(
-    "a file path, relative to this file", _type_schema("string", maxLength=4096, minLength=1), _parse_path
-)
+FILE = Spec("a file path, relative to this file", _PATH, _parse_path)
 VARIABLE = Spec("the name of an environment variable", _VARIABLE)
-PASSWORD = Spec("non-empty text in quotes", _type_schema("string", minLength=1), Secret)
+PASSWORD = Spec("non-empty text in quotes", _schema("string", minLength=1), Secret)
 BOOLEAN = Spec("true or false", _BOOLEAN)
-ROLE = Spec("primary or replica", _type_schema("string", enum=["primary", "replica"]))
-STRATEGY = Spec("star or chain", _type_schema("string", enum=["star", "chain"]))
-SLOTS_MODE = Spec("auto or none", _type_schema("string", enum=["auto", "none"]))
-BALANCE = Spec(
-    "slots, keys, memory or load", _type_schema("string", enum=["slots", "keys", "memory", "load"])
-)
-TLS_VERSION = Spec('"1.2" or "1.3", in quotes', _type_schema("string", enum=["1.2", "1.3"]))
-VERSION = Spec("1", _type_schema("integer", const=1, maximum=1, minimum=1))
-PRIMARIES = Spec("a whole number from 1 to 2000", _type_schema("integer", maximum=2000, minimum=1))
-REPLICAS = Spec("a whole number from 0 to 1999", _type_schema("integer", maximum=1999, minimum=0))
-WEIGHT = Spec(
-    "a number above 0 and up to 1000", _type_schema("number", exclusiveMinimum=0, maximum=1000), float
-)
+ROLE = Spec("primary or replica", _schema("string", enum=["primary", "replica"]))
+STRATEGY = Spec("star or chain", _schema("string", enum=["star", "chain"]))
+SLOTS_MODE = Spec("auto or none", _schema("string", enum=["auto", "none"]))
+BALANCE = Spec("slots, keys, memory or load", _schema("string", enum=["slots", "keys", "memory", "load"]))
+TLS_VERSION = Spec('"1.2" or "1.3", in quotes', _schema("string", enum=["1.2", "1.3"]))
+VERSION = Spec("1", _schema("integer", const=1, maximum=1, minimum=1))
+PRIMARIES = Spec("a whole number from 1 to 2000", _schema("integer", maximum=2000, minimum=1))
+REPLICAS = Spec("a whole number from 0 to 1999", _schema("integer", maximum=1999, minimum=0))
+WEIGHT = Spec("a number above 0 and up to 1000", _schema("number", exclusiveMinimum=0, maximum=1000), float)
 SLOT_RANGE = Spec("a slot or a range such as 0-5460", _SLOT_RANGE, _check_slot_range)
 SLOTS = Spec(
     'slots such as 0-5460 or "0-100,200", a list of them, or none', _SLOTS, _parse_slots, entry=SLOT_RANGE

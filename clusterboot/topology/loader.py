@@ -56,17 +56,12 @@ def _load(text: str, directory: Path, problems: Problems) -> Topology:
     check_sections(span, (*drafts, *retiring), problems)
     problems.raise_if_any()
     auth = given.get("auth")
-    return topology._replace(
-        nodes=tuple(_build_node(draft, auth) for draft in drafts),
-        hub=hub.name if hub else None,
-        retire=tuple(
-            RetireEntry(
-                member.name, member.id, _build_node(member, auth) if member.host else None, member.span.line
-            )
-            for member in retiring
-        ),
-        warnings=problems.warnings,
+    nodes = tuple(_build_node(draft, auth) for draft in drafts)
+    retire = tuple(
+        RetireEntry(draft.name, draft.id, _build_node(draft, auth) if draft.host else None, draft.span.line)
+        for draft in retiring
     )
+    return topology._replace(nodes=nodes, hub=hub, retire=retire, warnings=problems.warnings)
 
 
 def _build_node(draft: Draft, auth: Auth | None) -> Node:

@@ -6,13 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint
 from clusterboot.base.wording import join_words
-from clusterboot.topology.address import (
-    MAX_PORT,
-    AddressError,
-    AddressPattern,
-    canonical_endpoint,
-    parse_endpoint,
-)
+from clusterboot.topology.address import MAX_PORT, AddressError, AddressPattern, endpoint_of, parse_endpoint
 from clusterboot.topology.excerpts import Span, excerpt
 from clusterboot.topology.file_problems import Problems
 from clusterboot.topology.keys import Draft
@@ -44,7 +38,7 @@ def expand(key: str, entries: Entries, span: Span, problems: Problems) -> list[D
             drafts[-1].span = place
     for draft in drafts:
         draft.name = draft.name or (str(Endpoint(draft.host, draft.port)) if draft.host else draft.id or "")
-        draft.endpoint = canonical_endpoint(draft.host, draft.port)
+        draft.endpoint = endpoint_of(draft.host, draft.port)
     return drafts
 
 
@@ -119,7 +113,7 @@ def _check_announced(drafts: list[Draft], problems: Problems) -> None:
             key = "announce" if draft.announce and public.bus_port else "bus_port"
             addresses.append(("bus address", bus_port, key))
         for noun, port, key in addresses:
-            first = seen.setdefault((noun, *canonical_endpoint(public.host, port)), draft)
+            first = seen.setdefault((noun, *endpoint_of(public.host, port)), draft)
             if first.endpoint != draft.endpoint:
                 address, place = excerpt(str(Endpoint(public.host, port))), draft.span.at(key)
                 message = f"{excerpt(first.name)} already has the {noun} {address}; each node needs its own"
@@ -153,11 +147,8 @@ def expand_retired(entries: Entries, topology: Topology, span: Span, problems: P
         message = "'retire' has no effect with slots: none, which never moves slots off a member"
         hint = "remove 'retire', or set slots: auto"
         problems.add("topology-no-effect", message, span.keys["retire"], hint=hint)
-    return [
-        member
-        for member in expand("retire", entries, span, problems)
-        if _check_member_entry(member, problems)
-    ]
+    members = expand("retire", entries, span, problems)
+    return [member for member in members if _check_member_entry(member, problems)]
 
 
 def _check_member_entry(member: Draft, problems: Problems) -> bool:
@@ -190,9 +181,7 @@ def _check_retiring(retiring: list[Draft], drafts: list[Draft], problems: Proble
     with_address = [member for member in retiring if member.host]
     _check_listed_once(with_address, "topology-retire", once, problems)
     announced = ((node.announce, node) for node in drafts if node.announce)
-    staying = {
-        canonical_endpoint(announce.host, announce.port or node.port): node for announce, node in announced
-    }
+    staying = {endpoint_of(announce.host, announce.port or node.port): node for announce, node in announced}
     staying |= {node.endpoint: node for node in drafts}
     both = [(member, staying[member.endpoint]) for member in with_address if member.endpoint in staying]
     for member, draft, subject in _group_by_entry(both):

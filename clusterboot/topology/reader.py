@@ -18,14 +18,7 @@ KeyPath = tuple[str | int, ...]
 MISSING: Final = object()
 UNKNOWN: Final = object()
 # These tables use the terms of JSON Schema.
-_SCHEMA_TYPES = {
-    str: "string",
-    int: "integer",
-    float: "number",
-    bool: "boolean",
-    list: "array",
-    dict: "object",
-}
+_JSON_TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", list: "array", dict: "object"}
 _LIMIT_CHECKS: dict[str, Callable[[Any, Any], object]] = {
     "minimum": ge,
     "exclusiveMinimum": gt,
@@ -52,7 +45,7 @@ class Violation(NamedTuple):
 
 
 def read_values(values: Any, span: Span, directory: Path = Path()) -> tuple[Any, list[Violation]]:
-    """Return a file's converted values (or BROKEN), and a `Violation` for each invalid value or key.
+    """Return a file's converted values (or INVALID), and a `Violation` for each invalid value or key.
 
     Relative paths in the file are resolved against `directory`.
     """
@@ -66,7 +59,7 @@ class _Reader:
         self.violations: list[Violation] = []
 
     def read(self, spec: Spec, value: Any, span: Span, path: KeyPath) -> Any:
-        """Return the converted form of the `value` at `path`, or BROKEN if it is invalid."""
+        """Return the converted form of the `value` at `path`, or INVALID if it is invalid."""
         if value is INVALID:
             return INVALID
         if isinstance(value, dict) and spec.section is not None:
@@ -82,10 +75,8 @@ class _Reader:
             except ValueError as error:
                 reason = str(error)
             else:
-                limits = (
-                    (fits, spec.schema[word]) for word, fits in _LIMIT_CHECKS.items() if word in spec.schema
-                )
-                if all(fits(value, limit) for fits, limit in limits):
+                limits = _LIMIT_CHECKS.keys() & spec.schema.keys()
+                if all(_LIMIT_CHECKS[limit](value, spec.schema[limit]) for limit in limits):
                     return self._directory / parsed if isinstance(parsed, Path) else parsed
         self.violations.append(Violation(path, span, value, spec, reason))
         return INVALID
@@ -116,5 +107,5 @@ def _has_type(value: Any, schema: Schema) -> bool:
     options = schema.get("anyOf") or schema.get("oneOf")
     if options:
         return any(_has_type(value, option) for option in options)
-    allowed, actual = schema.get("type"), _SCHEMA_TYPES.get(type(value), "")
+    allowed, actual = schema.get("type"), _JSON_TYPES.get(type(value), "")
     return actual == allowed or (actual, allowed) == ("integer", "number")

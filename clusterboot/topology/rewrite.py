@@ -12,7 +12,7 @@ from typing import Any
 
 from clusterboot.topology.address import MAX_LENGTH, AddressError, parse
 from clusterboot.topology.document import EMPTY, read_yaml
-from clusterboot.topology.excerpts import Span, is_safe_to_show
+from clusterboot.topology.excerpts import Span, is_showable
 from clusterboot.topology.file_problems import Problems
 from clusterboot.topology.keys import SECTIONS
 from clusterboot.topology.reader import KeyPath, read_values
@@ -105,7 +105,7 @@ def _format_nodes(value: Any) -> Iterator[str]:
             raise AddressError
         for host, port, bus_port in pattern.addresses():
             text = format_mapping({"name": None, "host": host, "port": port, "bus_port": bus_port, **keys})
-            if "auth" in keys or not is_safe_to_show(text):
+            if "auth" in keys or not is_showable(text):
                 raise AddressError
             yield text
 

@@ -12,7 +12,7 @@ from functools import partial
 from clusterboot.base.addresses import is_loopback
 from clusterboot.base.slots import NO_SLOTS, SLOT_COUNT, Slots, split_by_weight, union
 from clusterboot.base.wording import count_of, inflect, join_some, join_words
-from clusterboot.topology.excerpts import Span, excerpt, may_have_login, rejected_suffix
+from clusterboot.topology.excerpts import Span, excerpt, found_clause, may_have_login
 from clusterboot.topology.file_problems import Problems
 from clusterboot.topology.keys import Draft
 from clusterboot.topology.model import RESERVED_SETTINGS, Topology
@@ -26,8 +26,8 @@ _SETTING_CHARACTERS = frozenset("abcdefghijklmnopqrstuvwxyz0123456789-")
 
 def check_nodes(
     topology: Topology, drafts: list[Draft], retiring: list[Draft], span: Span, problems: Problems
-) -> Draft | None:
-    """Check references between nodes and to `retiring`, fill in roles, and return the hub."""
+) -> str | None:
+    """Check references between nodes and to `retiring`, fill in roles, and return the hub's name."""
     find = partial(_find_node, check_unique(drafts, problems), index_drafts(retiring), problems)
     _check_roles(drafts, find, problems)
     # Check the counts only if no other problem could distort them.
@@ -58,11 +58,9 @@ def _find_node(
     """
     if (node := find_draft(text, index)) or problems.is_full():
         return node  # searching for the closest name is slow
-    member = find_draft(text, retiring)
-    if member:
-        message = (
-            f"{excerpt(member.name)} is under 'retire' on line {member.span.line}; use a node that stays"
-        )
+    if member := find_draft(text, retiring):
+        line = member.span.line
+        message = f"{excerpt(member.name)} is under 'retire' on line {line}; use a node that stays"
     else:
         closest = closest_match(text[:128], (draft.name for draft in index.values()))
         question = f"; did you mean {excerpt(closest)}?" if closest else ""
@@ -151,14 +149,14 @@ def _check_unused_keys(drafts: list[Draft], topology: Topology, problems: Proble
         problems.add(code, message, draft.span.at(key), node=draft.name, hint=hint)
 
 
-def _check_hub(topology: Topology, span: Span, find: FindNode, problems: Problems) -> Draft | None:
+def _check_hub(topology: Topology, span: Span, find: FindNode, problems: Problems) -> str | None:
     if topology.hub is None:
         return None
     place = span.at("plan", "hub")
     if topology.strategy == "chain":
         message = "a chain has no hub, so 'hub' has no effect"
         problems.add("topology-no-effect", message, place, hint="remove 'hub', or set strategy: star")
-    return find(topology.hub, place, None)
+    return hub.name if (hub := find(topology.hub, place, None)) else None
 
 
 def _check_counts(drafts: list[Draft], topology: Topology, span: Span, problems: Problems) -> int:
@@ -181,14 +179,11 @@ def _check_counts(drafts: list[Draft], topology: Topology, span: Span, problems:
     max_replicas = total - primaries
     layout = f"{count_of(primaries, 'primary', 'primaries')} and {count_of(max_replicas, 'replica')}"
     rule = f"replicas: {topology.replicas} turns {count_of(total, 'node')} into {layout}"
-    message, min_nodes = "", 1 + topology.replicas
-    hint = (
-        "remove 'replicas' so that every node that is not a replica becomes a primary" if primaries else None
-    )
+    message, needed = "", 1 + topology.replicas
+    hint: str | None = "remove 'replicas' so that every node that is not a replica becomes a primary"
     if primaries == 0:
-        message = (
-            f"replicas: {topology.replicas} needs at least {min_nodes} nodes, but the file lists {total}"
-        )
+        message = f"replicas: {topology.replicas} needs at least {needed} nodes, but the file lists {total}"
+        hint = None
     elif explicit > primaries:
         message = f"{rule}, but role, slots or replica_of define {count_of(explicit, 'primary', 'primaries')}"
     elif replicas > max_replicas:
@@ -227,9 +222,8 @@ def _check_primaries(
     least = sum(draft.role == "primary" for draft in drafts) - empty
     most = len(drafts) - replicas - empty
     if wanted < least:
-        message = (
-            f"'primaries' is {wanted}, but role, slots or replica_of define {least} primaries with slots"
-        )
+        defined = f"role, slots or replica_of define {least} primaries with slots"
+        message = f"'primaries' is {wanted}, but {defined}"
         hint = f"set primaries: {least}, or remove those keys from the nodes that should become replicas"
         problems.add("topology-primaries", message, place, hint=hint)
     elif wanted > most:
@@ -348,9 +342,8 @@ def _warn_of_zones(drafts: list[Draft], problems: Problems) -> None:
         zone = draft.zone
         if zone and zone not in (first := firsts.setdefault(to_ascii(zone).strip("'\""), zone), *reported):
             reported.add(zone)
-            message = (
-                f"the zones {excerpt(first)} and {excerpt(zone)} look alike, but count as different zones"
-            )
+            zones = f"the zones {excerpt(first)} and {excerpt(zone)}"
+            message = f"{zones} look alike, but count as different zones"
             hint = "if they are the same zone, spell it the same way everywhere"
             problems.warn("topology-zones-alike", message, draft.span.at("zone"), draft.name, hint)
 
@@ -377,9 +370,8 @@ def _check_auth(span: Span, problems: Problems) -> None:
     if variable := re.fullmatch(r"\$(?:\{(\w+)[^{}]*\}|[A-Z_]+)", place.text or ""):
         message = "'password' looks like a variable, but variables are not expanded in a topology file"
         # Do not show $NAME, because it may be a password.
-        hint = (
-            f"use password_env: {variable[1]}" if variable[1] else "set password_env to the variable's name"
-        )
+        name = variable[1]
+        hint = f"use password_env: {name}" if name else "set password_env to the variable's name"
         problems.warn("topology-variable", message, place, None, hint)
 
 
@@ -398,7 +390,7 @@ def _check_servers(span: Span, problems: Problems) -> None:
             message = f"{excerpt(name)} is set by clusterboot, because {RESERVED_SETTINGS[setting]}"
             problems.add("topology-setting", message, place, hint="remove this setting")
         elif not name or not _SETTING_CHARACTERS.issuperset(name):
-            message = f"the name of a server setting must consist of a-z, 0-9 and '-'{rejected_suffix(name)}"
+            message = f"the name of a server setting must consist of a-z, 0-9 and '-'{found_clause(name)}"
             meant = setting.replace("_", "-")
             hint = f"use {meant}" if meant and _SETTING_CHARACTERS.issuperset(meant) else None
             problems.add("topology-setting", message, place, hint=hint)

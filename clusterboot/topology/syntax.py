@@ -10,13 +10,13 @@ from itertools import islice
 import yaml
 
 from clusterboot.topology.address import HOSTNAME
-from clusterboot.topology.excerpts import Span, is_safe_to_show, span_of_mark
+from clusterboot.topology.excerpts import Span, is_showable, span_of_mark
 from clusterboot.topology.typos import ANY_KEY, LINE_START, Typo, typo_in_closing_char, typo_in_lines
 
 _Reason = tuple[str, Span | None, str | None]
 """The message, the position, and a hint if there is a likely fix."""
 
-_NODE_WITHOUT_DASH = r" *([\w.-]+:\d(?:\d*@\d+,[\w.,=-]*|[\d@-]*))\s*"
+_BARE_ADDRESS = r" *([\w.-]+:\d(?:\d*@\d+,[\w.,=-]*|[\d@-]*))\s*"
 # An entry that is only an address, with its indentation.
 _ADDRESS_ENTRY = r"( *)- +\S+:\d+['\"]?(?=\s*$|\s+#)"
 
@@ -43,11 +43,7 @@ _MESSAGES = (
     ("found invalid Unicode", "an escape refers to a character that does not exist", None),
     ("<document start>", "there is content after the end of the YAML document", None),
     ("expected alphabetic", "'*' or '&' starts a YAML alias or anchor here, but no name follows", _LIST_HINT),
-    (
-        "found undefined tag handle",
-        "'!' starts a YAML tag, and topology files do not support tags",
-        _QUOTE_HINT,
-    ),
+    ("undefined tag handle", "'!' starts a YAML tag, and topology files do not support tags", _QUOTE_HINT),
     ("expected '-' indicator", "this line neither continues nor ends the list above", _INDENT_HINT),
     ("did not find expected key", "this line is not a 'key: value' pair of the mapping above", _INDENT_HINT),
     ("did not find expected node content", "a value is missing here, or needs quotes", _QUOTE_HINT),
@@ -136,13 +132,9 @@ def _explain_line(text: str, mark: yaml.Mark, opened: yaml.Mark | None, problem:
         yield "found a tab, but YAML can only be indented with spaces", place, "replace the tab with spaces"
     if "mapping values" in problem and (typo := _overindent_typo(text, mark.line, mark.column)):
         yield typo
-    if (keys := re.fullmatch(_KEYS_IN_LINE, line)) and is_safe_to_show(line):
+    if (keys := re.fullmatch(_KEYS_IN_LINE, line)) and is_showable(line):
         yield "several keys on one line must be inside braces", place, f"change it to {keys[1]}{{{keys[2]}}}"
-    if (
-        "expected ':'" in problem
-        and opened
-        and (node := re.fullmatch(_NODE_WITHOUT_DASH, lines[opened.line]))
-    ):
+    if "expected ':'" in problem and opened and (node := re.fullmatch(_BARE_ADDRESS, lines[opened.line])):
         yield "a '- ' is missing before this node", span_of_mark(opened), f"change it to - {node[1]}"
     if "<document start>" in problem and text.lstrip("\r\n")[:1] == " ":
         yield "this line is indented less than the first line", place, "indent both lines equally"
@@ -189,9 +181,8 @@ def find_foreign_format(text: str, lines: Iterable[int], *, parsed: bool) -> Typ
     suspects = set(lines)
     if not parsed:
         # The parser may read a line as the start of multi-line text, and fail on the next line.
-        suspects |= {
-            next((at for at in range(line - 1, 0, -1) if rows[at - 1].strip()), 1) for line in suspects
-        }
+        for line in tuple(suspects):
+            suspects.add(next((at for at in range(line - 1, 0, -1) if rows[at - 1].strip()), 1))
     for pattern, (message, hint) in _FOREIGN_FORMATS.items():
         if any(re.match(pattern, row) for line in suspects for row in rows[line - 1 : line]):
             matches = ((number, re.match(pattern, row)) for number, row in enumerate(rows, 1))

@@ -118,9 +118,8 @@ def _colon_typo(row: str, start: Span) -> Typo | None:
     key = re.match(_NO_COLON, row)
     if key is None:
         return None
-    return Typo(
-        f"a ':' is missing after '{key[1]}'", span_of_index(row, key.end(), start), f"use '{key[1]}: '"
-    )
+    span = span_of_index(row, key.end(), start)
+    return Typo(f"a ':' is missing after '{key[1]}'", span, f"use '{key[1]}: '")
 
 
 def _lookalike_typo(text: str, indexes: Iterable[int], start: Span | None = None) -> Typo | None:

@@ -14,9 +14,8 @@ from clusterboot.base.slots import NO_SLOTS
 from clusterboot.topology.document import EMPTY, INVALID, plain_value
 from clusterboot.topology.model import Auth, Node, Tls, Topology
 
-_SCHEMA_TIP = (
-    "For all keys, run 'clusterboot schema'. For editor validation, see 'clusterboot schema --help'."
-)
+_KEYS_TIP = "For all keys, run 'clusterboot schema'. For editor validation, see 'clusterboot schema --help'."
+_PRIMARIES_COMMENT = "# primaries: {}  # if set, --rebalance changes the number of primaries to match"
 # Text that needs no quotes, even inside { }.
 _NEEDS_NO_QUOTES = re.compile(r"[A-Za-z0-9_./][A-Za-z0-9_./@-]*(:[A-Za-z0-9@-]+)?")
 # JSON is valid YAML except for these characters, which YAML rejects or treats as line breaks.
@@ -35,12 +34,13 @@ def starter_yaml(
 
     Every comment line after `version` can be uncommented. One of them adds a node at `spare`.
     """
-    lines = [f"# {_SCHEMA_TIP}", "version: 1", "nodes:", *(f"  - {format_value(entry)}" for entry in entries)]
+    lines = [f"# {_KEYS_TIP}", "version: 1", "nodes:", *(f"  - {format_value(entry)}" for entry in entries)]
     if spare is not None:
         node = format_mapping({"host": spare.host, "port": spare.port, "zone": "eu-1a"})
         lines.append(f"  # - {node}  # replicas avoid their primary's zone")
     lines.append(f"replicas: {replicas}  # per primary")
-    lines += _primaries_comment(primaries)
+    if primaries:
+        lines.append(_PRIMARIES_COMMENT.format(primaries))
     if auth is None:
         lines.append("# auth: {password_env: REDIS_PASSWORD}  # the variable that holds the password")
     if tls is None:
@@ -56,33 +56,20 @@ def live_cluster_yaml(
     `goal.describe` builds `topology`. The members under `retire` are commented out, because they may come
     back.
     """
-    lines = [f"# Generated from the running cluster at {source}.", f"# {_SCHEMA_TIP}", "version: 1", "nodes:"]
+    lines = [f"# Generated from the running cluster at {source}.", f"# {_KEYS_TIP}", "version: 1", "nodes:"]
     lines += [f"  - {format_mapping(_node_fields(node))}" for node in topology.nodes]
     if topology.retire:
-        lines += [
-            "# Members without their own address. Uncomment any that are permanently lost:",
-            "# retire:",
-        ]
-        lines += [f"#   - {format_mapping({'id': entry.id})}" for entry in topology.retire]
+        lines.append("# Members without their own address. Uncomment any that are permanently lost:")
+        lines += ["# retire:", *(f"#   - {format_mapping({'id': entry.id})}" for entry in topology.retire)]
     if any(node.slots for node in topology.nodes):
         lines.append("# 'slots' is the current distribution. Without it, --rebalance spreads slots evenly.")
     if topology.replicas:
         lines.append(f"replicas: {topology.replicas}  # per primary; applies to nodes that you add")
     if topology.slots == "none":
         lines.append("slots: none")
-    else:
-        lines += _primaries_comment(
-            sum(node.role != "replica" and node.slots != NO_SLOTS for node in topology.nodes)
-        )
+    elif primaries := sum(node.role != "replica" and node.slots != NO_SLOTS for node in topology.nodes):
+        lines.append(_PRIMARIES_COMMENT.format(primaries))
     return "\n".join((*lines, *_auth_and_tls_lines(auth, tls), ""))
-
-
-def _primaries_comment(number: int) -> list[str]:
-    return (
-        [f"# primaries: {number}  # if set, --rebalance changes the number of primaries to match"]
-        if number
-        else []
-    )
 
 
 def _auth_and_tls_lines(auth: Auth | None, tls: Tls | None) -> Iterator[str]:
@@ -111,7 +98,8 @@ def _node_fields(node: Node) -> dict[str, object]:
 
 def format_mapping(values: Mapping[str, object]) -> str:
     """Return a mapping as one line of YAML, omitting keys whose value is None."""
-    return f"{{{', '.join(f'{key}: {format_value(value)}' for key, value in values.items() if value is not None)}}}"
+    pairs = (f"{key}: {format_value(value)}" for key, value in values.items() if value is not None)
+    return f"{{{', '.join(pairs)}}}"
 
 
 def format_value(value: object) -> str:

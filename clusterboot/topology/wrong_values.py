@@ -12,14 +12,7 @@ from clusterboot.base.slots import SLOT_COUNT
 from clusterboot.base.wording import join_words
 from clusterboot.topology import keys
 from clusterboot.topology.document import EMPTY, plain_value
-from clusterboot.topology.excerpts import (
-    Span,
-    excerpt,
-    is_safe_to_show,
-    may_have_login,
-    rejected_suffix,
-    truncate,
-)
+from clusterboot.topology.excerpts import Span, excerpt, found_clause, is_showable, may_have_login, truncate
 from clusterboot.topology.file_problems import MAX_PROBLEMS, Problems
 from clusterboot.topology.keys import SECTIONS
 from clusterboot.topology.model import MAX_NODES
@@ -92,12 +85,12 @@ def _is_in_node_list(violation: Violation) -> bool:
 
 
 def _node_path(violation: Violation) -> KeyPath:
-    """Return the path of the node that a refusal is about, or its own path if it is not about a node."""
+    """Return the path of the node that a violation is about, or its own path if it is not about a node."""
     return violation.path[:2] if _is_in_node_list(violation) else violation.path
 
 
 def _looks_foreign(violation: Violation) -> bool:
-    """Return whether a refusal suggests another tool's node format, rather than a single wrong key."""
+    """Return whether a violation suggests another tool's node format, rather than a single wrong key."""
     key = violation.path[2:]
     if not _is_in_node_list(violation):
         return not violation.path
@@ -111,19 +104,16 @@ def _has_address_key(violation: Violation, rewritten: str | None) -> bool:
     path, names = violation.path, list(violation.span.keys)
     if len(path) != 3 or not _is_in_node_list(violation) or "host" in names or "port" in names:
         return False
-    return rewritten is not None or (
-        len(names) == 1 and not closest_match(names[0], SECTIONS[str(path[0])].keys)
-    )
+    valid_keys = SECTIONS[str(path[0])].keys
+    return rewritten is not None or (len(names) == 1 and not closest_match(names[0], valid_keys))
 
 
 def _report_missing_key(violation: Violation, problems: Problems, rewritten: str | None) -> None:
     path, span = violation.path, violation.span
     for key in islice(span.keys, MAX_PROBLEMS):
         # The key may be there, but misspelled, after an invisible character, or without a space (port:6379).
-        if path[-1] in (
-            re.split("[:=]", to_ascii(key))[0].strip(" '\""),
-            _intended_key(key, _section_of(path)),
-        ):
+        bare_key = re.split("[:=]", to_ascii(key))[0].strip(" '\"")
+        if path[-1] in (bare_key, _intended_key(key, _section_of(path))):
             return  # the problem about the unknown key already explains this
     owner = "the file"
     if len(path) > 1:
@@ -152,7 +142,7 @@ def _report_unknown_key(violation: Violation, problems: Problems, rewritten: str
     intended, hint, value = _intended_key(word, section), rewritten, violation.span.items[word]
     if section == "nodes" and value.text is not None:
         key, modern = translate_node_key(word, plain_value(value.text))
-        if key != word and is_safe_to_show(value.text):
+        if key != word and is_showable(value.text):
             intended, hint = key, hint or f"set {key}: {format_value(modern)}"
     if not section and "nodes" in value.keys:
         hint = "delete this line, and unindent the lines below it"
@@ -162,9 +152,8 @@ def _report_unknown_key(violation: Violation, problems: Problems, rewritten: str
         hint = "put the slots in quotes if they contain a ','"
     if word in ("password", "requirepass") and section != "auth":
         hint = _AUTH_HINT
-    allowed = (
-        f"valid keys{f' in {section!r}' if section else ''} are {join_words(list(SECTIONS[section].keys))}"
-    )
+    valid_keys = join_words(list(SECTIONS[section].keys))
+    allowed = f"valid keys{f' in {section!r}' if section else ''} are {valid_keys}"
     # Under auth, a key may be a password, as in {hunter2}.
     hide = may_have_login(word) or "auth" in path[:-1]
     message = "unknown key" if hide else f"unknown key {excerpt(word)}"
@@ -190,12 +179,9 @@ def _report_wrong_value(violation: Violation, problems: Problems, rewritten: str
 def _explain_value(violation: Violation) -> tuple[str, str, str | None]:
     """Return the code, the message and the hint for a value in the file."""
     path, span, value, spec, reason = violation
+    suffix = "" if _may_be_password(violation) else _found_suffix(value, span)
     if not path:
-        return (
-            "topology-invalid-value",
-            f"a topology file must be {spec.expected}{_found_suffix(value, span)}",
-            None,
-        )
+        return "topology-invalid-value", f"a topology file must be {spec.expected}{suffix}", None
     # Setting names are free text, so they are quoted like values.
     name = f"an entry of '{path[-2]}'" if isinstance(path[-1], int) else excerpt(path[-1])
     name = "this key" if may_have_login(name) else name
@@ -205,21 +191,15 @@ def _explain_value(violation: Violation) -> tuple[str, str, str | None]:
         message = f"version {value} is not supported; this release of clusterboot reads version 1"
         return "topology-version", message, "set version: 1, or upgrade clusterboot"
     if value and isinstance(value, list) and spec in (keys.NODES, keys.MEMBERS):
-        entries = "nodes" if spec is keys.NODES else "members under 'retire'"
-        message = (
-            f"{name} has {len(value):,} entries, but a topology can have at most {MAX_NODES:,} {entries}"
-        )
+        noun = "nodes" if spec is keys.NODES else "members under 'retire'"
+        message = f"{name} has {len(value):,} entries, but a topology can have at most {MAX_NODES:,} {noun}"
         return "topology-too-many-nodes", message, None
     if reason and not ("slots" in path and may_have_login(span.text or "")):
         is_address = spec in (keys.HOST, keys.ANNOUNCED_HOST, keys.SERVER_NAME, keys.NODE, keys.MEMBER)
         code = "topology-invalid-address" if is_address else "topology-invalid-value"
         return code, truncate(reason), _value_hint(violation)
-    message = (
-        f"{name} must be {spec.expected}{'' if _may_be_password(violation) else _found_suffix(value, span)}"
-    )
-    intended = _MODERN_TERMS.get(str(value).lower()) or closest_match(
-        str(value)[:40], spec.schema.get("enum", ())
-    )
+    message, choices = f"{name} must be {spec.expected}{suffix}", spec.schema.get("enum", ())
+    intended = _MODERN_TERMS.get(str(value).lower()) or closest_match(str(value)[:40], choices)
     if intended and isinstance(value, str):
         message += f"; did you mean '{intended}'?"
     return "topology-invalid-value", message, _value_hint(violation)
@@ -262,7 +242,7 @@ def _found_suffix(value: Any, span: Span) -> str:
         return f", not {meaning}{note}"
     if isinstance(value, int | float):
         return f", not the number {truncate(text, 40)}"
-    return rejected_suffix(text) if text else ", not an empty string"
+    return found_clause(text) if text else ", not an empty string"
 
 
 def _value_hint(violation: Violation) -> str | None:

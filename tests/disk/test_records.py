@@ -81,7 +81,7 @@ import os, signal
 from clusterboot.disk import records
 
 def put(value):
-    with records.locked("x", wait=0) as record:
+    with records.lock_record("x", wait=0) as record:
         record.write({"value": value})
 
 def deadly(call):
