@@ -29,8 +29,8 @@ _MEMBER_COSTS = {
 # The worst case, which assumes the smallest possible members. Unless a value is stored as one block, a member
 # uses at least 24 bytes, and an array element at least 8.
 MAX_SECONDS_PER_BYTE = _SECONDS_PER_BYTE + 1e-6 / 24
-# To find out how slow or busy a source is, we time MEMORY USAGE while it samples _WALKED members, and take
-# the best of _WALKS tries. An idle machine needs up to _SECONDS_PER_STEP per member. A source that takes
+# To find out how slow or busy a source is, we time MEMORY USAGE while it samples _SAMPLES members, and take
+# the best of _TIMINGS tries. An idle machine needs up to _SECONDS_PER_SAMPLE per member. A source that takes
 # longer will also take longer for MIGRATE.
 _SAMPLES, _SECONDS_PER_SAMPLE, _TIMINGS = 100_000, 0.2e-6, 3
 
@@ -51,7 +51,7 @@ class KeyCost(NamedTuple):
 
 
 def max_dump_bytes(owner: View) -> float:
-    """Return the size in bytes up to which a value for one of `owner`'s slots may be dumped and restored.
+    """Return the size in bytes up to which DUMP and RESTORE are safe for a value in `owner`'s slots.
 
     Like MIGRATE, both commands block a node. They must neither cause a failover nor time out.
     """
@@ -59,7 +59,7 @@ def max_dump_bytes(owner: View) -> float:
 
 
 async def measure_key(fleet: Asker, name: str, database: int, key: str) -> KeyCost:
-    """Return a key's weight, which is 0 if the key no longer exists. Raises NodeFailed."""
+    """Return a key's cost, which is 0 if the key no longer exists. Raises NodeFailed."""
 
     async def time_command(*command: str) -> float:
         start = now()
@@ -76,9 +76,8 @@ async def measure_key(fleet: Asker, name: str, database: int, key: str) -> KeyCo
     sampling = ("MEMORY", "USAGE", key, "SAMPLES", str(_SAMPLES))
     round_trip = min([await time_command("TYPE", key) for _ in range(_TIMINGS)])
     seconds_sampling = min([await time_command(*sampling) for _ in range(_TIMINGS)]) - round_trip
-    return KeyCost(
-        key, size, members, per_member, max(1.0, seconds_sampling / _SAMPLES / _SECONDS_PER_SAMPLE)
-    )
+    slowness = max(1.0, seconds_sampling / _SAMPLES / _SECONDS_PER_SAMPLE)
+    return KeyCost(key, size, members, per_member, slowness)
 
 
 async def big_key_refusals(
@@ -119,7 +118,7 @@ def slow_key_refusal(
 ) -> Problem:
     """Return the refusal to copy a key that blocks too long. `waited` is how long a failed MIGRATE ran.
 
-    `slot_open` means that the slot's move has begun, so the hint does not offer to leave the slot on the source.
+    `slot_open` means that the move has begun, so the hint does not offer to leave the slot on the source.
     """
     seconds = max(cost.seconds, 2 * waited)
     slot = slot_of(cost.key)
@@ -130,9 +129,7 @@ def slow_key_refusal(
         hint += "then rerun the same command to resume"
     else:
         hint += f"or keep slot {slot} on {source.name} ('slots' in the topology)"
-    message = (
-        f"{_describe_key(source, cost)}. Copying it would block {source.name} for about {seconds:.1f} s, "
-    )
+    message = f"{_describe(source, cost)}. Copying it would block {source.name} for about {seconds:.1f} s, "
     message += f"and a node that is silent for {node_timeout:g} s is failed over."
     return refusal("key-too-big", message, source.name, hint=hint)
 
@@ -148,9 +145,9 @@ def bulk_limit_refusal(source: View, target: View, cost: KeyCost) -> Problem:
     excess = f"more than {target.name} accepts as a single value (proto-max-bulk-len)"
     hint = f"temporarily set proto-max-bulk-len{also} to {limit} on {target.name}, or split the key; "
     hint += "then rerun the same command to resume"
-    return refusal("key-too-big", f"{_describe_key(source, cost)}, {excess}.", source.name, target.name, hint)
+    return refusal("key-too-big", f"{_describe(source, cost)}, {excess}.", source.name, target.name, hint)
 
 
-def _describe_key(source: View, cost: KeyCost) -> str:
+def _describe(source: View, cost: KeyCost) -> str:
     members = f"{cost.members:,} members and " if cost.members else ""
     return f"the key {cost.key!r} on {source.name} has {members}a size of {cost.size / 1e6:,.0f} MB"

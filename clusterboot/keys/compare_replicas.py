@@ -72,9 +72,8 @@ async def _compare(fleet: Asker, replica: View, other: View, end: float) -> KeyD
                 await comparison.run()
     except NodeFailed as failed:
         [problem, *_] = failed.problems
-        return comparison.result._replace(
-            error=problem.message, cluster_down=problem.cause is Cause.CLUSTER_DOWN
-        )
+        down = problem.cause is Cause.CLUSTER_DOWN
+        return comparison.result._replace(error=problem.message, cluster_down=down)
     return comparison.result
 
 
@@ -90,14 +89,12 @@ class _Comparison:
         primary = replica.line_for(replica.me.primary or "")
         # Keys in other slots do not count, because the replica may have just come from another shard.
         slots = primary.slots if primary else Slots()
-        counts = await count_keys_by_db(
-            fleet, replace(replica, peers=(replica.me._replace(slots=slots),)), slots
-        )
+        as_owner = replace(replica, peers=(replica.me._replace(slots=slots),))
+        counts = await count_keys_by_db(fleet, as_owner, slots)
         if any(counts.values()):
             # Without READONLY, a replica redirects every read to its primary.
-            await asyncio.gather(
-                *(ask_or_raise(fleet, view.name, ("READONLY",)) for view in (replica, other))
-            )
+            names = replica.name, other.name
+            await asyncio.gather(*(ask_or_raise(fleet, name, ("READONLY",)) for name in names))
         for database, sizes in counts.items():
             occupied = Slots.from_numbers(sizes)
             async for keys in iter_keys(fleet, replica.name, database, occupied, sizes):
@@ -109,14 +106,10 @@ class _Comparison:
     async def _compare_batch(self, database: int, keys: list[str]) -> None:
         fleet, replica, other = self._fleet, self._replica, self._other
         # A replica keeps expired keys until its primary deletes them, but reports that they do not exist.
-        on_replica, on_other = [
-            await ask_per_key(fleet, view.name, database, "EXISTS", keys) for view in (replica, other)
-        ]
-        alive = {
-            key: reply == 1
-            for key, exists, reply in zip(keys, on_replica, on_other, strict=True)
-            if exists == 1
-        }
+        on_replica = await ask_per_key(fleet, replica.name, database, "EXISTS", keys)
+        on_other = await ask_per_key(fleet, other.name, database, "EXISTS", keys)
+        replies = zip(keys, on_replica, on_other, strict=True)
+        alive = {key: reply == 1 for key, exists, reply in replies if exists == 1}
         shared = [key for key, exists in alive.items() if exists]
         same = await small_equal_keys(fleet, replica, other, database, shared)
         suspects = [key for key in shared if key not in same]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 
 from clusterboot.base.deadline import work_counter
@@ -17,14 +17,10 @@ _MAX_BYTES, _MAX_ELEMENTS = 2**20, 5000
 # Max size in bytes, as estimated by MEMORY USAGE, of a value that is compared through DUMP.
 _MAX_DUMP_BYTES = 4 * 2**20
 # Max size in bytes of a value that is compared in a batch with other values.
-_SMALL_VALUE_BYTES = 4096
+_SMALL_BYTES = 4096
 _LENGTH_COMMANDS = {"string": "STRLEN", "list": "LLEN", "zset": "ZCARD", "hash": "HLEN", "set": "SCARD"}
 # The command that reads a range of a value, and its options.
-_RANGE_COMMANDS: Mapping[str, tuple[str, tuple[str, ...]]] = {
-    "string": ("GETRANGE", ()),
-    "list": ("LRANGE", ()),
-    "zset": ("ZRANGE", ("WITHSCORES",)),
-}
+_RANGE_COMMANDS = {"string": "GETRANGE", "list": "LRANGE", "zset": "ZRANGE WITHSCORES"}
 
 
 async def small_equal_keys(
@@ -40,11 +36,7 @@ async def small_equal_keys(
         return dict(zip(keys, zip(*await asyncio.gather(*queries), strict=True), strict=True))
 
     sizes = await ask_both("MEMORY USAGE", keys)
-    small = [
-        key
-        for key in keys
-        if all(isinstance(size, int) and size <= _SMALL_VALUE_BYTES for size in sizes[key])
-    ]
+    small = [key for key in keys if all(type(size) is int and size <= _SMALL_BYTES for size in sizes[key])]
     dumps = await ask_both("DUMP", small)
     return frozenset(key for key in small if dumps[key][0] is not None and _are_equal(dumps[key]))
 
@@ -78,9 +70,8 @@ class _Comparison:
             return False
         sizes = [size for size in await self._ask_both("MEMORY USAGE") if isinstance(size, int)]
         if kind not in _LENGTH_COMMANDS:
-            return (
-                len(sizes) == 2 and max(sizes) <= _MAX_DUMP_BYTES and _are_equal(await self._ask_both("DUMP"))
-            )
+            can_dump = len(sizes) == 2 and max(sizes) <= _MAX_DUMP_BYTES
+            return can_dump and _are_equal(await self._ask_both("DUMP"))
         lengths = await self._ask_both(_LENGTH_COMMANDS[kind])
         if not (_are_equal(lengths) and isinstance(lengths[0], int)):
             return False
@@ -94,7 +85,7 @@ class _Comparison:
         return True
 
     async def _compare_ranges(self, kind: str, length: int, step: int) -> AsyncIterator[bool]:
-        read, options = _RANGE_COMMANDS[kind]
+        read, *options = _RANGE_COMMANDS[kind].split()
         for start in range(0, length, step):
             yield _are_equal(await self._ask_both(read, str(start), str(start + step - 1), *options))
 

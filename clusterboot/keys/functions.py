@@ -16,17 +16,9 @@ from clusterboot.errors import Cause, NodeFailed, Problem, refusal
 from clusterboot.nodes.views import View
 from clusterboot.wire.ask import Asker, as_text
 from clusterboot.wire.permissions import missing_permissions
-from clusterboot.wire.replies import (
-    Command,
-    Rejected,
-    Reply,
-    as_list,
-    as_strings,
-    explain_reply,
-    raise_errors,
-)
+from clusterboot.wire.replies import Rejected, Reply, as_list, as_strings, explain_reply, raise_errors
 
-_FUNCTION_LIST: Command = ("FUNCTION", "LIST", "WITHCODE")
+_FUNCTION_LIST = ("FUNCTION", "LIST", "WITHCODE")
 
 
 class Library(NamedTuple):
@@ -76,20 +68,18 @@ def library_refusals(
 ) -> Iterable[Problem]:
     """Yield a refusal for each library that differs on `target`, or whose function names are taken there."""
     for name, library in sorted(incoming.items()):
-        conflict, hint = "", f"load the same code on both, with 'FUNCTION LOAD REPLACE' on {target.name}"
+        detail, hint = "", f"load the same code on both, with 'FUNCTION LOAD REPLACE' on {target.name}"
         if name in present:
             if present[name].script != library.script:
-                conflict = f"a version of the library {name} that differs from the one on {target.name}"
+                detail = f"a version of the library {name} that differs from the one on {target.name}"
         elif both := sorted(taken := taken_functions(name, library, present)):
             other = taken[both[0]]
-            conflict = (
-                f"{join_words(both)} in the library {name}, but {target.name} has {it_or_them(both)} in "
-            )
-            conflict += f"the library {other}"
+            detail = f"{join_words(both)} in the library {name}, but {target.name} has {it_or_them(both)} "
+            detail += f"in the library {other}"
             hint = f"if the code is the same, run 'FUNCTION DELETE {other}' on {target.name}, which "
             hint += f"will get {name} instead"
-        if conflict:
-            message = f"{source.name} has {conflict}, so functions would behave differently after the move."
+        if detail:
+            message = f"{source.name} has {detail}, so functions would behave differently after the move."
             yield refusal("functions-differ", message, source.name, target.name, hint)
 
 
@@ -103,7 +93,7 @@ async def copy_functions(fleet: Asker, source: View, target: View) -> int:
     missing = sorted(incoming.keys() - (await read_libraries(fleet, target)).keys()) if incoming else []
     if not missing:
         return 0
-    load: list[Command] = [("FUNCTION", "LOAD", incoming[name].script) for name in missing]
+    load = [("FUNCTION", "LOAD", incoming[name].script) for name in missing]
     # Another client may have loaded the library at the same moment. The check below compares the code.
     raise_errors(target.name, *await fleet.ask(target.name, *load), ignore="already exists")
     present = await read_libraries(fleet, target)
@@ -122,7 +112,7 @@ async def function_copy_problems(fleet: Asker, pairs: Sequence[tuple[View, View]
     lists = await asyncio.gather(*(read_libraries(fleet, view) for view in members.values()))
     by_node = dict(zip(members, lists, strict=True))
     problems: list[Problem] = []
-    load: list[tuple[str, Command]] = []
+    load = []
     for name in sorted({target.name for _, target in pairs}):
         # The sources must also agree with each other, because their libraries all go to the same target.
         nodes = [members[name], *(source for source, target in pairs if target.name == name)]

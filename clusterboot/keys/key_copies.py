@@ -23,8 +23,8 @@ _COMPARED_AT_ONCE = 64
 # A primary that got a replica's slots without their data has at most this fraction of the replica's keys.
 # A larger overlap shows that the primary has kept the shard's data.
 _MIN_KEPT_SHARE = 0.1
-# To compare two nodes, count the keys in up to _MAX_SLOTS slots. Then pick the _SAMPLE non-empty slots with
-# the fewest keys, and list up to _MAX_KEYS keys from each.
+# To compare two nodes, count the keys in up to _MAX_SLOTS slots. Then pick the _SAMPLE_SLOTS non-empty slots
+# with the fewest keys, and list up to _MAX_KEYS keys from each.
 _MAX_SLOTS, _SAMPLE_SLOTS, _MAX_KEYS = 2000, 8, 5000
 # Two nodes are copies if one has at least this fraction of the other's keys. Clients may have added more.
 _MIN_COPY_SHARE = 0.6
@@ -42,9 +42,8 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
         async with semaphore:
             try:
                 if source is not None:
-                    return await _with_missing_keys(
-                        fleet, view, source, slots, took_over_with_data(source, views)
-                    )
+                    took_over = took_over_with_data(source, views)
+                    return await _with_lost_keys(fleet, view, source, slots, took_over)
                 return replace(view, shard_keys=sum(await key_counts(fleet, view, slots)))
             except NodeFailed as failed:
                 if source is not None:
@@ -68,9 +67,7 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
     return views.with_views({view.name: view for view in await asyncio.gather(*starmap(compare, suspects))})
 
 
-async def _with_missing_keys(
-    fleet: Asker, view: View, source: View, slots: list[int], took_over: bool
-) -> View:
+async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[int], took_over: bool) -> View:
     """Return a replica's view with the number of its keys that are missing on `source`, its sync source.
 
     `took_over` means that `source` was promoted with its shard's data. Raises NodeFailed if either node does
@@ -130,9 +127,8 @@ async def _are_copies(fleet: Asker, view: View, other: View, slots: Iterable[int
     Raises NodeFailed if either node does not answer or rejects a command.
     """
     slots = [*slots]
-    share, share_of_other = [
-        await _key_overlap(fleet, *pair, slots) for pair in ((view, other), (other, view))
-    ]
+    share = await _key_overlap(fleet, view, other, slots)
+    share_of_other = await _key_overlap(fleet, other, view, slots)
     if share is None:
         return None
     return share_of_other is not None and max(share, share_of_other) > _MIN_COPY_SHARE

@@ -21,7 +21,7 @@ from clusterboot.wire.replies import Command
 
 # A module's type name always has nine characters (moduleTypeEncodeId in module.c), and no native type's does.
 # "vectorset" is a module type, but it is ignored because its module is built into Redis 8.
-_TYPE_NAME_LENGTH, _BUILT_IN_TYPE = 9, "vectorset"
+_NAME_LENGTH, _BUILT_IN_TYPE = 9, "vectorset"
 # Keys to list, and then look up with TYPE, per batch. A batch delays other clients by a millisecond.
 _BATCH_KEYS = 1000
 # Redis 8 counts the keys of its most common types by size: "db0_distrib_sets_items:1=7,2K=3". If these counts
@@ -61,26 +61,21 @@ async def module_refusals(fleet: Asker, source: View, target: View, slots: Slots
 async def _find_module_type(fleet: Asker, view: View, slots: Slots) -> str:
     """Return the type of a module key in `slots`, or "" if there is none."""
     [sizes] = await fleet.ask(view.name, _INFO_KEYSIZES)
-    counted = [
-        to_int(size.partition("=")[2]) for size in ",".join(_HISTOGRAM.findall(as_text(sizes))).split(",")
-    ]
+    buckets = ",".join(_HISTOGRAM.findall(as_text(sizes))).split(",")
+    counted = [to_int(bucket.partition("=")[2]) for bucket in buckets]
     if sum(counted) >= sum(parse_info(sizes)[1].values()) > 0:
         return ""
     moving, note_progress = frozenset(slots), work_counter("types", view.name, slots)
     for database in used_databases(view):
         async for keys in scan(fleet, view.name, database, "SCAN", count=_BATCH_KEYS, asking=False):
-            batch = [key for key in keys if slot_of(key) in moving]
-            kinds = (
-                await ask_per_key(fleet, view.name, database, "TYPE", batch, asking=False) if batch else []
-            )
-            if kind := first_module_type(map(as_text, kinds)):
-                return kind
+            if batch := [key for key in keys if slot_of(key) in moving]:
+                kinds = await ask_per_key(fleet, view.name, database, "TYPE", batch, asking=False)
+                if kind := first_module_type(map(as_text, kinds)):
+                    return kind
             note_progress()
     return ""
 
 
 def first_module_type(types: Iterable[str]) -> str:
     """Return one of `types` that belongs to a module, or "" if none does."""
-    return min(
-        (kind for kind in types if len(kind) == _TYPE_NAME_LENGTH and kind != _BUILT_IN_TYPE), default=""
-    )
+    return min((kind for kind in types if len(kind) == _NAME_LENGTH and kind != _BUILT_IN_TYPE), default="")

@@ -229,7 +229,7 @@ async def iter_keys(
 async def add_missing_keys(
     fleet: Asker, name: str, database: int, keys: Sequence[str], values: Sequence[Reply]
 ) -> frozenset[str]:
-    """Restore `keys` on a node without overwriting existing keys, and return those that it accepted.
+    """Write `keys` to a node without overwriting existing keys, and return those that it accepted.
 
     `values` alternates between the PTTL and DUMP replies for each key. Raises NodeFailed if the node rejects
     a key for any reason other than that it already exists.

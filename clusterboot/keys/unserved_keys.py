@@ -1,8 +1,9 @@
 """Finds keys that clients cannot reach, because they are in slots that their node neither owns nor imports.
 
 A failover in the middle of a move leaves such keys, and so does DELSLOTS. Newer servers delete them
-(`View.deletes_unowned_keys`). Redis 8.4 and later also hide them from COUNTKEYSINSLOT, GETKEYSINSLOT and SCAN. INFO
-keyspace still counts them, so this module takes that total and subtracts the keys in the accessible slots.
+(`View.deletes_unowned_keys`). Redis 8.4 and later also hide them from COUNTKEYSINSLOT, GETKEYSINSLOT and
+SCAN. INFO keyspace still counts them, so this module takes that total and subtracts the keys in the
+accessible slots.
 """
 
 from __future__ import annotations
@@ -14,14 +15,7 @@ from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.slots import ALL_SLOTS
 from clusterboot.base.wording import count_of
 from clusterboot.errors import Kind, NodeFailed, Problem, refusal, warning
-from clusterboot.keys.node_keys import (
-    KEYSPACE,
-    batches,
-    count_commands,
-    in_database,
-    key_counts,
-    used_databases,
-)
+from clusterboot.keys import node_keys
 from clusterboot.nodes.memory import memory_and_limit
 from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.views import View, Views, to_int
@@ -53,7 +47,7 @@ async def _count_on_node(fleet: Asker, view: View) -> int:
     if used and limit and used + _TRANSACTION_BYTES > limit and not view.hides_unowned_keys:
         # The node is nearly full, so the transaction in `_count_once` would make it evict keys. First count
         # without a transaction, which is slower, and run `_count_once` only if that finds any keys.
-        least = sum(await key_counts(fleet, view, ALL_SLOTS - view.accessible_slots))
+        least = sum(await node_keys.key_counts(fleet, view, ALL_SLOTS - view.accessible_slots))
     for _ in range(_COUNT_ROUNDS):
         if least:
             least = min(least, await _count_once(fleet, view))
@@ -61,11 +55,11 @@ async def _count_on_node(fleet: Asker, view: View) -> int:
 
 
 async def _count_once(fleet: Asker, view: View) -> int:
-    counts = count_commands(view.accessible_slots)
+    counts = node_keys.count_commands(view.accessible_slots)
     hidden = 0
-    for database in used_databases(view):
+    for database in node_keys.used_databases(view):
         # Only Valkey has several databases in a cluster.
-        counting = in_database(database, DBSIZE if view.hides_info else KEYSPACE, *counts)
+        counting = node_keys.in_database(database, DBSIZE if view.hides_info else node_keys.KEYSPACE, *counts)
         state, *replies = await ask_atomically(fleet, view.name, CLUSTER_INFO, *counting)
         raise_errors(view.name, state, *replies)
         if _is_migrating(parse_fields(state)):
@@ -109,16 +103,16 @@ async def keys_elsewhere_problems(
 ) -> list[Problem]:
     """Return a problem for each of `nodes` that has keys in a slot that another node would get.
 
-    This happens after DELSLOTS on a node with keys. Clients would no longer find those keys. `unserved_keys` has each
-    node's number of keys in slots that it does not own (`count_unserved_keys`). It is needed because some servers hide
-    those keys from COUNTKEYSINSLOT.
+    This happens after DELSLOTS on a node with keys. Clients would no longer find those keys. `unserved_keys`
+    has each node's number of keys in slots that it does not own (`count_unserved_keys`). It is needed because
+    some servers hide those keys from COUNTKEYSINSLOT.
     """
     additions = [step for step in steps if isinstance(step, AddSlots)]
 
     async def check_node(node: str) -> list[Problem]:
         foreign_slots = [(slot, step.node) for step in additions if step.node != node for slot in step.slots]
-        for batch in batches(foreign_slots, _BATCH_SLOTS):
-            replies = await fleet.ask(node, *count_commands(slot for slot, _ in batch))
+        for batch in node_keys.batches(foreign_slots, _BATCH_SLOTS):
+            replies = await fleet.ask(node, *node_keys.count_commands(slot for slot, _ in batch))
             for (slot, new_owner), reply in zip(batch, replies, strict=True):
                 if isinstance(reply, Rejected):
                     return [explain_reply(reply, node)]
@@ -129,8 +123,8 @@ async def keys_elsewhere_problems(
         if not (foreign_slots and unserved_keys.get(node)):
             return []
         new_owner = foreign_slots[0][1]
-        keys = f"{count_of(unserved_keys[node], 'key')} in slots that it does not own, and unassigned slots would go "
-        keys += f"to {new_owner}"
+        keys = f"{count_of(unserved_keys[node], 'key')} in slots that it does not own, and unassigned slots "
+        keys += f"would go to {new_owner}"
         remedy = "find the keys' slots and preserve the keys"
         return [_elsewhere_refusal(node, new_owner, keys, "might no longer find these keys", remedy)]
 
@@ -139,11 +133,5 @@ async def keys_elsewhere_problems(
 
 def _elsewhere_refusal(node: str, new_owner: str, keys: str, consequence: str, remedy: str) -> Problem:
     hint = f"run '{REBALANCE}' with this topology to {remedy}"
-    return refusal(
-        "keys-elsewhere",
-        f"{node} holds {keys}. Clients {consequence}.",
-        node,
-        new_owner,
-        hint,
-        commands=(REBALANCE,),
-    )
+    message = f"{node} holds {keys}. Clients {consequence}."
+    return refusal("keys-elsewhere", message, node, new_owner, hint, commands=(REBALANCE,))

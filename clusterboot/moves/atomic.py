@@ -21,8 +21,7 @@ from clusterboot.moves.conflicting_values import ConflictingValues
 from clusterboot.moves.copying import CopyMover, ReportProgress, WindowState
 from clusterboot.moves.job import Job, JobPace, Window
 from clusterboot.moves.measure import copy_problems, job_login_problem
-from clusterboot.moves.running_jobs import job_window as window_of
-from clusterboot.moves.running_jobs import running_jobs
+from clusterboot.moves.running_jobs import job_window, running_jobs
 from clusterboot.moves.successors import Successors
 from clusterboot.moves.valkey_jobs import max_ranges
 from clusterboot.nodes.borrowed import JOB_LOG
@@ -70,7 +69,7 @@ class JobMover:
     report_progress: ReportProgress
     pace: JobPace
     reserve_target: Callable[[], AbstractAsyncContextManager[None]]
-    # There are no slot marks to restore: if a job's source or target dies, the other node cleans up.
+    # There are no slots to reopen: if a job's source or target dies, the other node cleans up.
     opens_slots: ClassVar = False
 
     async def move(self, source: View, target: View, slots: Slots, state: WindowState) -> None:
@@ -125,7 +124,7 @@ class JobMover:
         state.expected_keys = max(state.expected_keys, keys)
         if trial := self.pace.trial_slots(target.id, slots, counted):
             return await migrate_parts(trial, slots - trial)
-        window = window_of(self.fleet, source, target, slots)
+        window = job_window(self.fleet, source, target, slots)
         job = await self._run_job(window, keys)
         if job.moved:
             return keys
@@ -173,11 +172,11 @@ class JobMover:
         Until that job ends, the target deletes the keys it has received, and would delete the next job's too.
         """
 
-        async def runs() -> bool:
+        async def is_running() -> bool:
             jobs = await running_jobs(self.fleet, Views({target.name: target}))
             return any(job.source == source.id for job in jobs)
 
-        return target.kind == "valkey" and await poll_while(runs, _STALE_JOB_SECONDS)
+        return target.kind == "valkey" and await poll_while(is_running, _STALE_JOB_SECONDS)
 
     async def confirm_move(self, members: Successors, source: View, target: View, slots: Slots) -> None:
         """Wait until all primaries know the slots' new owner, and its replicas have the keys."""

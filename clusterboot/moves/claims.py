@@ -42,8 +42,8 @@ async def clear_stale_flags(
     """Make `target` clear its flags on `source`'s slots before it receives any slot. Takes up to 0.3 s.
 
     During that time, `target` redirects clients for one slot to a third primary, which knows the real owner.
-    `keep_idle` keeps that primary out of other moves. Does nothing if there is no third primary or all slots are
-    open. Raises NodeFailed if `target` does not hear from `source`.
+    `keep_idle` keeps that primary out of other moves. Does nothing if there is no third primary or all slots
+    are open. Raises NodeFailed if `target` does not hear from `source`.
     """
     third = {view.id: view for view in views.values() if view.id not in (source.id, target.id)}
     seen = await read_peers(fleet, source, source, *third.values())
@@ -86,7 +86,7 @@ async def _send_claims(
     """Have `senders` send their slot claims to `receiver` until `heard()` is true, or raise NodeFailed."""
     sent_at = -inf
 
-    async def unheard() -> bool:
+    async def resend_if_unheard() -> bool:
         nonlocal sent_at
         if await heard():
             return False
@@ -96,7 +96,7 @@ async def _send_claims(
                 await send_meet(fleet, sender, receiver)
         return True
 
-    if await poll_while(unheard, GOSSIP_SECONDS, _POLL_SECONDS):
+    if await poll_while(resend_if_unheard, GOSSIP_SECONDS, _POLL_SECONDS):
         raise node_changed_error(senders[-1], f"{receiver.name} does not hear from it")
 
 

@@ -10,21 +10,15 @@ from __future__ import annotations
 from base64 import b64encode
 from collections import defaultdict
 from collections.abc import Callable, Container
+from functools import partial
 from shlex import quote
 
 from clusterboot.base.deadline import note_progress
 from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import Cause, ClusterbootError, Kind, NodeFailed, Problem, Refused, refusal, warning
+from clusterboot.keys import node_keys
 from clusterboot.keys.big_keys import max_dump_bytes
 from clusterboot.keys.compare_values import has_same_value
-from clusterboot.keys.node_keys import (
-    ASKING,
-    ask_in_db,
-    ask_per_key,
-    count_commands,
-    iter_keys,
-    unwatch_on_exit,
-)
 from clusterboot.moves.slot_owners import read_replication
 from clusterboot.nodes.ports import peer_port
 from clusterboot.nodes.views import View, to_int
@@ -38,6 +32,8 @@ _PING_BYTES = (0, 14, 28, 42)
 _MAX_KEY_CHARS = 60
 _STATE_DIRECTORY_HINT = "set CLUSTERBOOT_STATE to a writable directory; or, "
 
+Warn = Callable[[Problem], None]
+
 
 async def outdated_keys(
     fleet: Asker, source: str, target: str, slots: Slots, copies: Container[tuple[int, str]] = ()
@@ -50,10 +46,10 @@ async def outdated_keys(
     """
     outdated: defaultdict[int, list[str]] = defaultdict(list)
     if await _is_unwritten_since_promotion(fleet, source):
-        counted = zip(slots, await ask_in_db(fleet, source, 0, *count_commands(slots)), strict=True)
-        sizes = {slot: keys for slot, keys in counted if isinstance(keys, int)}
-        async for keys in iter_keys(fleet, source, 0, slots, sizes):
-            at_target = await ask_per_key(fleet, target, 0, "EXISTS", keys)
+        counts = await node_keys.ask_in_db(fleet, source, 0, *node_keys.count_commands(slots))
+        sizes = {slot: keys for slot, keys in zip(slots, counts, strict=True) if isinstance(keys, int)}
+        async for keys in node_keys.iter_keys(fleet, source, 0, slots, sizes):
+            at_target = await node_keys.ask_per_key(fleet, target, 0, "EXISTS", keys)
             for key, moved in zip(keys, at_target, strict=True):
                 if moved == 1 and (0, key) not in copies:
                     outdated[slot_of(key)].append(key)
@@ -70,12 +66,7 @@ async def _is_unwritten_since_promotion(fleet: Asker, name: str) -> bool:
 class ConflictingValues:
     """Removes one of a key's two values, saves it to a file, and calls `warn` with the file's name."""
 
-    def __init__(
-        self,
-        fleet: Asker,
-        save_value: SaveValue | None,
-        warn: Callable[[Problem], None] = lambda problem: None,
-    ) -> None:
+    def __init__(self, fleet: Asker, save_value: SaveValue | None, warn: Warn = lambda problem: None) -> None:
         self._fleet = fleet
         self._save_value = save_value
         self._warn = warn
@@ -94,19 +85,17 @@ class ConflictingValues:
         `owner` is the slot's current or future owner. If the value cannot be saved, the key is kept and
         Refused is raised.
         """
-        [size] = await ask_in_db(self._fleet, view.name, database, ("MEMORY", "USAGE", key), asking=True)
+        [size] = await node_keys.ask_per_key(self._fleet, view.name, database, "MEMORY USAGE", [key])
         if isinstance(size, int) and size > max_dump_bytes(owner):
-            raise Refused(_unsaved_refusal(view, owner, database, key, "it is too large"))
-        async with unwatch_on_exit(self._fleet, view.name):
+            raise Refused(_save_refusal(view, owner, database, key, "it is too large"))
+        async with node_keys.unwatch_on_exit(self._fleet, view.name):
             await self._remove_watched(view, owner, database, key)
 
     async def _remove_watched(self, view: View, owner: View, database: int, key: str) -> None:
-        location = (self._fleet, view.name, database)
+        ask = partial(node_keys.ask_in_db, self._fleet, view.name, database)
         done = None
         while done is None:  # retry if a client changed the key after WATCH
-            _, dump, ttl = await ask_in_db(
-                *location, ("WATCH", key), ("DUMP", key), ("PTTL", key), asking=True
-            )
+            _, dump, ttl = await ask(("WATCH", key), ("DUMP", key), ("PTTL", key), asking=True)
             if dump is None:
                 return  # it has expired
             value = {
@@ -122,20 +111,19 @@ class ConflictingValues:
                     raise Refused
                 file = self._save_value(value)
             except ClusterbootError as failed:
-                raise Refused(
-                    _unsaved_refusal(view, owner, database, key, str(failed), _STATE_DIRECTORY_HINT)
-                ) from failed
+                problem = _save_refusal(view, owner, database, key, str(failed), _STATE_DIRECTORY_HINT)
+                raise Refused(problem) from failed
             if not self._warned:
                 self._warned = True
                 self._warn(_values_saved_warning(view, file))
             try:
-                *_, done = await ask_in_db(*location, ASKING, ("MULTI",), ("DEL", key), ("EXEC",))
+                *_, done = await ask(node_keys.ASKING, ("MULTI",), ("DEL", key), ("EXEC",))
             except NodeFailed as failed:
                 if failed.problems[0].cause is not Cause.OUT_OF_MEMORY:
                     raise
                 # A node that is out of memory rejects commands after MULTI. But it also rejects clients'
                 # writes, so a plain DEL cannot lose one.
-                [done] = await ask_in_db(*location, ("DEL", key), asking=True)
+                [done] = await ask(("DEL", key), asking=True)
         note_progress()
 
 
@@ -148,17 +136,13 @@ def _values_saved_warning(view: View, file: str) -> Problem:
     return warning("values-kept", message, hint=hint, kind=Kind.KEYS_AT_RISK)
 
 
-def _unsaved_refusal(
-    view: View, owner: View, database: int, key: str, reason: str, prefix: str = ""
-) -> Problem:
+def _save_refusal(view: View, owner: View, database: int, key: str, reason: str, prefix: str = "") -> Problem:
     slot = slot_of(key)
     shown = key if len(key) <= _MAX_KEY_CHARS else key[:_MAX_KEY_CHARS] + "…"
     location = f" in database {database}" if database else ""
     select = f"'SELECT {database}', " if database else ""
-    message = (
-        f'{view.name} has a value for the key "{shown}"{location} that clients cannot see and that cannot '
-    )
-    message += f"be saved to a file: {reason.removesuffix('.')}. Slot {slot} was left as it is."
+    message = f'{view.name} has a value for the key "{shown}"{location} that clients cannot see and that '
+    message += f"cannot be saved to a file: {reason.removesuffix('.')}. Slot {slot} was left as it is."
     hint = f"{prefix}if you do not need this value, open one {view.kind}-cli session to {view.name} and run "
     hint += f"{select}'CLUSTER SETSLOT {slot} IMPORTING {owner.id}', 'ASKING' and 'DEL {_quote_key(key)}'; "
     hint += "then rerun the same command"

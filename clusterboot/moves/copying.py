@@ -1,7 +1,7 @@
 """Moves slots by copying their keys with SETSLOT and MIGRATE, which works on any server.
 
-Slots move in batches, called "windows" (see `move`). First, SETSLOT opens the slots: it "marks" them as
-importing on the target and as migrating on the source. Next, MIGRATE moves their keys. Finally, the new owner
+Slots move in batches, called "windows" (see `move`). First, SETSLOT opens the slots: it sets them to
+importing on the target and to migrating on the source. Next, MIGRATE moves their keys. Finally, the new owner
 is set on the target, which gets a new epoch, and then on the source. While a slot is open, the source replies
 ASK for keys that it no longer has. See clusterCommand and migrateCommand in cluster.c and cluster_legacy.c.
 """
@@ -43,11 +43,11 @@ from clusterboot.wire.replies import Command, Login, Rejected, Reply, as_strings
 _SLOTS_PER_LISTING = 16
 # Number of pipelined MIGRATEs. Each has its own packet, so that the source serves clients in between.
 _PIPELINE_DEPTH = 2
-# _ROUNDS: max times to list and move a window's remaining keys.
-# _TRIES: max attempts for a key that times out.
+# _MAX_ROUNDS: max times to list and move a window's remaining keys.
+# _MAX_ATTEMPTS: max attempts for a key that times out.
 _MAX_ROUNDS, _MAX_ATTEMPTS = 100, 5
 # The estimate of how long a key takes can be too low. So if the key's MIGRATE has timed out, the key counts
-# as too big if its estimate exceeds 1/_HEAVY of the timeout.
+# as too big if its estimate exceeds 1/_SAFETY_FACTOR of the timeout.
 _SAFETY_FACTOR = 4
 # MIGRATE puts this prefix on errors that come from the target.
 _TARGET_ERROR_PREFIX = "ERR Target instance replied with error: "
@@ -63,8 +63,8 @@ class WindowState:
     """The state of one window, which is kept even if a failover replaces its source or target.
 
     - `copies`: (database, key) pairs whose MIGRATE got no reply, so the target may have received them.
-    - `replaceable`: keys that may be overwritten on the target. If the target has such a key, it is either one of
-      these `copies` or equal to the source's value.
+    - `replaceable`: keys that may be overwritten on the target. If the target has such a key, it is either
+      one of these `copies` or equal to the source's value.
     - `prefilled`: slots in which the target already had keys from a killed run. Clients may have written to
       those keys since, so `copies` in these slots are not automatically `replaceable`.
     - `unanswered`: the copies that no later MIGRATE has confirmed, in order.
@@ -129,7 +129,7 @@ class WindowCopy:
         new owner set on only one of the two nodes. `half_moved_slots.settle_slots` finishes the move later.
         """
         await self._check_open_slots()
-        # No client is redirected to the target until the source has marked the slots as migrating.
+        # No client is redirected to the target until the source has set the slots to migrating.
         await set_slots(self.fleet, self.target, self.slots, "IMPORTING", self.source.id)
         self.state.prefilled.update(await self._target_slots_with_keys())
         # From here on, the source redirects clients to the target for keys that it does not have.
@@ -148,13 +148,12 @@ class WindowCopy:
 
     async def _check_open_slots(self) -> None:
         """Measure the keys of slots that were already open, and add slots with too big a key to `stuck`."""
-        if opened := self.slots & (self.source.me.open_slots | self.target.me.open_slots):
-            keys = await count_keys(self.fleet, self.source, opened)
+        source, timeout = self.source, self._node_timeout
+        if opened := self.slots & (source.me.open_slots | self.target.me.open_slots):
+            keys = await count_keys(self.fleet, source, opened)
             for slot in keys:
                 only_slot = Slots.from_numbers([slot])
-                for problem in await big_key_refusals(
-                    self.fleet, self.source, only_slot, keys, self._node_timeout
-                ):
+                for problem in await big_key_refusals(self.fleet, source, only_slot, keys, timeout):
                     self.state.stuck[slot] = problem
 
     async def _copy(self) -> None:
@@ -187,11 +186,9 @@ class WindowCopy:
     async def _copy_database(self, database: int, slots: Sequence[int]) -> None:
         """Move the keys of `slots` in `database`, as many per slot at a time as the pace allows."""
         while slots:
-            limit, listed = self.pace.batch_size, []
+            limit, listed = self.pace.batch_size, list[list[str]]()
             for batch in batches(slots, _SLOTS_PER_LISTING):
-                listed += [
-                    as_strings(reply) for reply in await self._ask(database, *getkeys_commands(batch, limit))
-                ]
+                listed += map(as_strings, await self._ask(database, *getkeys_commands(batch, limit)))
             await self._migrate_all(database, [keys for keys in listed if keys])
             full = [slot for slot, keys in zip(slots, listed, strict=True) if len(keys) == limit]
             slots = [slot for slot in full if slot not in self.state.stuck]
@@ -204,10 +201,8 @@ class WindowCopy:
         while todo:
             batch = todo[:calls]
             # Every pipelined MIGRATE may time out, so each gets only a share of the timeout.
-            commands = [
-                self._migrate_command(database, keys, self._migrate_timeout / _PIPELINE_DEPTH)
-                for keys in batch
-            ]
+            seconds = self._migrate_timeout / _PIPELINE_DEPTH
+            commands = [self._migrate_command(database, keys, seconds) for keys in batch]
             start = now()
             try:
                 replies = await self._ask(database, *commands, at_once=at_once)
@@ -225,7 +220,7 @@ class WindowCopy:
             self.state.keys += sum(map(len, done)) - sum(len(keys) for _, keys in failed)
             # Handle unanswered MIGRATEs first, so that their keys are recorded before another error raises.
             for reply, keys in sorted(failed, key=lambda answer: not _is_unanswered(answer[0])):
-                self._record_failure(reply, database, keys)
+                self._note_error(reply, database, keys)
             for _, keys in failed:
                 # One of these keys was rejected or is large, so retry them one by one.
                 for key in keys:
@@ -239,9 +234,8 @@ class WindowCopy:
             if (database, key) in self.state.copies and await self._give_up_if_too_big(database, key, waited):
                 return
             start = now()
-            [reply] = await self._ask(
-                database, self._migrate_command(database, [key], self._migrate_timeout, replaces)
-            )
+            command = self._migrate_command(database, [key], self._migrate_timeout, replaces)
+            [reply] = await self._ask(database, command)
             if not isinstance(reply, Rejected):
                 # The other possible reply is NOKEY: the source no longer has the key. In that case the key
                 # stays in `unanswered`, because the target may have received it late.
@@ -249,7 +243,7 @@ class WindowCopy:
                     self.state.unanswered.pop((database, key), None)
                 self.state.keys += 1
                 return
-            self._record_failure(reply, database, [key], last=attempt == _MAX_ATTEMPTS - 1)
+            self._note_error(reply, database, [key], last=attempt == _MAX_ATTEMPTS - 1)
             if _is_unanswered(reply):
                 waited = now() - start
             elif await has_same_value(self.fleet, self.source, self.target, database, key):
@@ -302,9 +296,7 @@ class WindowCopy:
             self.state.replaceable.discard((database, key))
             self.state.unanswered.pop((database, key), None)
 
-    def _record_failure(
-        self, reply: Rejected, database: int, keys: Iterable[str], *, last: bool = False
-    ) -> None:
+    def _note_error(self, reply: Rejected, database: int, keys: Iterable[str], *, last: bool = False) -> None:
         """Record the outcome of a failed MIGRATE. Raises NodeFailed unless the keys can be retried.
 
         After IOERR, the target may have the keys, and the source still has any that were not confirmed.
@@ -312,9 +304,7 @@ class WindowCopy:
         if _is_unanswered(reply):
             sent = [(database, key) for key in keys]
             self.state.copies.update(sent)
-            self.state.replaceable.update(
-                copy for copy in sent if slot_of(copy[1]) not in self.state.prefilled
-            )
+            self.state.replaceable |= {copy for copy in sent if slot_of(copy[1]) not in self.state.prefilled}
             self.state.unanswered |= dict.fromkeys(sent)
         if last or not ("BUSYKEY" in reply or _is_unanswered(reply)):
             raise NodeFailed(self._migrate_problem(reply))
@@ -365,7 +355,7 @@ class CopyMover:
     report_progress: ReportProgress
     pace: Pace
     # Slots are open while they move. If the source or target dies, the replica that replaces it needs the
-    # same importing or migrating marks.
+    # same importing or migrating states.
     opens_slots: ClassVar = True
 
     async def move(self, source: View, target: View, slots: Slots, state: WindowState) -> None:
@@ -376,9 +366,8 @@ class CopyMover:
             return state.keys
 
         async with self.report_progress(moved_keys), fail_on_eviction(self.fleet, source, target, slots):
-            await WindowCopy(
-                self.fleet, source, target, slots, self.pace, address, state, self.conflicts
-            ).move()
+            copy = WindowCopy(self.fleet, source, target, slots, self.pace, address, state, self.conflicts)
+            await copy.move()
 
     async def has_stale_job(self, source: View, target: View) -> bool:
         """Return False: unlike a job, copying leaves nothing running on the target if the source dies."""

@@ -1,18 +1,18 @@
 """Finishes open slots left by a killed run, by redis-cli, or by a failover during a move.
 
-An open slot has a "mark": it is set to migrating on the source, or to importing on the target. A "leftover"
+An open slot is set to migrating on the source, or to importing on the target. A "leftover"
 is a set of keys that clients cannot reach, because the valid keys of their slots are on other nodes.
 
 Slots that another tool is still moving are left alone. Key counts cannot reveal such a tool, because clients
-change them too. Instead, we watch for marks that change, for MIGRATE commands, and for migration jobs or
-tasks (which CLUSTER NODES does not list).
+change them too. Instead, we watch for slot states that change, for MIGRATE commands, and for migration jobs
+or tasks (which CLUSTER NODES does not list).
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -24,7 +24,7 @@ from clusterboot.events import StepDone
 from clusterboot.keys.compare_values import has_same_value, small_equal_keys
 from clusterboot.keys.node_keys import ask_in_db, ask_per_key, count_keys, getkeys_commands, read_keyspace
 from clusterboot.keys.unserved_keys import count_unserved_keys
-from clusterboot.moves.conflicting_values import ConflictingValues
+from clusterboot.moves.conflicting_values import Warn
 from clusterboot.moves.merge import nodes_to_merge
 from clusterboot.moves.move import Mover
 from clusterboot.moves.running_jobs import (
@@ -42,16 +42,16 @@ from clusterboot.plan.open_slots import (
     move_state,
     needs_settling,
     open_slots,
+    plan_settlement,
     was_slot_opened,
 )
-from clusterboot.plan.open_slots import plan_settlement as decide
 from clusterboot.results import PlannedMove
 from clusterboot.wire.ask import POLL_SECONDS, Asker, now
 from clusterboot.wire.replies import as_strings
 
 # Seconds to watch for slots that are still moving, and seconds between looks during that time.
 WATCH_SECONDS, _LOOK_SECONDS = 3.0, 0.5
-# Max seconds to wait for marks that change only because gossip is still spreading.
+# Max seconds to wait for slot states that change only because gossip is still spreading.
 _MAX_WATCH_SECONDS = 15.0
 
 
@@ -81,7 +81,7 @@ async def settle_slots(
     if not (needs_settling(views) or unserved_keys):
         return True
     mover.merge.nodes |= await nodes_to_merge(fleet, views, unserved_keys)
-    todo = decide(views, await _count_unsettled_keys(fleet, views, unserved_keys), mover.merge.nodes)
+    todo = plan_settlement(views, await _count_unsettled_keys(fleet, views, unserved_keys), mover.merge.nodes)
     raise_problems(todo.problems)
     for give in todo.add_slots:
         await _assign_slots(fleet, views, views[give.node], give.slots)
@@ -90,11 +90,10 @@ async def settle_slots(
     for tell in todo.set_owners:
         await set_slots(fleet, views[tell.node], tell.slots, "NODE", tell.owner)
     if todo.add_slots:
-        views = (
-            await look_at(fleet, names)
-        ).all_views  # a node may have hidden keys until it owned their slots
+        # A node may have hidden keys until it owned their slots.
+        views = (await look_at(fleet, names)).all_views
     for move in todo.moves:
-        await _reopen(fleet, views[move.node], views[move.peer], move.slots, mover.conflicts)
+        await _reopen(fleet, views[move.node], views[move.peer], move.slots, mover)
     await _drop_leftovers(fleet, views, todo.leftovers, mover)
     for clear in todo.set_stable:
         await set_slots(fleet, views[clear.node], clear.slots, "STABLE")
@@ -104,22 +103,20 @@ async def settle_slots(
     return True
 
 
-async def _reopen(
-    fleet: Asker, source: View, target: View, slots: Slots, conflicts: ConflictingValues
-) -> None:
+async def _reopen(fleet: Asker, source: View, target: View, slots: Slots, mover: Mover) -> None:
     """Reopen unfinished slots on the source and the target, and remove outdated values from `source`."""
     await wait_for_state_ok(fleet, target)
-    # A replica that has replaced the target has no marks.
+    # A replica that has replaced the target is not importing the slots.
     await set_slots(fleet, target, slots, "IMPORTING", source.id)
     stable = slots - Slots.from_numbers(slot for slot, _ in source.me.migrating)
     await set_slots(fleet, source, stable, "MIGRATING", target.id)
-    # Only a promoted replica has outdated values, and its missing marks give it away. A source that still has
-    # its marks was not a replica, so it may have newer values. Valkey 8 replicates SETSLOT, so its replicas
-    # have the marks and all slots must be checked. Existing marks are not set again above, because SETSLOT
-    # would count as a write, and `outdated_keys` finds nothing after a write.
+    # Only a promoted replica has outdated values, and it has no migrating slots. A source that still has them
+    # was not a replica, so it may have newer values. Valkey 8 replicates SETSLOT, so on Valkey all slots must
+    # be checked. Migrating slots are not set again above, because SETSLOT would count as a write, and
+    # `outdated_keys` finds nothing after a write.
     promoted = slots if source.kind == "valkey" and source.version.major >= 8 else stable
     with suppress(Refused):  # copying will find out again that neither value can be removed
-        await conflicts.prefer_target(source, target, promoted)
+        await mover.conflicts.prefer_target(source, target, promoted)
 
 
 async def _drop_leftovers(fleet: Asker, views: Views, leftovers: Sequence[Leftover], mover: Mover) -> None:
@@ -140,7 +137,7 @@ async def _drop_leftovers(fleet: Asker, views: Views, leftovers: Sequence[Leftov
 async def _assign_slots(fleet: Asker, views: Views, view: View, slots: Slots) -> None:
     """Assign unserved slots to a node, even if it lists another owner (ADDSLOTS would reject such slots).
 
-    The slots are marked as importing first, which gives the node a new epoch, so that the other nodes accept
+    The slots are set to importing first, which gives the node a new epoch, so that the other nodes accept
     its claim (clusterCommand, SETSLOT NODE in cluster_legacy.c).
     """
     importing = Slots.from_numbers(slot for slot, _ in view.me.importing)
@@ -184,21 +181,17 @@ async def _count_unsettled_keys(
 ) -> dict[str, dict[int, int]]:
     """Count the keys in open and disputed slots on all primaries, across all databases.
 
-    `unserved_keys` says how many keys each node has in slots that it does not own. If some of those keys are not in
-    open or disputed slots, all slots are counted on that node. This is a last resort: a node that hides such
-    keys reveals them only while their slot is marked, and it saves its configuration for every mark.
+    `unserved_keys` says how many keys each node has in slots that it does not own. If some of those keys are
+    not in open or disputed slots, all slots are counted on that node. This is a last resort: a node that
+    hides such keys reveals them only while their slot is importing, and saves nodes.conf for every SETSLOT.
     """
     slots = open_slots(views) | disputed_slots(views)
 
     async def count_on(view: View) -> dict[int, int]:
         view = replace(view, databases=await read_keyspace(fleet, view))
         counts = await count_keys(fleet, view, slots)
-        elsewhere = frozenset(slots - view.accessible_slots)
-        if sum(count_on for slot, count_on in counts.items() if slot in elsewhere) < unserved_keys.get(
-            view.name, 0
-        ):
-            counts = await count_keys(fleet, view, ALL_SLOTS)
-        return counts
+        found = sum(counts.get(slot, 0) for slot in slots - view.accessible_slots)
+        return await count_keys(fleet, view, ALL_SLOTS) if found < unserved_keys.get(view.name, 0) else counts
 
     totals = await asyncio.gather(*map(count_on, views.primaries))
     return {view.name: counts for view, counts in zip(views.primaries, totals, strict=True)}
@@ -206,7 +199,7 @@ async def _count_unsettled_keys(
 
 # The TYPEs of the keys that make up a RediSearch 1 index. Each node has its own, regardless of its slots.
 _INDEX_TYPES = frozenset({"ft_index0", "ft_invidx", "ft_tagidx", "numericdx", "trietype0"})
-# Max slots marked as importing at one time, and max keys deleted from a slot in one batch.
+# Max slots set to importing at one time, and max keys deleted from a slot in one batch.
 _BATCH_SLOTS, _BATCH_KEYS = 32, 100
 
 
@@ -215,15 +208,15 @@ async def drop_leftover(fleet: Asker, views: Views, leftover: Leftover, mover: M
     node, valid_on = views[leftover.node], [views[name] for name in leftover.valid_on]
     outdated = not node.me.importing and await _is_stale_replica(fleet, node, valid_on)
     stuck: dict[int, Problem] = {}
-    # The slots have to be marked as importing from some node. Avoid naming the owner, because if this run is
-    # killed, the marks would look like an unfinished move.
+    # The slots have to be set to importing from some node. Avoid naming the owner, because if this run is
+    # killed, the slots would look like an unfinished move.
     others = (view.id for view in views.primaries if view not in (node, *valid_on) and node.line_for(view.id))
     other = next(others, valid_on[0].id)
     remaining, note_progress = leftover.slots, work_counter("drop", node.name, leftover.slots)
     while remaining:
         batch, remaining = remaining.take(_BATCH_SLOTS)
         try:
-            # Without this mark, the holder would reply MOVED.
+            # Otherwise the node would reply MOVED.
             await set_slots(fleet, node, batch, "IMPORTING", other)
             for database in await read_keyspace(fleet, node):
                 stuck |= await _drop_keys(fleet, node, valid_on, database, batch, None if outdated else mover)
@@ -234,12 +227,7 @@ async def drop_leftover(fleet: Asker, views: Views, leftover: Leftover, mover: M
 
 
 async def _drop_keys(
-    fleet: Asker,
-    node: View,
-    valid_on: Sequence[View],
-    database: int,
-    slots: Slots,
-    mover: Mover | None,
+    fleet: Asker, node: View, valid_on: Sequence[View], database: int, slots: Slots, mover: Mover | None
 ) -> dict[int, Problem]:
     """Delete the keys of `slots` in one database, after `mover` has merged or saved those that differ.
 
@@ -272,7 +260,7 @@ async def _drop_keys(
 async def _is_stale_replica(fleet: Asker, node: View, valid_on: Sequence[View]) -> bool:
     """Return whether `node` was a replica of one of `valid_on`, and has had no writes since.
 
-    If so, the holder's secondary replication ID is that node's current one. The holder's offset is also still
+    If so, the node's secondary replication ID is that primary's current one. The node's offset is also still
     the one at which it was promoted.
     """
     own, *others = await asyncio.gather(*(read_replication(fleet, view.name) for view in (node, *valid_on)))
@@ -290,9 +278,8 @@ async def _differing_keys(
         found_on |= {key: view for key, reply in zip(keys, replies, strict=True) if reply == 1}
     same: set[str] = set()
     for view in valid_on:
-        same |= await small_equal_keys(
-            fleet, node, view, database, [key for key in keys if found_on.get(key) is view]
-        )
+        shared = [key for key in keys if found_on.get(key) is view]
+        same |= await small_equal_keys(fleet, node, view, database, shared)
     return [
         key
         for key in keys
@@ -301,14 +288,12 @@ async def _differing_keys(
     ]
 
 
-# A stuck job is canceled after _STUCK_SECONDS. A job that runs for longer than _LONG_SECONDS must belong to
-# another tool, because a killed run's jobs take only a few seconds.
+# A stuck job is canceled after _STUCK_SECONDS. A job that runs for longer than _FOREIGN_JOB_SECONDS must
+# belong to another tool, because a killed run's jobs take only a few seconds.
 _STUCK_SECONDS, _FOREIGN_JOB_SECONDS = 3.0, 20.0
 
 
-async def wait_for_jobs(
-    fleet: Asker, views: Views, warn: Callable[[Problem], None] = lambda problem: None
-) -> bool:
+async def wait_for_jobs(fleet: Asker, views: Views, warn: Warn = lambda problem: None) -> bool:
     """Wait until no migration job is running. The jobs of a killed run finish on their own.
 
     Returns whether there were any jobs, in which case earlier views may show outdated owners. A stuck job is

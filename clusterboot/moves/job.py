@@ -18,9 +18,9 @@ from clusterboot.plan.copy_pace import leading_slots
 from clusterboot.wire.ask import CLUSTER_NODES, Asker, as_text, now, poll_while
 from clusterboot.wire.replies import Command, Reply, as_list, raise_errors
 
-# A job is abandoned once a node has not answered for SILENT seconds. Retries are _BACK_OFF seconds apart.
+# A job is abandoned once a node has not answered for MAX_SILENT_SECONDS. Retries are _RETRY_SECONDS apart.
 MAX_SILENT_SECONDS, _RETRY_SECONDS = 10.0, 0.1
-# After Ctrl-C, a job gets _GRACE seconds to finish. It is then canceled, and gets _CANCELLED_GRACE to stop.
+# After Ctrl-C, a job gets _GRACE_SECONDS to finish. It is then canceled, and gets _CANCEL_SECONDS to stop.
 _GRACE_SECONDS, _CANCEL_SECONDS = 2.0, 3.0
 
 
@@ -61,47 +61,37 @@ def format_ranges(ranges: str) -> str:
         return ranges
 
 
-def retryable_or_raise(failed: NodeFailed) -> NodeFailed:
-    """Return the error if the node may still answer; raise it if the node's process has exited.
-
-    Jobs exist only in memory, so they do not survive the process.
-    """
-    if any(problem.cause in Cause.NOT_LISTENING for problem in failed.problems):
-        raise failed
-    return failed
-
-
 def slots_moving_refusal(node: str, detail: str, hint: str = "wait for that move to finish") -> Problem:
-    """Return the refusal for slots that are already moving. `detail` describes the move or quotes the node."""
+    """Return the refusal for a move that is already running. `detail` describes it or quotes the node."""
     message = f"{node} is already part of a slot move: {detail}"
     return refusal("slots-moving", message, node, hint=f"{hint}, then rerun the same command")
-
-
-def average_key_bytes(source: View) -> int:
-    """Return the average size of a key on `source` in bytes, at least 100."""
-    return max(100, to_int(source.info.get("used_memory_dataset", "")) // max(source.keys, 1))
-
-
-def ideal_job_seconds(blocked: float) -> float:
-    """Return how long a job should take if even the smallest job blocks its source for `blocked` seconds.
-
-    Normally this is _GRACE, so that a job can still finish after Ctrl-C. A source with a lot of data takes
-    long to fork, so its jobs run longer, up to 10 s, to keep forks within 5% of the total time.
-    """
-    return min(10.0, max(_GRACE_SECONDS, 20 * blocked))
 
 
 class JobPace(ABC):
     """Limits how many `slots` and `keys` one job may move.
 
-    `alone` means that a target imports from only one source at a time. `rest_seconds` is the pause before the next
-    job, in seconds.
+    `alone` means that a target imports from only one source at a time. `rest_seconds` is the pause before the
+    next job, in seconds.
     """
 
     slots: int
     keys: int
     alone: ClassVar[bool]
     rest_seconds = 0.0
+
+    @staticmethod
+    def average_key_bytes(source: View) -> int:
+        """Return the average size of a key on `source` in bytes, at least 100."""
+        return max(100, to_int(source.info.get("used_memory_dataset", "")) // max(source.keys, 1))
+
+    @staticmethod
+    def ideal_seconds(blocked: float) -> float:
+        """Return how long a job should take if even the smallest job blocks its source for `blocked` seconds.
+
+        Normally this is _GRACE_SECONDS, so that a job can still finish after Ctrl-C. A source with a lot of
+        data takes long to fork, so its jobs run longer, up to 10 s, to keep forks within 5% of the time.
+        """
+        return min(10.0, max(_GRACE_SECONDS, 20 * blocked))
 
     def cut(self, remaining: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
         """Return as many slots from the start of `remaining` as one job may move, at least one.
@@ -121,7 +111,7 @@ class JobPace(ABC):
         """
         return NO_SLOTS
 
-    def record_starvation(self, slots: int) -> None:  # noqa: B027  # only Valkey waits for a gap in the writes
+    def record_starvation(self, slots: int) -> None:  # noqa: B027  # only Valkey jobs can starve
         """Adjust the pace after a job with this many `slots` starved (see `Window`)."""
 
 
@@ -173,6 +163,18 @@ class Window(ABC):
     async def cancel(self) -> None:
         """Cancel this job if it is still running, without affecting other jobs."""
 
+    async def ask_once(self, node: View, *commands: Command) -> list[Reply] | NodeFailed:
+        """Return a node's replies, or the error if it may still answer. Raise it if the process has exited.
+
+        Jobs exist only in memory, so they do not survive the process.
+        """
+        try:
+            return await self.fleet.ask(node.name, *commands)
+        except NodeFailed as failed:
+            if any(problem.cause in Cause.NOT_LISTENING for problem in failed.problems):
+                raise
+            return failed
+
     async def ask(self, node: View, command: Command) -> Reply:
         """Query a node, retrying for a few seconds. Raises NodeFailed on an error reply or no reply."""
         [reply] = await self.ask_all(node, command)
@@ -182,15 +184,13 @@ class Window(ABC):
         """Like `ask`, but send several commands in one request."""
         replies: list[Reply] = []
 
-        async def silent() -> NodeFailed | None:
-            nonlocal replies
-            try:
-                replies = await self.fleet.ask(node.name, *commands)
-            except NodeFailed as failed:
-                return retryable_or_raise(failed)
+        async def try_ask() -> NodeFailed | None:
+            if isinstance(answer := await self.ask_once(node, *commands), NodeFailed):
+                return answer
+            replies.extend(answer)
             return None
 
-        if failed := await poll_while(silent, MAX_SILENT_SECONDS, _RETRY_SECONDS):
+        if failed := await poll_while(try_ask, MAX_SILENT_SECONDS, _RETRY_SECONDS):
             raise failed
         raise_errors(node.name, *replies)
         return replies

@@ -8,20 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from itertools import chain
 
 from clusterboot.base.slots import Slots, union
 from clusterboot.base.wording import join_some
-from clusterboot.errors import (
-    Cause,
-    NodeFailed,
-    Problem,
-    error_from,
-    node_problem,
-    raise_problems,
-    refusal,
-)
+from clusterboot.errors import Cause, NodeFailed, Problem, error_from, node_problem, refusal
 from clusterboot.keys.big_keys import big_key_refusals
 from clusterboot.keys.functions import function_copy_problems
 from clusterboot.keys.modules import module_refusals
@@ -70,10 +62,8 @@ _NOT_STREAMED = frozenset({"flushall", "flushdb", "migrate", "restore-asking"})
 
 def _probes_for(source: View, target: View, method: MoveMethod) -> list[tuple[str, Command]]:
     """Return (node, command) for each command that a method sends."""
-    by_node = zip(
-        (source.name, target.name), _PROBES[source.kind if method == "atomic" else method], strict=True
-    )
-    return [(name, command) for name, commands in by_node for command in commands]
+    to_source, to_target = _PROBES[source.kind if method == "atomic" else method]
+    return [(source.name, probe) for probe in to_source] + [(target.name, probe) for probe in to_target]
 
 
 # For a Valkey job, the source logs in to the target. These are the ACL permissions that its user needs, and
@@ -92,16 +82,12 @@ async def measure_moves(
     """
     names = sorted({(step.node, step.peer) for step in steps})
     pairs = [(views[source], views[target]) for source, target in names]
-    reasons = {
-        pair: await _find_copy_reason(fleet, *ends, views) for pair, ends in zip(names, pairs, strict=True)
-    }
+    reasons = {pair: await _copy_reason(fleet, *ends, views) for pair, ends in zip(names, pairs, strict=True)}
     moves = [(source, target, _method(reasons[source.name, target.name])) for source, target in pairs]
     problems = [problem for move in moves if (problem := move_version_refusal(*move))]
     denied: list[Problem] = []
     try:
-        denied += await missing_permissions(
-            fleet, [command for move in moves for command in _probes_for(*move)]
-        )
+        denied += await missing_permissions(fleet, [probe for move in moves for probe in _probes_for(*move)])
         for source, target, method in moves:
             if method == "atomic" and (no_login := await job_login_problem(fleet, source, target)):
                 denied.append(no_login)
@@ -112,9 +98,11 @@ async def measure_moves(
         owners = {name: by_id.get(views[name].me.primary or "", views[name]) for name in outgoing}
         counts = await asyncio.gather(*(count_keys(fleet, owners[name], outgoing[name]) for name in outgoing))
         keys = dict(zip(outgoing, counts, strict=True))
-        measured = tuple(
-            _planned_move(step, keys[step.node], reasons[step.node, step.peer], contents) for step in steps
-        )
+        measured, memory = [], contents.memory if contents is not None else {}
+        for step in steps:
+            reason = reasons[step.node, step.peer]
+            size = sum(memory.get(slot, 0) for slot in step.slots) if memory else None
+            measured.append(PlannedMove(step, keys[step.node], _method(reason), reason, size))
         problems += memory_refusals(measured, views)
         moving = ((owners[step.node], views[step.peer], step.slots) for step in steps)
         problems += chain(*await asyncio.gather(*(module_refusals(fleet, *move) for move in moving)))
@@ -126,23 +114,16 @@ async def measure_moves(
         # A failed check must not hide the other checks' results. Report a missing permission only once.
         others = (problem for problem in failed.problems if not (denied and problem.cause in Cause.FORBIDDEN))
         raise error_from((*problems, *denied, *others)) from failed
-    raise_problems((*problems, *denied))
-    return measured
-
-
-def _planned_move(
-    step: MoveSlots, keys: Mapping[int, int], reason: str, contents: Contents | None
-) -> PlannedMove:
-    memory = contents.memory if contents is not None else {}
-    size = sum(memory.get(slot, 0) for slot in step.slots) if memory else None
-    return PlannedMove(step, keys, _method(reason), reason, size)
+    if problems or denied:
+        raise error_from((*problems, *denied))
+    return tuple(measured)
 
 
 def _method(copy_reason: str) -> MoveMethod:
     return "copy" if copy_reason else "atomic"
 
 
-async def _find_copy_reason(fleet: Asker, source: View, target: View, views: Views) -> str:
+async def _copy_reason(fleet: Asker, source: View, target: View, views: Views) -> str:
     """Return why slots must be copied rather than migrated atomically, or "" if they need not be.
 
     Besides the reasons in `non_atomic_reason`, a Redis node may forbid or lack a required command.
@@ -163,7 +144,7 @@ async def _missing_command_reason(fleet: Asker, source: View, target: View) -> s
     source forwards clients' writes under its own command names. A source without DEL crashes if a key expires
     during the move.
     """
-    # Ask the server, because each version adds write commands and uses some of them to transfer keys.
+    # Ask the server, because each version adds write commands and uses some of them to send keys.
     [listed] = await fleet.ask(source.name, ("ACL", "CAT", "write"))
     if not as_strings(listed):
         return f"{source.name} does not list its write commands, and atomic slot migration needs all of them"
@@ -186,9 +167,8 @@ async def copy_problems(fleet: Asker, source: View, target: View, slots: Slots) 
         return problems
     problems = await module_refusals(fleet, source, target, slots)
     timeout = min(source.node_timeout, target.node_timeout)
-    return problems + await big_key_refusals(
-        fleet, source, slots, await count_keys(fleet, source, slots), timeout
-    )
+    keys = await count_keys(fleet, source, slots)
+    return problems + await big_key_refusals(fleet, source, slots, keys, timeout)
 
 
 async def job_login_problem(fleet: Asker, source: View, target: View, failure: str = "") -> Problem | None:

@@ -48,7 +48,7 @@ async def nodes_to_merge(fleet: Asker, views: Views, unserved: Container[str]) -
         else:
             joined = gave_up or read_file or len(view.peers) == 1
         # With nodes.conf, it loads keys that have moved since its file was written. Before Redis 8.4, it
-        # keeps them, and marks their slots as importing. A move's target has received keys since it started.
+        # keeps them, and sets their slots to importing. A move's target has received keys since it started.
         received = disk.has_run("restore-asking", "cluster|syncslots")
         stale = (read_file or disk.has_aof) and not (received or gave_up)
         return joined or (stale and (bool(view.me.importing) or view.version.major >= 7))
@@ -74,7 +74,7 @@ async def merge_warnings(fleet: Asker, views: Views, unserved: Container[str]) -
 
 
 class Merge:
-    """Copies keys to their slots' owners. `nodes` names the nodes whose keys are merged (see `nodes_to_merge`).
+    """Copies keys to their slots' owners. Only the keys of `nodes` are merged (see `nodes_to_merge`).
 
     Other nodes' keys are not copied, because a move left them behind and the owner has had them since.
     """
@@ -126,10 +126,9 @@ class Merge:
         for view in filter(self.includes, views):
             keys, file = self._added.pop(view.name, 0), self._list_added(view.id, ())
             if keys or file:
-                message = (
-                    f"recovered {count_of(keys, 'key') if keys else 'keys'} that only {view.name} had. This can "
-                    "include writes that no other node had, but also keys that clients had deleted."
-                )
+                message = f"recovered {count_of(keys, 'key') if keys else 'keys'} that only {view.name} had. "
+                message += "This can include writes that no other node had, but also keys that clients had "
+                message += "deleted."
                 message += f" All added keys are listed in {file}." if file else ""
                 hint = "if your application deletes keys, check whether any of them have come back"
                 warn(warning("keys-brought-back", message, view.name, hint=hint, kind=Kind.KEYS_AT_RISK))

@@ -27,7 +27,7 @@ from clusterboot.moves.copying import CopyMover, WindowState
 from clusterboot.moves.job import JobPace
 from clusterboot.moves.merge import Merge
 from clusterboot.moves.resurrected_keys import warn_of_resurrected
-from clusterboot.moves.running_jobs import pace_for as pace_of
+from clusterboot.moves.running_jobs import pace_for
 from clusterboot.moves.schedule import Schedule
 from clusterboot.moves.slot_owners import wait_for_agreement, wait_for_state_ok
 from clusterboot.moves.successors import Successors
@@ -120,7 +120,7 @@ class Mover:
         before it gets more keys.
         """
         while True:
-            primaries = [view for view in self._members.views.values() if not view.me.is_replica]
+            primaries = Views(self._members.views).primaries
             try:
                 return await work()
             except NodeFailed:
@@ -155,15 +155,15 @@ class Mover:
         raise_problems(dict.fromkeys(problem for failure in failures for problem in failure.problems))
 
     async def _run_source(self, moves: Sequence[PlannedMove]) -> None:
-        """Move one source's slots, one transfer at a time."""
-        job_pace = pace_of(self._members.current(moves[0].step.node))
+        """Move one source's slots, one target at a time."""
+        job_pace = pace_for(self._members.current(moves[0].step.node))
         for move in moves:
             if not await self._run_move(move, self._window_mover(move, job_pace)):
                 return
             self.report(StepDone(move.step))
 
     def _window_mover(self, move: PlannedMove, job_pace: JobPace) -> CopyMover | JobMover:
-        """Return the mover for a transfer's windows. `job_pace` is the source's pace for migration jobs."""
+        """Return the mover for a move's windows. `job_pace` is the source's pace for migration jobs."""
         step, shared = move.step, (self._fleet, self.conflicts, self._report_progress)
         if move.method == "copy":
             return CopyMover(*shared, self._paces[step.node])
@@ -268,16 +268,11 @@ class Mover:
         """
         if {problem.cause for problem in failed.problems} != {Cause.CLUSTER_DOWN}:
             return False
-        others = [view for view in self._members.views.values() if view.id not in (source.id, target.id)]
-        self.failed_over |= await self._members.replace_dead(
-            view for view in others if not view.me.is_replica
-        )
+        pair, primaries = (source, target), Views(self._members.views).primaries
+        others = [view for view in primaries if view.id not in (source.id, target.id)]
+        self.failed_over |= await self._members.replace_dead(others)
         try:
-            return all(
-                await asyncio.gather(
-                    wait_for_state_ok(self._fleet, source), wait_for_state_ok(self._fleet, target)
-                )
-            )
+            return all(await asyncio.gather(*(wait_for_state_ok(self._fleet, view) for view in pair)))
         except NodeFailed:
             return True  # one of the two has also died, which the window's next attempt handles
 
@@ -298,10 +293,8 @@ class Mover:
             reporting.cancel()
 
     def _report_moved(self, arriving: int = 0) -> None:
-        seconds = now() - self._start
-        self.report(
-            MoveProgress(len(self._moved), self._all_slots, self.keys + arriving, self._all_keys, seconds)
-        )
+        keys, seconds = self.keys + arriving, now() - self._start
+        self.report(MoveProgress(len(self._moved), self._all_slots, keys, self._all_keys, seconds))
 
     def warn(self, problem: Problem) -> None:
         """Report a warning."""

@@ -19,17 +19,7 @@ from math import inf
 
 from clusterboot.base.slots import NO_SLOTS, SLOT_COUNT, Slots
 from clusterboot.errors import NodeFailed, Refused
-from clusterboot.moves.job import (
-    MAX_SILENT_SECONDS,
-    Job,
-    JobPace,
-    Window,
-    average_key_bytes,
-    ideal_job_seconds,
-    job_fields,
-    retryable_or_raise,
-    slots_moving_refusal,
-)
+from clusterboot.moves.job import MAX_SILENT_SECONDS, Job, JobPace, Window, job_fields, slots_moving_refusal
 from clusterboot.moves.target_losses import STATS_AND_MEMORY, TargetLosses
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, to_int
@@ -40,14 +30,14 @@ from clusterboot.wire.replies import Command, Rejected, Reply, explain_reply
 _MIGRATION: Command = ("CLUSTER", "MIGRATION")
 LIST_TASKS: Command = (*_MIGRATION, "STATUS", "ALL")
 _FINAL_STATES = frozenset({"completed", "canceled"})
-# _NOT_BEGUN is the state of a task that has not started yet. It counts as an error after _BEGINS seconds.
+# _NOT_STARTED is the state of a task that has not started yet. It counts as an error after _START_SECONDS.
 _NOT_STARTED, _START_SECONDS = "none", 10.0
 _FAILED = "failed"
 _NOT_STARTED_REASON = (
     "the task cannot start while the target has writes paused or is deleting keys from an earlier move"
 )
-# Phrases in a target's error replies. _OF_OTHERS: it is already part of another move. _UNHEARD: it has not
-# learned yet which node owns a slot.
+# Phrases in a target's error replies. _BUSY_ERRORS: it is already part of another move.
+# _UNKNOWN_OWNER_ERRORS: it has not learned yet which node owns a slot.
 _BUSY_ERRORS = ("in progress", "overlapping", "STABLE")
 _UNKNOWN_OWNER_ERRORS = ("no owner", "different source")
 # How many times a target may retry a task.
@@ -97,11 +87,10 @@ class TaskWindow(Window):
         command = (*_MIGRATION, "IMPORT", *bounds)
 
         async def try_start() -> NodeFailed | None:
-            try:
-                info, reply = await self.fleet.ask(self.target.name, STATS_AND_MEMORY, command)
-            except NodeFailed as error:
+            if isinstance(answer := await self.ask_once(self.target, STATS_AND_MEMORY, command), NodeFailed):
                 # The task may have started anyway. If so, a second one for the same slots is rejected.
-                return retryable_or_raise(error)
+                return answer
+            info, reply = answer
             self._losses.update(info)
             if not isinstance(reply, Rejected):
                 self._id = str(reply)
@@ -153,9 +142,8 @@ class TaskWindow(Window):
             # Do not poll both nodes first, because the task may complete at any moment.
             await cancel(self.fleet, [task, task._replace(node=self.source.name, exports=True)])
             task = await self._read_task(self.target) or await self.infer_outcome()
-        raise NodeFailed(
-            *filter(None, (self._losses.rejection_problem(moved=task.moved), self._losses.memory_problem))
-        )
+        problems = self._losses.rejection_problem(moved=task.moved), self._losses.memory_problem
+        raise NodeFailed(*filter(None, problems))
 
     async def cancel(self) -> None:
         """Cancel the task."""
@@ -192,13 +180,13 @@ class TaskWindow(Window):
         """
         at_source: Job | None = None
 
-        async def unheard() -> bool:
+        async def is_running_on_source() -> bool:
             nonlocal at_source
             at_source = await self._read_task(self.source)
             return at_source is not None and not at_source.ended
 
         with suppress(NodeFailed):  # the source may have died in the meantime
-            await poll_while(unheard, MAX_SILENT_SECONDS, FAST_POLL_SECONDS)
+            await poll_while(is_running_on_source, MAX_SILENT_SECONDS, FAST_POLL_SECONDS)
             task = task._replace(paused=at_source.paused if at_source else 0.0)
         if at_source is not None and not at_source.moved and task.source == self.source.id:
             raise NodeFailed(self.lost_writes_problem(at_source))
@@ -206,7 +194,7 @@ class TaskWindow(Window):
 
 
 class RedisPace(JobPace):
-    """Limits the size of a task, so that it takes about as long as `ideal_job_seconds` allows.
+    """Limits the size of a task, so that it takes about as long as `ideal_seconds` allows.
 
     The write pause does not limit the size, because it lasts only a few milliseconds for any task. But every
     task needs a fork, which blocks a source with a lot of data for longer.
@@ -214,19 +202,19 @@ class RedisPace(JobPace):
 
     alone = True
     _FIRST_BYTES, _MIN_KEYS = 100_000_000, 1_000
-    # A task with at least _CANCELLED_IN_TIME keys runs long enough to be canceled if the target rejects keys.
-    # A smaller task may finish too soon, so about _FEW keys move first to test that the target accepts them.
+    # A task with at least _CANCELABLE_KEYS keys runs long enough to be canceled if the target rejects keys.
+    # A smaller one may finish too soon, so about _TRIAL_KEYS move first to test that the target accepts them.
     _CANCELABLE_KEYS, _TRIAL_KEYS = 5_000, 30
 
     def __init__(self, source: View) -> None:
         """Start with the number of keys that `source` should be able to move in about a second."""
         self.slots = SLOT_COUNT
         self._targets: set[str] = set()  # the targets that have received keys
-        self.keys = max(self._MIN_KEYS, self._FIRST_BYTES // average_key_bytes(source))
+        self.keys = max(self._MIN_KEYS, self._FIRST_BYTES // self.average_key_bytes(source))
 
     def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
         """Adjust the pace after a task that took `seconds` and blocked its source for `paused` seconds."""
-        ideal_seconds = ideal_job_seconds(paused)
+        ideal_seconds = self.ideal_seconds(paused)
         if keys > self.keys // 2 or seconds > ideal_seconds:
             factor = min(8.0, max(0.25, ideal_seconds / max(seconds, 0.001)))
             self.keys = max(self._MIN_KEYS, int(self.keys * factor))

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from contextlib import suppress
 
 from clusterboot.base.wording import count_of, join_some
-from clusterboot.errors import Kind, NodeFailed, Problem, warning
+from clusterboot.errors import Kind, NodeFailed, warning
 from clusterboot.keys.node_keys import ask_per_key, batches
+from clusterboot.moves.conflicting_values import Warn
 from clusterboot.moves.copying import WindowState
 from clusterboot.moves.slot_owners import command_calls
 from clusterboot.nodes.views import View, group_pairs
 from clusterboot.wire.ask import Asker, poll_while
 
-# The target has finished restoring keys once _SAME_LOOKS polls in a row show the same count. Polls are
-# _LOOK_SECONDS apart, and stop after _SECONDS.
+# The target has finished storing keys once _STABLE_POLLS polls in a row show the same count. Polls are
+# _POLL_SECONDS apart, and stop after _MAX_WAIT_SECONDS.
 _STABLE_POLLS, _POLL_SECONDS, _MAX_WAIT_SECONDS = 3, 0.02, 5.0
 # Max keys in one pipeline.
 _BATCH_KEYS = 1000
@@ -21,11 +23,11 @@ _MAX_KEY_CHARS = 60
 
 
 async def warn_of_resurrected(
-    fleet: Asker, source: View, target: View, state: WindowState, warn: Callable[[Problem], None]
+    fleet: Asker, source: View, target: View, state: WindowState, warn: Warn
 ) -> None:
-    """Warn about keys whose MIGRATE got no reply (`sent.unanswered`) and that exist only on the target.
+    """Warn about keys whose MIGRATE got no reply (`state.unanswered`) and that exist only on the target.
 
-    A target that answers too late still restores the keys that it was sent, while the source keeps them as
+    A target that answers too late still stores the keys that it was sent, while the source keeps them as
     well. If a client then deletes such a key on the source, the target's copy survives.
 
     But a key that is only on the target may also be valid. It may have arrived in time (a multi-key MIGRATE
@@ -38,26 +40,20 @@ async def warn_of_resurrected(
         return
     calls: list[str] = []
 
-    async def restoring() -> bool:
-        """Return whether the target is still restoring keys. It does a few per event loop iteration."""
+    async def is_receiving() -> bool:
+        """Return whether the target is still storing keys. It does a few per event loop iteration."""
         calls.append(await command_calls(fleet, target.name, "restore-asking"))
         return len(calls) < _STABLE_POLLS or len({*calls[-_STABLE_POLLS:]}) > 1
 
-    try:
-        await poll_while(restoring, _MAX_WAIT_SECONDS, _POLL_SECONDS)
+    with suppress(NodeFailed):
+        await poll_while(is_receiving, _MAX_WAIT_SECONDS, _POLL_SECONDS)
         keys = await _keys_only_on_target(fleet, source, target, keys)
-    except NodeFailed:
-        pass
     if not keys:
         return
-    names = [
-        f'"{key[:_MAX_KEY_CHARS]}"' + (f" in database {database}" if database else "")
-        for database, key in keys
-    ]
-    message = (
-        f"{target.name} answered too late while receiving {count_of(len(keys), 'key')} from {source.name}. If "
-        f"clients deleted any of these keys at that time, they may have come back: {join_some(names)}."
-    )
+    names = [f'"{key[:_MAX_KEY_CHARS]}"' + (f" in database {db}" if db else "") for db, key in keys]
+    message = f"{target.name} answered too late while receiving {count_of(len(keys), 'key')} from "
+    message += f"{source.name}. If clients deleted any of these keys at that time, they may have come back: "
+    message += f"{join_some(names)}."
     hint = "if your application deletes keys, check which of these should not exist, and delete them again"
     warn(warning("keys-may-be-back", message, source.name, target.name, hint, kind=Kind.KEYS_AT_RISK))
 

@@ -1,7 +1,7 @@
 """Lists, cancels and reports a cluster's migration jobs, on either Redis or Valkey. Most clusters have none.
 
-`running_jobs` asks the nodes for the atomic moves in progress. `View.in_atomic_move` shows, without an extra query,
-whether there may be any. Neither detects key-by-key moves, which appear as open slots in CLUSTER NODES
+`running_jobs` asks the nodes for the atomic moves in progress. `View.in_atomic_move` shows, without an extra
+query, whether there may be any. Neither detects key-by-key moves, which appear as open slots in CLUSTER NODES
 (`plan/open_slots`).
 """
 
@@ -44,11 +44,8 @@ async def running_jobs(fleet: Asker, views: Views) -> list[Job]:
 
 
 async def _list_jobs(fleet: Asker, view: View) -> list[Job]:
-    command, parse = (
-        (valkey_jobs.LIST_JOBS, valkey_jobs.parse)
-        if view.kind == "valkey"
-        else (redis_jobs.LIST_TASKS, redis_jobs.parse)
-    )
+    parse = valkey_jobs.parse if view.kind == "valkey" else redis_jobs.parse
+    command = valkey_jobs.LIST_JOBS if view.kind == "valkey" else redis_jobs.LIST_TASKS
     [reply] = await fleet.ask(view.name, command)
     if isinstance(reply, Rejected) and view.in_atomic_move:
         raise Refused(slots_moving_refusal(view.name, f"'{' '.join(command)}' shows the details."))
@@ -99,8 +96,5 @@ def _describe_jobs(jobs: Iterable[Job], views: Views) -> Iterator[tuple[str, str
         reason = f": {job.message}" if job.message and not job.ended else ""
         detail = f"slots {format_ranges(job.slots)} from {source} in {kind} {job_id} ({job.state}{reason})"
         nodes = join_words([entry.node for entry in entries])
-        yield (
-            target,
-            detail,
-            f"run 'CLUSTER MIGRATION CANCEL ID {job_id}' on {nodes}" if kind == "task" else "",
-        )
+        cancel_hint = f"run 'CLUSTER MIGRATION CANCEL ID {job_id}' on {nodes}" if kind == "task" else ""
+        yield target, detail, cancel_hint

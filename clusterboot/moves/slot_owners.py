@@ -1,4 +1,4 @@
-"""Sets slots' owners and their marks (importing or migrating) on nodes, and waits until all nodes agree.
+"""Sets slots' owners and their states (importing or migrating) on nodes, and waits until all nodes agree.
 
 An OK reply does not mean that the keys are safe. MIGRATE deletes a key on the source as soon as the target
 has it, before any of the target's replicas do.
@@ -21,33 +21,23 @@ from clusterboot.errors import Cause, Kind, NodeFailed, Problem, node_problem
 from clusterboot.keys.node_keys import setslot_commands
 from clusterboot.nodes.parsing import parse_fields, parse_nodes
 from clusterboot.nodes.views import UNHEALTHY_FLAGS, Peer, View, Views, to_int
-from clusterboot.wire.ask import (
-    CLUSTER_INFO,
-    CLUSTER_NODES,
-    COMMAND_STATS,
-    FAST_POLL_SECONDS,
-    REPLICATION,
-    Asker,
-    as_text,
-    ask_or_raise,
-    now,
-    poll_while,
-)
+from clusterboot.wire import ask
+from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, as_text, ask_or_raise, now, poll_while
 from clusterboot.wire.replies import Command, Rejected
 
-# Members that do not list the new owner are told again every _AGAIN seconds, and the move fails after _AGREE
-# seconds. The new owner must list itself within _AGAIN seconds.
+# Members that do not list the new owner are told again every _RESEND_SECONDS, and the move fails
+# after _AGREE_SECONDS. The new owner must list itself within _RESEND_SECONDS.
 _RESEND_SECONDS, _AGREE_SECONDS = 1.0, 30.0
 # The move fails if a replica makes no progress for this many seconds.
 _STALL_SECONDS = 10.0
-# HEARS: max seconds for a node to hear from another node.
-# _TRIMS: max seconds for Redis to delete the keys of slots that it has migrated atomically.
+# GOSSIP_SECONDS: max seconds for a node to hear from another node.
+# _TRIM_SECONDS: max seconds for Redis to delete the keys of slots that it has migrated atomically.
 GOSSIP_SECONDS, _TRIM_SECONDS = 10.0, 10.0
 _BUMP_EPOCH: Command = ("CLUSTER", "BUMPEPOCH")  # a no-op if the node already has the highest epoch
 # Max SETSLOTs per request (the node serves no clients during one), and that request's timeout in seconds.
 _MAX_SETSLOTS, _SETSLOT_SECONDS = 64, 30.0
-# On servers where each SETSLOT waits for the replicas (see `replicates_setslot`), use several connections if there are at
-# least this many commands.
+# On servers where each SETSLOT waits for the replicas (see `replicates_setslot`), use several connections if
+# there are at least this many commands.
 _MIN_PARALLEL_SETSLOTS = 12
 # `wait_for_state_ok` waits for twice the node timeout, plus this many seconds.
 _OK_MARGIN_SECONDS = 5.0
@@ -73,11 +63,10 @@ async def wait_for_agreement(
     last_told = start if replicates_setslot(target) else -inf
 
     async def agrees(name: str) -> bool:
-        [reply] = await ask_or_raise(fleet, name, CLUSTER_NODES)
+        [reply] = await ask_or_raise(fleet, name, ask.CLUSTER_NODES)
         # Parse only the target's line and the node's own line.
-        lines = [
-            line for line in as_text(reply).splitlines() if line.startswith(target.id) or "myself" in line
-        ]
+        lines = as_text(reply).splitlines()
+        lines = [line for line in lines if line.startswith(target.id) or "myself" in line]
         try:
             peers = parse_nodes("\n".join(lines), fleet.peer_cache)
         except ValueError:
@@ -105,20 +94,21 @@ async def wait_for_agreement(
 
 
 def _disagreement_problem(name: str, target: View, slots: Slots) -> Problem:
-    message = f"{name} still does not list {target.name} as the owner of {slots.phrase}, {duration(_AGREE_SECONDS)} "
-    message += "after the move."
+    message = f"{name} still does not list {target.name} as the owner of {slots.phrase}, "
+    message += f"{duration(_AGREE_SECONDS)} after the move."
     hint = f"check the bus links of {name} with '{STATUS}', then rerun the same command"
     return node_problem("slots-disagree", message, name, target.name, hint)
 
 
 async def read_replication(fleet: Asker, name: str) -> dict[str, str]:
     """Return a node's INFO replication fields, or none if it rejects the command."""
-    return parse_fields(*await fleet.ask(name, REPLICATION))
+    return parse_fields(*await fleet.ask(name, ask.REPLICATION))
 
 
 async def command_calls(fleet: Asker, name: str, command: str) -> str:
     """Return how often a node has run a command, in INFO's format ("calls=7"), or "" if not reported."""
-    return parse_fields(*await fleet.ask(name, COMMAND_STATS)).get(f"cmdstat_{command}", "").partition(",")[0]
+    stats = parse_fields(*await fleet.ask(name, ask.COMMAND_STATS))
+    return stats.get(f"cmdstat_{command}", "").partition(",")[0]
 
 
 async def wait_for_replicas(fleet: Asker, target: View, views: Views) -> float:
@@ -128,11 +118,8 @@ async def wait_for_replicas(fleet: Asker, target: View, views: Views) -> float:
     learns their offsets only once a second. Raises NodeFailed if a replica does not answer, is no longer a
     replica, or makes no progress for ten seconds.
     """
-    replicas = [
-        view.name
-        for view in views.values()
-        if view.me.is_replica and view.me.primary == target.id and view.in_sync
-    ]
+    synced = (view for view in views.values() if view.me.is_replica and view.in_sync)
+    replicas = [view.name for view in synced if view.me.primary == target.id]
     if not replicas:
         return 0.0
     start = now()
@@ -180,16 +167,16 @@ def replicates_setslot(node: View) -> bool:
 
 
 async def set_slots(
-    fleet: Asker, node: View, slots: Iterable[int], *arguments: str, retry_all: bool = False
+    fleet: Asker, node: View, slots: Iterable[int], *args: str, retry_all: bool = False
 ) -> None:
-    """Send `CLUSTER SETSLOT n how…` to a node for each of `slots`. Raises NodeFailed if one is rejected.
+    """Send `CLUSTER SETSLOT n args…` to a node for each of `slots`. Raises NodeFailed if one is rejected.
 
     Retries for a few seconds while Redis is still deleting the keys of atomically moved slots, or while the
     node does not yet know that another node is a primary. With `retry_all`, retries after any rejection.
     """
-    commands = setslot_commands(slots, *arguments)
+    commands = setslot_commands(slots, *args)
     spread = replicates_setslot(node) and len(commands) >= _MIN_PARALLEL_SETSLOTS
-    note_progress = work_counter("setslot", node.name, *arguments)
+    note_progress = work_counter("setslot", node.name, *args)
 
     async def try_send() -> NodeFailed | None:
         try:
@@ -211,11 +198,11 @@ async def set_slots(
 async def wait_for_state_ok(fleet: Asker, view: View) -> bool:
     """Wait a few seconds for a node to serve clients, and return whether it does."""
 
-    async def down() -> bool:
-        return parse_fields(*await fleet.ask(view.name, CLUSTER_INFO)).get("cluster_state") != "ok"
+    async def is_down() -> bool:
+        return parse_fields(*await fleet.ask(view.name, ask.CLUSTER_INFO)).get("cluster_state") != "ok"
 
     # A node may report the cluster as down for up to twice its node timeout after a slot's owner is back.
-    return not await poll_while(down, 2 * view.node_timeout + _OK_MARGIN_SECONDS)
+    return not await poll_while(is_down, 2 * view.node_timeout + _OK_MARGIN_SECONDS)
 
 
 async def hand_over_slots(fleet: Asker, source: View, target: View, slots: Slots) -> None:
@@ -225,7 +212,7 @@ async def hand_over_slots(fleet: Asker, source: View, target: View, slots: Slots
     """
     migrating = {(slot, target.id) for slot in slots}
 
-    async def unheard() -> bool:
+    async def is_epoch_unknown() -> bool:
         """Return whether the target has yet to learn the source's epoch."""
         [sender] = await read_peers(fleet, source, source)
         if sender.is_replica or not migrating <= set(sender.migrating):
@@ -239,7 +226,7 @@ async def hand_over_slots(fleet: Asker, source: View, target: View, slots: Slots
         # because one of them gets a new epoch within moments.
         return source_line.epoch < sender.epoch or sender.epoch == seen[target.id].epoch
 
-    if await poll_while(unheard, GOSSIP_SECONDS):
+    if await poll_while(is_epoch_unknown, GOSSIP_SECONDS):
         raise node_changed_error(source, f"{target.name} disagrees about its role, state or epoch")
     # If the user may not run BUMPEPOCH, the epoch still rises with each importing slot that the target
     # claims.
@@ -267,23 +254,17 @@ def _claim_commands(target: View, slots: Slots) -> list[Command]:
     last causes a broadcast. All commands go in one packet, so that the target does nothing else in between.
     """
     *others, last = slots
-    own = ("NODE", target.id)
-    claims = [
-        command
-        for slot in others
-        for command in setslot_commands([slot], "STABLE") + setslot_commands([slot], *own)
-    ]
-    return [*claims, *setslot_commands([last], *own)]
+    states = ("STABLE",), ("NODE", target.id)
+    claims = [command for slot in others for state in states for command in setslot_commands([slot], *state)]
+    return [*claims, *setslot_commands([last], "NODE", target.id)]
 
 
 async def read_peers(fleet: Asker, view: View, *nodes: View) -> list[Peer]:
     """Run CLUSTER NODES on `view`, and return the lines for `nodes`, which must include `view`."""
-    [reply] = await ask_or_raise(fleet, view.name, CLUSTER_NODES)
+    [reply] = await ask_or_raise(fleet, view.name, ask.CLUSTER_NODES)
     ids = tuple(node.id for node in nodes)
     try:
-        return list(
-            parse_nodes("\n".join(line for line in as_text(reply).splitlines() if line.startswith(ids)))
-        )
+        return [*parse_nodes("\n".join(line for line in as_text(reply).splitlines() if line.startswith(ids)))]
     except ValueError as error:
         raise node_changed_error(view, str(error)) from error
 

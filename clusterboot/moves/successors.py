@@ -1,7 +1,7 @@
 """Continues a move after its source or target has died, using the replica that takes over.
 
-That replica is called the "successor". On Valkey it inherits the open slots' marks (importing or migrating),
-but on Redis it does not. Until a source's successor has the marks, it reports moved keys as missing and
+That replica is called the "successor". On Valkey it inherits the open slots' states (importing or migrating),
+but on Redis it does not. Until a source's successor has these states, it reports moved keys as missing and
 accepts new values for them. As a result, a key can end up with two values (see `conflicting_values`).
 
 After the source has failed over, the target also rejects all clients until it learns who owns the slots.
@@ -20,22 +20,16 @@ from clusterboot.base.slots import Slots
 from clusterboot.errors import Cause, NodeFailed
 from clusterboot.events import Note, Reporter
 from clusterboot.keys.node_keys import setslot_commands
+from clusterboot.moves import slot_owners
 from clusterboot.moves.conflicting_values import outdated_keys
-from clusterboot.moves.slot_owners import (
-    TellOwner,
-    node_changed_error,
-    read_peers,
-    set_slots,
-    wait_for_agreement,
-    wait_for_replicas,
-)
+from clusterboot.moves.slot_owners import TellOwner, set_slots, wait_for_agreement, wait_for_replicas
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, Views, group_pairs
 from clusterboot.observe.look import look_at
 from clusterboot.wire.ask import FAST_POLL_SECONDS, REPLICATION, Asker
 from clusterboot.wire.replies import Command, Rejected
 
-# Pauses writes to a newly promoted replica until it has the marks. The timeout (in milliseconds) ends the
+# Pauses writes to a newly promoted replica until its slots are open. The timeout (in milliseconds) ends the
 # pause if clusterboot is killed. Available since Redis 6.2.
 _CLIENT_PAUSE: Command = ("CLIENT", "PAUSE", "500", "WRITE")
 _CLIENT_UNPAUSE: Command = ("CLIENT", "UNPAUSE")
@@ -78,7 +72,7 @@ class Successors:
         async def own_line(view: View) -> View | None:
             with suppress(NodeFailed, TimeoutError):
                 async with asyncio.timeout(_LOOK_SECONDS):
-                    return replace(view, peers=tuple(await read_peers(self._fleet, view, view)))
+                    return replace(view, peers=tuple(await slot_owners.read_peers(self._fleet, view, view)))
             return None
 
         views = await asyncio.gather(*map(own_line, self.views.values()))
@@ -111,10 +105,9 @@ class Successors:
                     remaining = slots - target.me.slots
                     await set_slots(self._fleet, target, remaining, "NODE", source.id, retry_all=True)
         if before[1] in dead:
-            # Mark the target first, then the source. The other order would redirect clients in a loop.
-            target = await self._wait_for_successor(
-                target, *(setslot_commands(slots, "IMPORTING", source.id) if reopen else ())
-            )
+            # Reopen the slots on the target first. The other order would redirect clients in a loop.
+            commands = setslot_commands(slots, "IMPORTING", source.id) if reopen else []
+            target = await self._wait_for_successor(target, *commands)
             if reopen:
                 remaining = slots - target.me.slots
                 await set_slots(self._fleet, source, remaining, "MIGRATING", target.id, retry_all=True)
@@ -177,13 +170,11 @@ class Successors:
     ) -> View:
         """Wait until `dead` is back as a primary or one of its replicas is promoted, and return that view.
 
-        The `setslots` commands are sent to the new primary while its writes are paused. If the pause succeeded,
+        The `setslots` are sent to the new primary while its writes are paused. If the pause succeeded,
         its `outdated` keys are also deleted before clients can write again.
         """
         shard = self._shards[dead.id]
-        waiting = [
-            asyncio.ensure_future(self._wait_for_promotion(view, setslots, outdated)) for view in shard
-        ]
+        waiting = [asyncio.create_task(self._wait_for_promotion(view, setslots, outdated)) for view in shard]
         try:
             done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -221,7 +212,7 @@ class Successors:
                         await self._fleet.ask(name, _CLIENT_UNPAUSE)
                     return name
             await asyncio.sleep(FAST_POLL_SECONDS)
-        raise node_changed_error(view, "another node answers at its address")
+        raise slot_owners.node_changed_error(view, "another node answers at its address")
 
     async def _delete_outdated(self, name: str, outdated: FindOutdated) -> None:
         with suppress(NodeFailed):  # the target may have died too

@@ -34,13 +34,11 @@ class TargetLosses:
         """Update the counts from an INFO reply."""
         fields = defaultdict(str, parse_fields(info))
         now = {name: to_int(fields[name]) for name in (_ERRORS, _EVICTED)}
-        before, self._last = self._last or now, now
+        last, self._last = self._last or now, now
         # CONFIG RESETSTAT resets the counters to 0.
-        added = {
-            name: count - before[name] if count >= before[name] else count for name, count in now.items()
-        }
-        self._rejected += added[_ERRORS]
-        self._evicted += added[_EVICTED]
+        delta = {name: count - last[name] if count >= last[name] else count for name, count in now.items()}
+        self._rejected += delta[_ERRORS]
+        self._evicted += delta[_EVICTED]
         used = to_int(fields["used_memory"]) - to_int(fields["mem_not_counted_for_evict"])
         self._full |= 0 < to_int(fields["maxmemory"]) < used
 

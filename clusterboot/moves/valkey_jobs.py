@@ -15,17 +15,7 @@ from math import ceil, inf
 
 from clusterboot.base.slots import SLOT_COUNT
 from clusterboot.errors import NodeFailed, Refused
-from clusterboot.moves.job import (
-    MAX_SILENT_SECONDS,
-    Job,
-    JobPace,
-    Window,
-    average_key_bytes,
-    ideal_job_seconds,
-    job_fields,
-    retryable_or_raise,
-    slots_moving_refusal,
-)
+from clusterboot.moves.job import MAX_SILENT_SECONDS, Job, JobPace, Window, job_fields, slots_moving_refusal
 from clusterboot.nodes.views import View
 from clusterboot.plan.copy_pace import leading_slots
 from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, as_text, now, poll_while
@@ -36,14 +26,14 @@ CANCEL_JOBS: Command = ("CLUSTER", "CANCELSLOTMIGRATIONS")
 _INFO_CLIENTS: Command = ("INFO", "clients")
 
 # Before a job pauses its source, it waits indefinitely for a moment with no unsent writes, checking every
-# 100 ms. After MAX_WAITING_TO_PAUSE seconds in this state, the job counts as stuck.
+# 100 ms. After STARVED_SECONDS in this state, the job counts as stuck.
 _WAITING_TO_PAUSE = "waiting-to-pause"
 STARVED_SECONDS = 2.0
 _FINAL_STATES = frozenset({"success", "failed", "cancelled"})
 
 # Appears in INFO clients while a job has paused writes on the source.
 _PAUSED = "paused_reason:slot_migration_in_progress"
-# Attempts to start a job are _BACK_OFF seconds apart. Polls of the job list are at least _LOOK seconds apart.
+# Attempts to start a job are _RETRY_SECONDS apart. Polls of the job list are at least _POLL_SECONDS apart.
 _RETRY_SECONDS, _POLL_SECONDS = 0.25, 0.1
 # If a job has more slot ranges than this, Valkey 9.0.0 to 9.0.4 write to freed memory in
 # generateSyncSlotsEstablishCommand (fixed by valkey-io/valkey#3283).
@@ -94,11 +84,10 @@ class JobWindow(Window):
 
         async def try_start() -> NodeFailed | None:
             nonlocal was_running
-            try:
-                [reply] = await self.fleet.ask(self.source.name, command)
-            except NodeFailed as error:
+            if isinstance(answer := await self.ask_once(self.source, command), NodeFailed):
                 # The job may have started anyway. If so, a second one for the same slots is rejected.
-                return retryable_or_raise(error)
+                return answer
+            [reply] = answer
             if not isinstance(reply, Rejected):
                 return None
             running, done = "already migrating" in reply, "not served by this node" in reply
@@ -139,8 +128,7 @@ class JobWindow(Window):
             if (was_paused and not paused) or now() >= next_poll:
                 polled_at = now()
                 job, jobs = await self._read_jobs()
-                if job is None:
-                    job = await self.infer_outcome()
+                job = job or await self.infer_outcome()
                 if job.ended or now() > end:
                     return await self._wait_for_target(job._replace(paused=max(longest, now() - unpaused_at)))
                 next_poll = now() + max(_POLL_SECONDS, 4 * (now() - polled_at))
@@ -219,15 +207,15 @@ class ValkeyPace(JobPace):
     _SMALL_JOB, _LARGE_JOB = (8_000, 0.05), (25_000, 0.18)
     # Deleting this many keys adds little to the fork and the pause.
     _FEW_KEYS = 2_500
-    # A starved job (see `Window`) halves the slot limit. The limit doubles every _RECOVERY successful jobs.
+    # A starved job (see `Window`) halves the slot limit, which doubles every _RECOVERY_JOBS successful jobs.
     _RECOVERY_JOBS = 8
-    # If a job blocked clients for more than _NOTICED seconds, rest for half as long, at most _MAX_REST
-    # seconds, so that they can catch up.
+    # If a job blocked clients for more than _NOTICEABLE_SECONDS, rest for half as long, at most
+    # _MAX_REST_SECONDS, so that they can catch up.
     _NOTICEABLE_SECONDS, _MAX_REST_SECONDS = 0.08, 0.25
 
     def __init__(self, source: View) -> None:
         """Start with a job that is short even on a slow host or with large values."""
-        by_bytes = max(1, self._MANY_BYTES // average_key_bytes(source))
+        by_bytes = max(1, self._MANY_BYTES // self.average_key_bytes(source))
         large = source.keys * self._SMALL_SLOTS > min(self._MANY_KEYS, by_bytes) * len(source.me.slots)
         self.slots = self._max_slots = SLOT_COUNT if large else self._SMALL_SLOTS
         keys, self._ideal_pause = self._LARGE_JOB if large else self._SMALL_JOB
@@ -237,7 +225,7 @@ class ValkeyPace(JobPace):
         self._jobs_since_starved = 0
 
     def cut(self, remaining: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
-        """Return the slots for the next job, spreading the keys in `remaining` evenly over the remaining jobs."""
+        """Return the slots for the next job, spreading the keys in `remaining` evenly over the jobs left."""
         allowed = super().cut(remaining, keys, served)
         total = sum(keys.get(slot, 0) for slot in remaining)
         share = total / max(1, ceil(total / self.keys))
@@ -245,16 +233,15 @@ class ValkeyPace(JobPace):
 
     def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
         """Adjust the pace after a job that took `seconds` and blocked its source for `paused` seconds."""
-        self.rest_seconds = (
-            min(paused / 2, self._MAX_REST_SECONDS) if paused > self._NOTICEABLE_SECONDS else 0.0
-        )
+        noticeable = paused > self._NOTICEABLE_SECONDS
+        self.rest_seconds = min(paused / 2, self._MAX_REST_SECONDS) if noticeable else 0.0
         self._jobs_since_starved += 1
         if self._jobs_since_starved % self._RECOVERY_JOBS == 0:
             self.slots = min(self._max_slots, 2 * self.slots)
         self._min_pause = min(self._min_pause, paused)
         self._had_small_job |= keys <= self._FEW_KEYS or slots == 1
         unavoidable = self._min_pause if self._had_small_job else 0.0
-        factor = ideal_job_seconds(unavoidable) / max(seconds, 0.001)
+        factor = self.ideal_seconds(unavoidable) / max(seconds, 0.001)
         if keys > self.keys // 4 or factor < 1:  # a job far below the key limit says little about that limit
             factor = min(factor, max(self._ideal_pause, 1.5 * unavoidable) / max(paused, 0.001))
             wanted = (keys + keys / slots / 2) * factor  # `cut` rounds down to whole slots

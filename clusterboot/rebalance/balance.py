@@ -33,8 +33,8 @@ async def measure_slots(run: Run, goal: Goal) -> Goal:
     only warns that the moves are unknown.
     """
     balance = run.topology.balance
-    if balance == "load" and run.dry_run and (not_counting := _nodes_not_counting(_owners(goal))):
-        run.warn([_load_unknown_warning(not_counting)])
+    if balance == "load" and run.dry_run and (nodes := _nodes_not_counting(_owners(goal))):
+        run.warn([_load_unknown_warning(nodes)])
         return goal
     run.report(Note("measuring the contents of the slots"))
     contents = await read_contents(run.fleet, _owners(goal), balance)
@@ -106,32 +106,23 @@ async def _count_load(run: Run, owners: Sequence[View], retry_note: str) -> dict
     return load
 
 
-def _load_unknown_warning(not_counting: Sequence[View]) -> Problem:
-    message = (
-        "cannot tell which slots would move: the nodes do not count load, and a dry run changes no settings."
-    )
-    original = join_words(sorted({f"'{view.config.get(SLOT_STATS, 'no')}'" for view in not_counting}))
-    hint = (
-        "without --dry-run, load is measured for a minute before any slot moves. To preview the moves, turn "
-        f"on counting (it stays on until you set it back to {original}), then repeat the dry run:"
-    )
-    commands = config_set_lines(
-        {
-            view.name: {SLOT_STATS: with_cpu_stats(view.config.get(SLOT_STATS, ""), slot_stats_value(view))}
-            for view in not_counting
-        }
-    )
-    return warning(
-        "load-unknown", message, not_counting[0].name, hint=hint, commands=commands, kind=Kind.LOAD_UNKNOWN
-    )
+def _load_unknown_warning(nodes: Sequence[View]) -> Problem:
+    message = "cannot tell which slots would move: the nodes do not count load, and a dry run changes no "
+    message += "settings."
+    original = join_words(sorted({f"'{view.config.get(SLOT_STATS, 'no')}'" for view in nodes}))
+    hint = "without --dry-run, load is measured for a minute before any slot moves. To preview the moves, "
+    hint += f"turn on counting (it stays on until you set it back to {original}), then repeat the dry run:"
+    values = {
+        view.name: with_cpu_stats(view.config.get(SLOT_STATS, ""), slot_stats_value(view)) for view in nodes
+    }
+    lines = config_set_lines({name: {SLOT_STATS: value} for name, value in values.items()})
+    return warning("load-unknown", message, nodes[0].name, hint=hint, commands=lines, kind=Kind.LOAD_UNKNOWN)
 
 
 async def _oversized_warnings(run: Run, goal: Goal, contents: Contents) -> list[Problem]:
     """Warn about slots that are each larger than any primary's share, because no move can balance them."""
-    spots = goal.target.places
-    weights = [
-        node.weight for node in run.topology.without_leaving.nodes if spots[node.name].role == "primary"
-    ]
+    nodes = run.topology.without_leaving.nodes
+    weights = [node.weight for node in nodes if goal.target.places[node.name].role == "primary"]
     share, warnings = 100 * max(weights) / sum(weights), []
     for slot in oversized_slots(weights, contents)[:_MAX_WARNINGS]:
         owner = next((view for view in _owners(goal) if slot in view.me.slots), None)
@@ -139,10 +130,8 @@ async def _oversized_warnings(run: Run, goal: Goal, contents: Contents) -> list[
             continue  # the owner has just failed
         key = await describe_top_key(run.fleet, owner, slot, contents, read_only=run.dry_run)
         part = 100 * contents.sizes[slot] / sum(contents.sizes.values())
-        message = (
-            f"slot {slot} on {owner.name} alone accounts for {part:.0f}% of {_LABELS[contents.by]}, but a "
-            f"primary's share is {share:.0f}%, so moving slots cannot help{key and f'; {key}'}."
-        )
+        message = f"slot {slot} on {owner.name} alone accounts for {part:.0f}% of {_LABELS[contents.by]}, "
+        message += f"but a primary's share is {share:.0f}%, so moving slots cannot help{key and f'; {key}'}."
         hint = "split this key, rename the keys in this slot, or spread them over several hash tags"
         warnings.append(warning("slot-too-big", message, owner.name, hint=hint))
     return warnings

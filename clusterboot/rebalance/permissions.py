@@ -50,9 +50,8 @@ def needed_permissions(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tupl
     replicates_last = bool(stages) and isinstance(stages[-1][0], Replicate)
     moves = measured or copies or replicates_last or MoveSlots in kinds
     # Redis needs no job permissions: if the user may not start migration tasks, slots are copied instead.
-    job_nodes = {
-        name for name, view in views.items() if view.kind == "valkey" and not non_atomic_reason(view, view)
-    }
+    valkeys = (view for view in views.values() if view.kind == "valkey")
+    job_nodes = {view.name for view in valkeys if not non_atomic_reason(view, view)}
     common = (
         ((("INFO",),), any(view.me.is_replica for view in views.values())),
         (_COUNT_KEYS, any(view.keys for view in views.values())),
@@ -66,9 +65,7 @@ def needed_permissions(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tupl
     )
     by_load = measured and run.topology.balance == "load"
     for name, view in views.items():
-        own = (
-            (_RUN_JOBS, moves and name in job_nodes),
-            (_COUNT_LOAD, by_load and not has_cpu_stats(view.config)),
-        )
+        starts_counting = by_load and not has_cpu_stats(view.config)
+        own = (_RUN_JOBS, moves and name in job_nodes), (_COUNT_LOAD, starts_counting)
         commands = chain(*(commands for commands, needed in (*common, *own) if needed))
         yield from ((name, command) for command in commands)

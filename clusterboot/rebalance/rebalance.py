@@ -30,13 +30,8 @@ from clusterboot.moves.running_jobs import foreign_job_refusals, running_jobs
 from clusterboot.moves.slot_owners import wait_for_agreement
 from clusterboot.nodes.memory import without_keys
 from clusterboot.nodes.views import View, Views, group_pairs
+from clusterboot.plan import open_slots
 from clusterboot.plan.contents import Contents
-from clusterboot.plan.open_slots import (
-    half_moved_slots,
-    lone_nodes_with_keys,
-    needs_settling,
-    slotless_nodes_with_keys,
-)
 from clusterboot.plan.steps import (
     AddSlots,
     Detach,
@@ -61,8 +56,8 @@ from clusterboot.safety import preflight
 from clusterboot.safety.preflight import away_node_ids, know_only_members
 from clusterboot.wire.replies import Command
 
-# Seconds to let new nodes meet the existing ones before `_count_unserved_later` starts counting keys. After the MEETs,
-# a new primary has to wait for its node timeout anyway.
+# Seconds to let new nodes meet the existing ones before `_count_unserved_later` starts counting keys. After
+# the MEETs, a new primary has to wait for its node timeout anyway.
 _MEET_SECONDS = 0.35
 # Max stages that may fail because a node was lost partway through.
 _MAX_FAILED_STAGES = 5
@@ -124,9 +119,8 @@ class Rebalance(NoRebalance):
         """Return whether there is anything to do besides joining nodes."""
         moving = any(view.in_atomic_move for view in goal.views.values())
         unmeasured = balances_by_contents(self._run.topology, goal.views) and self.contents is None
-        return bool(
-            goal.full_plan.steps or self._unserved or needs_settling(goal.views) or moving or unmeasured
-        )
+        unsettled = self._unserved or open_slots.needs_settling(goal.views)
+        return bool(goal.full_plan.steps or unsettled or moving or unmeasured)
 
     def before_forming(self, goal: Goal) -> Work | None:
         """Return the work to do before the cluster is formed: a takeover, or `begin`.
@@ -141,7 +135,7 @@ class Rebalance(NoRebalance):
             return self._run_stage
         if self._begun or not self.has_work(goal):
             return None
-        loaded = lone_nodes_with_keys(goal.views)
+        loaded = open_slots.lone_nodes_with_keys(goal.views)
         self._mover.merge.nodes |= loaded
         return None if loaded else self.begin
 
@@ -170,9 +164,8 @@ class Rebalance(NoRebalance):
 
     def permission_probes(self, goal: Goal) -> Iterable[tuple[str, Command]]:
         """Return a harmless form of each command that the members' ACL users must be allowed to run."""
-        return (
-            needed_permissions(self._run, goal, unserved=bool(self._unserved)) if self.has_work(goal) else ()
-        )
+        unserved = bool(self._unserved)
+        return needed_permissions(self._run, goal, unserved=unserved) if self.has_work(goal) else ()
 
     async def measure(self, goal: Goal) -> Goal:
         """Work out which slots move and how, and return the updated goal. Raises if a move is not allowed."""
@@ -189,9 +182,8 @@ class Rebalance(NoRebalance):
                 self.contents = Contents(run.topology.balance, {})
         if moves := _move_steps(chain(*goal.stages)):
             emptied = {step.node: without_keys(goal.views[step.node]) for step in _detach_steps(*goal.stages)}
-            self.planned_moves = await measure_moves(
-                run.fleet, moves, goal.views.with_views(emptied), self.contents
-            )
+            views = goal.views.with_views(emptied)
+            self.planned_moves = await measure_moves(run.fleet, moves, views, self.contents)
         return goal
 
     async def finish_half_moved(self) -> None:
@@ -243,7 +235,7 @@ class Rebalance(NoRebalance):
     async def _settle(self, goal: Goal, unserved_keys: Mapping[str, int] | None = None) -> Goal:
         """Finish open slots. `unserved_keys` has the counts of keys that clients cannot reach, if known."""
         run = self._run
-        if slots := half_moved_slots(goal.views):
+        if slots := open_slots.half_moved_slots(goal.views):
             opened = count_of(len(slots), "open slot")
             run.report(Note(f"found {opened}: checking whether another tool is moving slots"))
         if any(view.in_atomic_move for view in goal.views.values()):
@@ -312,11 +304,8 @@ class Rebalance(NoRebalance):
         goal = await next_goal(run)
         self.unfinished = None
         # A failover may have left keys on a node that does not own their slots.
-        return (
-            await self._settle(goal)
-            if self._mover.failed_over or slotless_nodes_with_keys(goal.views)
-            else goal
-        )
+        unsettled = self._mover.failed_over or open_slots.slotless_nodes_with_keys(goal.views)
+        return await self._settle(goal) if unsettled else goal
 
     async def _run_steps(self, stage: Sequence[Step], views: Views) -> None:
         run, first = self._run, stage[0]
@@ -326,10 +315,8 @@ class Rebalance(NoRebalance):
             self.new_ids |= {step.node for step in _detach_steps(stage) if step.changes_id}
             await detach(run.fleet, run.actor, _detach_steps(stage), views, run.warn)
         elif isinstance(first, Replicate):
-            replicates = [step for step in stage if isinstance(step, Replicate)]
-            await move_replicas(
-                run.fleet, run.actor, run.boost, replicates, views, run.deadline.note_progress
-            )
+            steps = [step for step in stage if isinstance(step, Replicate)]
+            await move_replicas(run.fleet, run.actor, run.boost, steps, views, run.deadline.note_progress)
         elif isinstance(first, MoveSlots):
             await self._move(_move_steps(stage), views)
         else:
@@ -359,7 +346,7 @@ class Rebalance(NoRebalance):
         pinned = [*emptied, *(name for name, view in views.items() if view.me.primary in ids)]
         await run.boost.borrow(pinned, migration=True)
         if run.request.boost and run.topology.boost:
-            # Shorten the job logs. They are restored only once the cluster is Ready, because a source may die
+            # Shorten the job logs. They are reverted only once the cluster is Ready, because a source may die
             # and its replica finish the move.
             await run.boost.borrow(sources_slowed_by_job_log(moves, views), job_log=True)
         await self._mover.run(moves, views)
@@ -387,11 +374,8 @@ def _describe(stage: Sequence[Step], moved: int = 0) -> str:
     names = join_some(list(dict.fromkeys(nodes)))
     if isinstance(first, MoveSlots):
         slots = _slot_count(stage) - moved
-        return (
-            f"{slots:,} slot{'s' if slots > 1 else ''} to {names}"
-            if slots
-            else f"confirm the move to {names}"
-        )
+        amount = f"{slots:,} slot{'s' if slots > 1 else ''}"
+        return f"{amount} to {names}" if slots else f"confirm the move to {names}"
     if isinstance(first, Failover):
         return f"{first.node} takes over from {first.peer}"
     if isinstance(first, Replicate):

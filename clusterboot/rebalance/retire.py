@@ -17,14 +17,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from clusterboot.base.wording import count_of, duration, join_some
+from clusterboot.control import write_disks
 from clusterboot.control.act import Actor
-from clusterboot.control.write_disks import (
-    FLUSH_FUNCTIONS,
-    commands_after_reset,
-    read_disk,
-    wait_for_saves,
-    write_disk,
-)
 from clusterboot.errors import NodeFailed, Problem, Refused, refusal
 from clusterboot.keys.key_copies import nodes_losing_keys
 from clusterboot.nodes.data_files import Disk
@@ -41,8 +35,8 @@ from clusterboot.wire.replies import Command, FilteredCommand, Rejected, Reply
 # If the cluster has Valkey nodes, a removal is done only after no node has listed the removed nodes for this
 # many seconds, because they could rejoin (see above).
 _QUIET_SECONDS = 1.0
-# A retiring node counts as unused once it has redirected no client for _UNASKED_SECONDS. We wait at most
-# _MAX_ASKED_SECONDS for that. A redis-py client refreshes its slot map only on every fifth MOVED.
+# A retiring node counts as unused once it has redirected no client for _IDLE_SECONDS. We wait at most
+# _MAX_DRAIN_SECONDS for that. A redis-py client refreshes its slot map only on every fifth MOVED.
 _IDLE_SECONDS, _MAX_DRAIN_SECONDS = 1.0, 10.0
 _ERRORSTATS: Command = ("INFO", "errorstats")  # since 6.2
 _ACTIVE = " idle=0 "
@@ -75,13 +69,10 @@ async def retire(
     leavers = sorted(leavers, key=lambda leaver: leaver.node is None)
     look = await _look_and_check(fleet, staying, leavers)
     names = {leaver.id: leaver.name for leaver in leavers}
-    ids = {
-        leaver.name: leaver.id
-        for leaver in _running_leavers(leavers)
-        if look.views[leaver.name].id == leaver.id
-    }
+    running = _running_leavers(leavers)
+    ids = {leaver.name: leaver.id for leaver in running if look.views[leaver.name].id == leaver.id}
     saving = [view for view in look.views.only(ids).values() if is_saving(view.info)]
-    await asyncio.gather(*(wait_for_saves(fleet, view) for view in saving))
+    await asyncio.gather(*(write_disks.wait_for_saves(fleet, view) for view in saving))
     if await _wait_until_unused(fleet, ids) or saving:
         # A retiring replica may have been promoted during the wait, so check again.
         look = await _look_and_check(fleet, staying, leavers)
@@ -109,9 +100,8 @@ async def retire(
             quiet_since = now()
         await asyncio.sleep(POLL_SECONDS)
         look = await look_at(fleet, (*staying, *ids))
-    for warnings in await asyncio.gather(
-        *(write_disk(fleet, disk, disk.commands_after_reset) for disk in disks.values())
-    ):
+    writes = (write_disks.write_disk(fleet, disk, disk.commands_after_reset) for disk in disks.values())
+    for warnings in await asyncio.gather(*writes):
         warn(warnings)
     return tuple(leaver.name for leaver in leavers)
 
@@ -125,9 +115,8 @@ async def _look_and_check(fleet: Asker, staying: Sequence[str], leavers: Sequenc
     own = look.views.only(staying)
     loaded = [view for view in look.views.values() if view.me.is_replica and view.keys]
     unsynced = look.views.only({view.name for view in loaded if not view.in_sync} - own.keys())
-    if unsynced and (
-        problems := [*merged_cluster_problems(own, unsynced, await nodes_losing_keys(fleet, own, unsynced))]
-    ):
+    losing = await nodes_losing_keys(fleet, own, unsynced) if unsynced else ()
+    if unsynced and (problems := [*merged_cluster_problems(own, unsynced, losing)]):
         raise Refused(*problems)
     return look
 
@@ -145,17 +134,11 @@ async def _wait_until_unused(fleet: Asker, names: Iterable[str]) -> bool:
         return [parse_fields(reply).get("errorstat_MOVED", "") for reply in replies]
 
     counts = await redirections()
-    in_use = any(
-        map(
-            _may_have_clients,
-            await asyncio.gather(*(_ask_or_none(fleet, name, _LIST_ACTIVE_CLIENTS) for name in names)),
-        )
-    )
-    since = start
+    clients = await asyncio.gather(*(_ask_or_none(fleet, name, _LIST_ACTIVE_CLIENTS) for name in names))
+    in_use = any(map(_may_have_clients, clients))
+    since, end = start, start + _MAX_DRAIN_SECONDS
     # A client that reconnects for each request shows up only in the redirect count.
-    while (
-        now() - since < (_IDLE_SECONDS if in_use else 2 * POLL_SECONDS) and now() - start < _MAX_DRAIN_SECONDS
-    ):
+    while now() - since < (_IDLE_SECONDS if in_use else 2 * POLL_SECONDS) and now() < end:
         await asyncio.sleep(POLL_SECONDS)
         if (latest := await redirections()) != counts:
             counts, since, in_use = latest, now(), True
@@ -254,15 +237,15 @@ async def _reset(
     async def reset(name: str) -> None:
         disk = None
         with suppress(NodeFailed):
-            disk = await read_disk(fleet, views[name])
+            disk = await write_disks.read_disk(fleet, views[name])
         # Check the ID, because another server may have taken this address since the look.
         if disk and await _ask_or_none(fleet, name, _MYID) == ids[name]:
-            disks.setdefault(name, disk)
+            disk = disks.setdefault(name, disk)
             # Disconnect the clients, and delete the functions, because clusterboot would refuse to add a node
             # with old functions to a cluster. If the user may not run these commands, the functions stay, and
             # clients have to notice the reset on their own.
-            await _ask_or_none(fleet, name, _KILL_CLIENTS, FLUSH_FUNCTIONS)
-            await actor.send([Reset(name, ids[name])], views, then=commands_after_reset(disks[name]))
+            await _ask_or_none(fleet, name, _KILL_CLIENTS, write_disks.FLUSH_FUNCTIONS)
+            await actor.send([Reset(name, ids[name])], views, then=write_disks.commands_after_reset(disk))
             new_id = await _ask_or_none(fleet, name, _MYID)
             if new_id not in (None, ids[name]):
                 new_ids[name] = str(new_id)

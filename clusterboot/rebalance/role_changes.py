@@ -2,8 +2,8 @@
 
 Both steps wait for replication. A replica that is in sync takes over within milliseconds, without losing a
 write. A replica that has changed shards keeps the old shard's data until its sync is done, so its elections
-are turned off until then (`Boost.borrow`). An OK reply does not mean that the change has happened, so a step is
-done only when all nodes agree.
+are turned off until then (`Boost.borrow`). An OK reply does not mean that the change has happened, so a step
+is done only when all nodes agree.
 """
 
 from __future__ import annotations
@@ -26,17 +26,8 @@ from clusterboot.nodes.saves import save_progress
 from clusterboot.nodes.views import View, Views, group_pairs, to_int
 from clusterboot.observe.look import look_at
 from clusterboot.plan.steps import CommandStep, Failover, Replicate
-from clusterboot.wire.ask import (
-    CLUSTER_INFO,
-    CLUSTER_NODES,
-    PERSISTENCE,
-    POLL_SECONDS,
-    REPLICATION,
-    Asker,
-    as_text,
-    now,
-    poll_while,
-)
+from clusterboot.wire import ask
+from clusterboot.wire.ask import POLL_SECONDS, Asker, as_text, now, poll_while
 from clusterboot.wire.replies import Command
 
 # Max seconds that a sync may go without progress. A busy primary needs a long time for its snapshot.
@@ -52,6 +43,8 @@ _SEND_SECONDS = 10.0
 _RECONNECT_SECONDS = 5.0
 _FAILOVER_ATTEMPTS = 2
 
+OnProgress = Callable[[], object]
+
 
 def not_rebalanced_problem(steps: str) -> Problem:
     """Return the problem for a run that stopped before it completed these steps."""
@@ -64,10 +57,10 @@ async def fail_over(
     """Make a replica take over from its primary, and return once all nodes in `views` agree.
 
     The replica must be in sync, and FORCE and TAKEOVER are never used. While it cannot be elected yet,
-    `report_waiting` is called every second with the reason. Raises NodeFailed if the replica is not in sync, rejects
-    the command, or has not taken over after two attempts.
+    `report_waiting` is called every second with the reason. Raises NodeFailed if the replica is not in sync,
+    rejects the command, or has not taken over after two attempts.
     """
-    if seconds := await _seconds_until_electable(fleet, views[step.node]):
+    if seconds := await _election_delay(fleet, views[step.node]):
         reason = f"waiting {duration(seconds)} until {step.node} can be elected again"
         electable_at = now() + seconds
         while now() < electable_at:
@@ -86,8 +79,8 @@ async def fail_over(
             return await _wait_or_fail(lambda: _disagreement(fleet, views, step), step, seconds)
     tries = f"{_FAILOVER_ATTEMPTS} attempts of {duration(_failover_timeout(views[step.node]))}"
     message = f"{step.node} did not take over from {step.peer} in {tries}: the servers aborted the failover."
-    hint = f"{_retry_hint(views[step.node], 'shard')}. If it is aborted again, check both nodes' logs: either the "
-    hint += "replica is lagging, or more than half of the primaries are not answering"
+    hint = f"{_retry_hint(views[step.node], 'shard')}. If it is aborted again, check both nodes' logs: "
+    hint += "either the replica is lagging, or more than half of the primaries are not answering"
     raise NodeFailed.of("failover-dropped", message, node=step.node, hint=hint)
 
 
@@ -101,7 +94,7 @@ def _election_interval(view: View) -> float:
     return max(4 * view.node_timeout, 4.0)
 
 
-async def _seconds_until_electable(fleet: Asker, view: View) -> float:
+async def _election_delay(fleet: Asker, view: View) -> float:
     """Return the seconds until a replica can be elected again, or 0.
 
     Until then, Redis does not start another election. It either aborts the failover, after blocking clients'
@@ -115,18 +108,16 @@ async def _seconds_until_electable(fleet: Asker, view: View) -> float:
     """
     if view.kind == "valkey" and view.version >= (8, 1):
         return 0.0
-    state, link = await fleet.ask(view.name, CLUSTER_INFO, ("CLIENT", "LIST", "TYPE", "master"))
+    state, link = await fleet.ask(view.name, ask.CLUSTER_INFO, ("CLIENT", "LIST", "TYPE", "master"))
     age = re.search(r" age=(\d+) ", as_text(link))
     if age is None or "cluster_stats_messages_auth-req_sent" not in parse_fields(state):
         return 0.0
     return max(0.0, _election_interval(view) + 1 - int(age[1]))
 
 
-async def _wait_or_fail(
-    find_reason: Callable[[], Awaitable[str | None]], step: Failover, seconds: float
-) -> None:
-    """Poll `find_reason` until it returns None. After `seconds`, raise NodeFailed with the last reason."""
-    if reason := await poll_while(find_reason, seconds):
+async def _wait_or_fail(check: Callable[[], Awaitable[str | None]], step: Failover, seconds: float) -> None:
+    """Poll `check` until it returns None. After `seconds`, raise NodeFailed with the last reason."""
+    if reason := await poll_while(check, seconds):
         message = f"gave up waiting after {duration(seconds)}: {reason}."
         hint = f"check the logs of {step.node} and {step.peer}, then rerun the same command"
         raise NodeFailed.of("failover-incomplete", message, node=step.node, hint=hint)
@@ -134,9 +125,8 @@ async def _wait_or_fail(
 
 async def _lag_reason(fleet: Asker, step: Failover) -> str | None:
     """Return why a replica is not ready to take over, or None if it is."""
-    replica, primary = await asyncio.gather(
-        *(read_replication(fleet, name) for name in (step.node, step.peer))
-    )
+    names = step.node, step.peer
+    replica, primary = await asyncio.gather(*(read_replication(fleet, name) for name in names))
     if replica.get("master_link_status", "down") != "up":
         return f"{step.node} is not in sync with {step.peer}"
     lag = to_int(primary.get("master_repl_offset", "")) - to_int(replica.get("slave_repl_offset", ""))
@@ -162,7 +152,7 @@ async def _disagreement(fleet: Asker, views: Views, step: Failover) -> str | Non
     if look.away:
         return next(iter(look.away.values())).message.removesuffix(".")
     if look.views[step.node].me.is_replica:
-        # The replica won with the votes from an earlier election, which `_seconds_until_electable` could not detect.
+        # The replica won with the votes from an earlier election, which `_election_delay` could not detect.
         message = f"{step.node} took over from {step.peer} without a new vote, so the other nodes gave the "
         message += "slots back."
         hint = _retry_hint(views[step.node], "replica")
@@ -177,12 +167,7 @@ async def _disagreement(fleet: Asker, views: Views, step: Failover) -> str | Non
 
 
 async def move_replicas(
-    fleet: Asker,
-    actor: Actor,
-    boost: Boost,
-    steps: Sequence[Replicate],
-    views: Views,
-    progress: Callable[[], object],
+    fleet: Asker, actor: Actor, boost: Boost, steps: Sequence[Replicate], views: Views, progress: OnProgress
 ) -> None:
     """Move replicas of live shards to other primaries, one primary at a time.
 
@@ -223,9 +208,7 @@ async def send_or_fail(
         raise NodeFailed(*problems)
 
 
-async def _wait_for_sync(
-    fleet: Asker, step: Replicate, primary: View, progress: Callable[[], object]
-) -> None:
+async def _wait_for_sync(fleet: Asker, step: Replicate, primary: View, progress: OnProgress) -> None:
     """Wait until a replica has its new primary's data, for as long as the sync makes progress."""
     # Allow for repl-diskless-sync-delay, the time that a primary waits for more replicas before a full sync.
     deadline = Deadline(_SYNC_SECONDS + to_int(primary.config.get(SYNC_DELAY, "")), bounded=False)
@@ -236,10 +219,8 @@ async def _wait_for_sync(
         if deadline.note_progress(*counters, key=stage):
             progress()
         if deadline.expired:
-            message = (
-                f"{step.node} cannot sync with {step.primary}: {reason}, and there has been no progress "
-            )
-            message += f"for {duration(deadline.seconds)}."
+            message = f"{step.node} cannot sync with {step.primary}: {reason}, and there has been no "
+            message += f"progress for {duration(deadline.seconds)}."
             hint = f"run '{STATUS}' to look for the cause and fix it, then rerun the same command"
             raise NodeFailed.of("replica-out-of-sync", message, node=step.node, hint=hint)
         await asyncio.sleep(POLL_SECONDS)
@@ -258,25 +239,25 @@ async def wait_for_resync(fleet: Asker, replica: View, views: Views) -> None:
     delay = min(to_int(primary.config.get(SYNC_DELAY, "5")), _SYNC_SECONDS)
     deadline = Deadline(delay + _RECONNECT_SECONDS, bounded=False)
 
-    async def syncing() -> bool:
+    async def is_syncing() -> bool:
         reason, stage, counters = await _sync_state(fleet, step, primary)
         deadline.note_progress(*counters, key=stage)
         history = (await read_replication(fleet, primary.name)).get("master_replid")
         return reason is not None and history == primary.info.get("master_replid") and not deadline.expired
 
     with suppress(NodeFailed):
-        await poll_while(syncing)
+        await poll_while(is_syncing)
 
 
 async def _sync_state(fleet: Asker, step: Replicate, primary: View) -> tuple[str | None, str, list[int]]:
     """Return why a sync is not done (None if it is), its stage, and the counters that show its progress."""
     try:
         # Ask the replica first, so that an earlier save is never mistaken for the save of a started sync.
-        replica, loading, nodes = await fleet.ask(step.node, REPLICATION, PERSISTENCE, CLUSTER_NODES)
-        [saving] = await fleet.ask(step.primary, PERSISTENCE)
+        link, load, nodes = await fleet.ask(step.node, ask.REPLICATION, ask.PERSISTENCE, ask.CLUSTER_NODES)
+        [saving] = await fleet.ask(step.primary, ask.PERSISTENCE)
     except NodeFailed as failed:
         return failed.problems[0].message.removesuffix("."), "no answer", [0]
-    fields = parse_fields(replica, loading)
+    fields = parse_fields(link, load)
     own_lines = (line.split(" ") for line in as_text(nodes).splitlines() if "myself" in line)
     if fields.get("master_link_status") == "up" and any(line[3:4] == [primary.id] for line in own_lines):
         return None, "done", []
@@ -284,8 +265,5 @@ async def _sync_state(fleet: Asker, step: Replicate, primary: View) -> tuple[str
     # started, that is another save, which the sync has to wait for.
     stage = "started" if fields.get("master_sync_in_progress") == "1" else "waiting"
     saved = save_progress(primary, parse_fields(saving))
-    return (
-        "the replication link is not up",
-        stage,
-        [*saved, *(to_int(fields.get(key, "")) for key in _SYNC_COUNTERS)],
-    )
+    received = [to_int(fields.get(key, "")) for key in _SYNC_COUNTERS]
+    return "the replication link is not up", stage, [*saved, *received]

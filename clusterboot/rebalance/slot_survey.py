@@ -32,7 +32,7 @@ _SAMPLE_KEYS = 30
 # A key over this many times the sample's median size is counted once, not extrapolated.
 _OUTLIER_FACTOR = 10
 # Max slots per request, which limits the memory needed for the replies.
-_BATCH_SLOTS = 500
+_MAX_SLOTS = 500
 # Commands per packet. The server can serve other clients between packets.
 _PIPELINE_DEPTH = 200
 # Max bytes per key that MEMORY USAGE omits: the key's share of the key and expiry tables.
@@ -64,10 +64,8 @@ async def read_contents(fleet: Asker, owners: Sequence[View], by: Balance) -> Co
 
 async def slot_stats(fleet: Asker, view: View) -> dict[int, dict[str, int]]:
     """Return a node's statistics for each of its slots, or nothing if it has none. Raises NodeFailed."""
-    starts = (
-        (low, end) for start, end in view.me.slots.ranges for low in range(start, end + 1, _BATCH_SLOTS)
-    )
-    ranges = ((str(low), str(min(low + _BATCH_SLOTS - 1, end))) for low, end in starts)
+    starts = ((low, end) for start, end in view.me.slots.ranges for low in range(start, end + 1, _MAX_SLOTS))
+    ranges = ((str(low), str(min(low + _MAX_SLOTS - 1, end))) for low, end in starts)
     commands = (("CLUSTER", "SLOT-STATS", "SLOTSRANGE", *bounds) for bounds in ranges)
     stats: dict[int, dict[str, int]] = {}
     for reply in await fleet.ask(view.name, *commands, batch_size=1):
@@ -121,18 +119,7 @@ async def describe_top_key(
 
 async def _hottest_key(fleet: Asker, name: str, slot: int) -> str:
     """Return the key in a slot that currently uses the most CPU time, or "" if the server cannot tell."""
-    options = (
-        "METRICS",
-        "1",
-        "CPU",
-        "COUNT",
-        "1",
-        "DURATION",
-        str(_HOTKEYS_SECONDS),
-        "SLOTS",
-        "1",
-        str(slot),
-    )
+    options = f"METRICS 1 CPU COUNT 1 DURATION {_HOTKEYS_SECONDS} SLOTS 1 {slot}".split()
     [earlier_results] = await fleet.ask(name, _HOTKEYS)
     if earlier_results is not None:
         return ""  # either a user's results are there and must be kept, or the server is too old
@@ -170,10 +157,8 @@ class _NodeSizes:
     def is_inaccurate(self, overhead: int) -> bool:
         """Return whether the sample has missed a big key or is not representative."""
         difference = abs(self.used - self.sizes.total() - overhead * self._key_count)
-        return (
-            bool(self.used)
-            and difference > _TOLERATED_SHARE * self.used + _TOLERATED_KEY_BYTES * self._key_count
-        )
+        tolerance = _TOLERATED_SHARE * self.used + _TOLERATED_KEY_BYTES * self._key_count
+        return bool(self.used) and difference > tolerance
 
     @property
     def _key_count(self) -> int:
@@ -192,7 +177,7 @@ async def _sample_node(fleet: Asker, view: View) -> _NodeSizes:
         return _NodeSizes(view, keys, Counter(exact), 0)
     sizes: Counter[int] = Counter()
     for database, counts in keys.items():
-        sizes.update(await _estimate_slot_sizes(fleet, view.name, database, counts))
+        sizes.update(await _estimate_sizes(fleet, view.name, database, counts))
     [info] = await fleet.ask(view.name, _INFO_MEMORY)
     return _NodeSizes(view, keys, sizes, data_size(parse_info(info)[0]) if sizes else 0)
 
@@ -205,16 +190,13 @@ async def _measure_all_keys(fleet: Asker, node: _NodeSizes) -> None:
                 node.sizes[slot_of(key)] += size
 
 
-async def _estimate_slot_sizes(
-    fleet: Asker, name: str, database: int, keys: Mapping[int, int]
-) -> dict[int, int]:
+async def _estimate_sizes(fleet: Asker, name: str, database: int, keys: Mapping[int, int]) -> dict[int, int]:
     """Estimate how many bytes each slot's keys use. `keys` has the key count of each slot."""
     samples: list[tuple[int, int]] = []
     note_progress = work_counter("sample", name, database)
-    for slots in batches([*keys], _BATCH_SLOTS):
-        lists = await ask_in_db(
-            fleet, name, database, *getkeys_commands(slots, _SAMPLE_KEYS), at_once=_PIPELINE_DEPTH
-        )
+    for slots in batches([*keys], _MAX_SLOTS):
+        commands = getkeys_commands(slots, _SAMPLE_KEYS)
+        lists = await ask_in_db(fleet, name, database, *commands, at_once=_PIPELINE_DEPTH)
         listed = [(slot, key) for slot, reply in zip(slots, lists, strict=True) for key in as_strings(reply)]
         for batch in batches(listed, _PIPELINE_DEPTH):
             key_names = (key for _, key in batch)

@@ -2,9 +2,9 @@
 
 The operator has to confirm that these primaries are down, because clusterboot cannot rule out a network
 partition. All nodes are polled again right before each step, and a node is not treated as dead if it answers
-or a member sees it. The replica that replaces a lost primary is called its "heir". Heirs take over without a
-vote only until a majority of the primaries is up. The remaining heirs are elected by that majority, because
-an election cannot split a cluster.
+or a member sees it. The replica that replaces a lost primary is its successor. Successors take over without a
+vote only until a majority of the primaries is up. The remaining successors are elected by that majority,
+because an election cannot split a cluster.
 """
 
 from __future__ import annotations
@@ -20,19 +20,14 @@ from clusterboot.base.slots import NO_SLOTS
 from clusterboot.base.wording import inflect, it_or_them, join_some, join_words
 from clusterboot.control.act import command_for
 from clusterboot.diagnosis.verdict import Judge, served_slots
-from clusterboot.errors import Cause, Exit, NodeFailed, Refused, refusal, usage_error, warning
+from clusterboot.errors import Cause, Exit, NodeFailed, Problem, Refused, refusal, usage_error, warning
 from clusterboot.events import Note, Phase, StepDone
 from clusterboot.forming.run import Run, result_so_far
 from clusterboot.goal.examine import Goal
 from clusterboot.moves.claims import send_meet
+from clusterboot.nodes import lost_primaries
 from clusterboot.nodes.addressing import possible_addresses
-from clusterboot.nodes.lost_primaries import (
-    LostPrimary,
-    find_lost_primaries,
-    link_down_seconds,
-    members_unaware_of,
-    takeover_order,
-)
+from clusterboot.nodes.lost_primaries import LostPrimary, find_lost_primaries, link_down_seconds
 from clusterboot.nodes.views import Views, to_int
 from clusterboot.observe.look import Look, look_at
 from clusterboot.observe.members import Members
@@ -120,11 +115,8 @@ class TakeoverStage:
             look_at(run.fleet, [name for name in self._names if name not in away]),
             look_at(run.fleet, away, until=now() + _AWAY_TIMEOUT_SECONDS),
         )
-        asked = {
-            address
-            for node in self._topology.all_nodes
-            for address in possible_addresses(node, run.fleet.ip(node.name))
-        }
+        nodes = self._topology.all_nodes
+        asked = {address for node in nodes for address in possible_addresses(node, run.fleet.ip(node.name))}
         listed = {
             Endpoint(peer.ip, peer.port)
             for peer in first.views.lines
@@ -182,19 +174,11 @@ class TakeoverStage:
         if error := await poll_while(self._still_seen_error, 2 * timeout, _POLL_SECONDS):
             raise error
         steps = [
-            TakeOver(
-                successor.name,
-                self._gone[primary.id],
-                votes,
-                successor.shard_keys,
-                link_down_seconds(successor),
-            )
-            for primary, votes in takeover_order(self._members(), self._gone)
-            if (successor := primary.successor) is not None
+            TakeOver(view.name, self._gone[primary.id], votes, view.shard_keys, link_down_seconds(view))
+            for primary, votes in lost_primaries.takeover_order(self._members(), self._gone)
+            if (view := primary.successor) is not None
         ]
-        others = [
-            _address_or_id(primary) for primary in self._lost_primaries() if primary.id not in self._gone
-        ]
+        others = [_address_or_id(lost) for lost in self._lost_primaries() if lost.id not in self._gone]
         if others and not all(step.votes for step in steps):
             raise _others_missing_error(others)
         return steps
@@ -205,24 +189,22 @@ class TakeoverStage:
         If the node itself is still running, the refusal is raised instead.
         """
         await self._look()
-        # A node that comes back after it was replaced becomes a replica of its heir.
+        # A node that comes back after it was replaced becomes a replica of its successor.
         replaced = {done.step.peer for done in self._run.actor.done if isinstance(done.step, TakeOver)}
         for node_id, name in self._gone.items():
             if name in replaced:
                 continue
             if node_id in self._latest.views.names:
-                raise _alive_error(name, "still answers")
+                raise Refused(_alive_refusal(name, "still answers"))
             lines = self._members().lines_about(node_id)
             away = self._latest.away.get(name)
             # If members list the node without an address, another server has taken its address.
             moved = any("noaddr" in line.flags for line in lines.values())
             if away is not None and away.cause not in Cause.MAYBE_DEAD and not moved:
-                raise Refused(
-                    *_alive_error(name, "is still running").problems, away._replace(exit=Exit.REFUSED)
-                )
+                raise Refused(_alive_refusal(name, "is still running"), away._replace(exit=Exit.REFUSED))
             if witnesses := [witness for witness, line in lines.items() if line.healthy]:
                 self._run.report(Note(f"waiting until {name} is no longer seen by {join_some(witnesses)}"))
-                return _alive_error(name, f"is still seen by {join_some(witnesses)}", witnesses[0])
+                return Refused(_alive_refusal(name, f"is still seen by {join_some(witnesses)}", witnesses[0]))
         return None
 
     async def promote_replicas(self, planned: Sequence[TakeOver]) -> None:
@@ -253,9 +235,8 @@ class TakeoverStage:
             if refused is not None and step.node in [pending.node for pending in steps]:
                 raise refused
         timeout = max(view.node_timeout for view in members.values())
-        await poll_while(
-            partial(self._disagreement, serving=True), 2 * timeout + _ELECTION_SECONDS, _POLL_SECONDS
-        )
+        seconds = 2 * timeout + _ELECTION_SECONDS
+        await poll_while(partial(self._disagreement, serving=True), seconds, _POLL_SECONDS)
         run.rebalance.unfinished = None
         # Once there was a majority, other replicas may have been elected on their own.
         sent = {done.step.node for done in run.actor.done}
@@ -263,14 +244,8 @@ class TakeoverStage:
         for step in planned:
             if step.node not in sent and step.node in members and not members[step.node].me.is_replica:
                 run.actor.done.append(StepDone(step))
-        await move_replicas(
-            run.fleet,
-            run.actor,
-            run.boost,
-            self._move_back_steps(empty_replicas),
-            members,
-            run.deadline.note_progress,
-        )
+        back = self._move_back_steps(empty_replicas)
+        await move_replicas(run.fleet, run.actor, run.boost, back, members, run.deadline.note_progress)
         await run.boost.revert_borrowed(empty_replicas)
         await self._look()  # also confirms that the original settings are back
         self._publish_goal()
@@ -282,14 +257,14 @@ class TakeoverStage:
     async def _meet_members(self, successor: str) -> None:
         """Have a replica meet any members that have forgotten it, as happens in an interrupted `detach`."""
         members = self._members()
-        for member in members_unaware_of(members[successor], members):
+        for member in lost_primaries.members_unaware_of(members[successor], members):
             await send_meet(self._run.fleet, members[successor], member)
 
     def _empty_replicas(self) -> list[str]:
-        """Return the "spares": replicas with no keys in their lost primary's slots.
+        """Return the replicas with no keys in their lost primary's slots.
 
-        A spare must not be elected. The rest of the shard, and the primary if it comes back, would sync from
-        it and lose their keys.
+        They must not be elected. The rest of the shard, and the primary if it comes back, would sync from
+        them and lose their keys.
         """
         return [
             name
@@ -300,17 +275,13 @@ class TakeoverStage:
         ]
 
     def _move_back_steps(self, empty_replicas: Sequence[str]) -> list[Replicate]:
-        """Return steps that move spares back to the shard whose data they still have.
+        """Return steps that move replicas back to the shard whose data they still have.
 
-        This applies to spares that had just been moved to a primary that is lost and has no heir. With the
-        majority restored, they would otherwise be elected and serve that primary's slots without the keys.
+        This applies to replicas that had just been moved to a primary that is lost and has no successor. With
+        the majority back, they would otherwise be elected and serve that primary's slots without the keys.
         """
         members, gone = self._members(), {primary.id for primary in self._lost_primaries()}
-        by_replid = {
-            view.info.get("master_replid"): name
-            for name, view in members.items()
-            if view.me.slots and not view.me.is_replica
-        }
+        by_replid = {view.info.get("master_replid"): view.name for view in members.primaries if view.me.slots}
         return [
             Replicate(name, by_replid[replid])
             for name in empty_replicas
@@ -321,9 +292,9 @@ class TakeoverStage:
     async def _disagreement(self, successor: str = "", *, serving: bool = False) -> str | None:
         """Return why the members do not yet agree on roles and slots, or None if they do.
 
-        If `successor` is given, that node must have become a primary. With `serving`, all members must also serve
-        clients and flag the lost nodes as failed, because only then can those nodes be removed. The flags are
-        not required if only one primary is left, because it never sets them.
+        If `successor` is given, that node must have become a primary. With `serving`, all members must also
+        serve clients and flag the lost nodes as failed, because only then can those nodes be removed. The
+        flags are not required if only one primary is left, because it never sets them.
         """
         await self._look()
         members = self._members()
@@ -349,19 +320,19 @@ class TakeoverStage:
         successors = {peer: name for name, peer in replaced.items()}
         names = {**views.names, **self._gone}
         slots = {self._gone.get(primary.id): primary.slots for primary in self._lost_primaries()}
-        spots = {}
+        places = {}
         for node in self._topology.nodes:
             view = views.get(node.name)
             primary_name = None if view is None else names.get(view.me.primary or "")
             if node.name in replaced:
-                spots[node.name] = Place("primary", None, slots.get(replaced[node.name], NO_SLOTS))
+                places[node.name] = Place("primary", None, slots.get(replaced[node.name], NO_SLOTS))
             elif primary_name is None:
-                spots[node.name] = Place("primary", None, NO_SLOTS if view is None else view.me.slots)
+                places[node.name] = Place("primary", None, NO_SLOTS if view is None else view.me.slots)
             else:
-                spots[node.name] = Place("replica", successors.get(primary_name, primary_name))
-        target = Placement(spots)
+                places[node.name] = Place("replica", successors.get(primary_name, primary_name))
+        target = Placement(places)
         own_views = views.only({*self._topology.names})
-        away = {name: problem for name, problem in self._latest.away.items() if name in spots}
+        away = {name: problem for name, problem in self._latest.away.items() if name in places}
         ids = own_views.ids | away_node_ids(self._topology, views, away, run.fleet.ip)
         judge = Judge(target, ids, mesh_only=True)
         verdict = judge.verdict(own_views, away)
@@ -376,20 +347,16 @@ def _address_or_id(gone: LostPrimary) -> str:
     return gone.line.address if gone.line.ip else gone.id
 
 
-def _alive_error(name: str, evidence: str, witness: str | None = None) -> Refused:
+def _alive_refusal(name: str, evidence: str, witness: str | None = None) -> Problem:
     message = f"{name} {evidence}, so it is not permanently lost and will not be replaced."
     step_text = "if you want to replace it, power it off, stop its service or block its ports"
-    return Refused(
-        refusal("not-dead", message, name, witness, "rerun the same command", server_steps=step_text)
-    )
+    return refusal("not-dead", message, name, witness, "rerun the same command", server_steps=step_text)
 
 
 def _others_missing_error(others: Sequence[str]) -> Refused:
-    message = (
-        f"{join_some(others)} {inflect('does', others)} not answer either, but --take-over does not name "
-    )
-    message += f"{it_or_them(others)}. If a majority is still running elsewhere, a takeover would create a "
-    message += "second cluster."
+    message = f"{join_some(others)} {inflect('does', others)} not answer either, but --take-over does not "
+    message += f"name {it_or_them(others)}. If a majority is still running elsewhere, a takeover would "
+    message += "create a second cluster."
     flags = " ".join(f"--take-over {name}" for name in others)
     hint = f"name them too: {flags}"
     step_text = "make sure that they are stopped, not just cut off"

@@ -49,8 +49,8 @@ class Values(NamedTuple):
 class Origin(NamedTuple):
     """One server of a `source`, which holds the keys of some `slots`.
 
-    `rewording_errors` is a context manager that rewords errors to name the source. `clock_offset` is how many seconds the
-    server's clock is ahead of this machine's.
+    `rewording_errors` is a context manager that rewords errors to name the source. `clock_offset` is how many
+    seconds the server's clock is ahead of this machine's.
     """
 
     source: str
@@ -129,9 +129,8 @@ class Scan:
     async def run(self, session: Session, views: Views, handle: BatchHandler) -> None:
         """Call `handle` for each batch of keys. `views` are those of the target cluster."""
         origin = self.origin
-        max_keys = (
-            _LOW_MEMORY_KEYS if min(map(free_memory, views.primaries)) < _LOW_MEMORY_BYTES else _MAX_KEYS
-        )
+        low_memory = min(map(free_memory, views.primaries)) < _LOW_MEMORY_BYTES
+        max_keys = _LOW_MEMORY_KEYS if low_memory else _MAX_KEYS
         size = b"%d" % max(1, min(max_keys, origin.batch_bytes // origin.average_size))
         cursors = dict.fromkeys(used_databases(origin.view), b"")
         cursor_lock = asyncio.Lock()

@@ -38,20 +38,18 @@ class ClusterSource:
         session, views = self._session, await self._look()
         still_open = _open_slots(views)
 
-        async def still_marked() -> Slots:
+        async def recheck_open_slots() -> Slots:
             nonlocal still_open, views
             views = await self._look()
             still_open &= _open_slots(views)
             return still_open
 
         with session.rewording_errors():
-            if still_open and await poll_while(
-                still_marked, min(_MOVE_SECONDS, session.deadline.remaining() / 2)
-            ):
+            seconds = min(_MOVE_SECONDS, session.deadline.remaining() / 2)
+            if still_open and await poll_while(recheck_open_slots, seconds):
                 raise_problems([_open_slots_refusal(still_open, views)])
-            origins = [
-                session.origin(await session.with_info(view), view.me.slots) for view in slot_owners(views)
-            ]
+            owners = slot_owners(views)
+            origins = [session.origin(await session.with_info(view), view.me.slots) for view in owners]
             await session.refuse_unreadable(origins)
         return origins
 
@@ -123,9 +121,8 @@ class ClusterSource:
         views = views.with_views({view.name: view for _, view in reached.values()})
         # A member that was just reached at its announced address may also be in the topology, under an
         # address that does not work. Drop such entries.
-        unknown = (
-            away.keys() - views.outside_lines.keys() if reached and views.served_slots == ALL_SLOTS else ()
-        )
+        complete = reached and views.served_slots == ALL_SLOTS
+        unknown = away.keys() - views.outside_lines.keys() if complete else ()
         dropped = {away.pop(id_).node for id_ in unknown if away[id_].cause in Cause.MAY_CLEAR}
         nodes = [node for node in session.topology.nodes if node.name not in dropped]
         nodes += [Node(view.name, *address) for address, view in reached.values()]

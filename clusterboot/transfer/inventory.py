@@ -12,27 +12,16 @@ from clusterboot.errors import NodeFailed, Problem, Refused, raise_problems, ref
 from clusterboot.keys.big_keys import MAX_SECONDS_PER_BYTE, measure_key
 from clusterboot.keys.functions import Library, read_libraries
 from clusterboot.keys.modules import first_module_type
-from clusterboot.nodes.memory import (
-    backlog_growth,
-    data_size,
-    free_memory,
-    has_backlog,
-    memory_and_limit,
-    percent_full,
-)
+from clusterboot.nodes import memory
+from clusterboot.nodes.memory import backlog_growth, data_size, free_memory, memory_and_limit
 from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.results import OnExisting
+from clusterboot.transfer import target_checks
 from clusterboot.transfer.batches import Batch, Origin, Values
 from clusterboot.transfer.libraries import conflicting_library
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.shards import slot_owners
 from clusterboot.transfer.source import FileSource, Source
-from clusterboot.transfer.target_checks import (
-    SIZE_LIMITS,
-    database_refusals,
-    lacking_modules,
-    missing_module_refusal,
-)
 from clusterboot.wire.raw import encode_per_key
 from clusterboot.wire.replies import Rejected, permission_problem, raise_errors
 
@@ -49,8 +38,8 @@ _BIG_KEY_BYTES = 2**20
 class Inventory:
     """The totals of all sources added so far.
 
-    `existing` is how many of the sources' `keys` the target already has. `needed_bytes` is how many extra bytes
-    each primary needs. Both are known only if the keys were measured.
+    `existing` is how many of the sources' `keys` the target already has. `needed_bytes` is how many extra
+    bytes each primary needs. Both are known only if the keys were measured.
     """
 
     def __init__(
@@ -77,15 +66,12 @@ class Inventory:
         """
         session, views, origins = self._session, self._views, await source.origins()
         self.shards += len(origins)
-        raise_problems(await database_refusals(session.fleet, views, origins, later))
+        raise_problems(await target_checks.database_refusals(session.fleet, views, origins, later))
         for origin in origins:
             await self._add_libraries(origin)
-        lacking = lacking_modules(views, origins)
-        if (
-            may_overlap
-            or lacking
-            or self._has_to_measure(source, sum(data_size(origin.view.info) for origin in origins))
-        ):
+        lacking = target_checks.lacking_modules(views, origins)
+        size = sum(data_size(origin.view.info) for origin in origins)
+        if may_overlap or lacking or self._has_to_measure(source, size):
             await self._add_keys(source, origins, lacking, may_overlap=may_overlap)
         else:  # skip the scan, which takes a third of the run
             self.keys += sum(origin.view.keys for origin in origins)
@@ -110,7 +96,8 @@ class Inventory:
             if may_overlap:
                 self._refuse_overlap(source, batch)
             if lacking and (kind := first_module_type(await batch.types())):
-                raise Refused(missing_module_refusal(source.name, kind, *next(iter(lacking.items()))))
+                node, missing = next(iter(lacking.items()))
+                raise Refused(target_checks.missing_module_refusal(source.name, kind, node, missing))
             sizes = await batch.sizes()
             batch, sizes = batch.only([*map(bool, sizes)]), [*filter(None, sizes)]
             await self._check_big_keys(batch, sizes)
@@ -137,12 +124,10 @@ class Inventory:
         with origin.rewording_errors():
             incoming = await read_libraries(origin.fleet, origin.view)
         if not incoming and "number_of_libraries" in origin.view.info:
-            message = (
-                f"the functions of {origin.source} are not restored: it has FUNCTION renamed or disabled."
-            )
-            self._session.warn(
-                [warning("functions-differ", message, hint="load them manually on all primaries")]
-            )
+            message = f"the functions of {origin.source} are not restored: it has FUNCTION renamed or "
+            message += "disabled."
+            hint = "load them manually on all primaries"
+            self._session.warn([warning("functions-differ", message, hint=hint)])
         for name, library in incoming.items():
             if other := conflicting_library(name, library, self.libraries):
                 message = f"the library {name} in {origin.source} is not restored, "
@@ -157,9 +142,8 @@ class Inventory:
         hashes = {hash((batch.database, key)): key for key in batch.keys}
         for other, seen in self._key_hashes.items():
             if other is not source and (both := seen.intersection(hashes)):
-                message = (
-                    f"{other.name} and {source.name} both have the key {_format_key(hashes[both.pop()])}."
-                )
+                key = _format_key(hashes[both.pop()])
+                message = f"{other.name} and {source.name} both have the key {key}."
                 hint = "restore the newer source first, and then the older one with --existing keep"
                 raise Refused(refusal("backup-overlaps", message, hint=hint))
         self._key_hashes.setdefault(source, set()).update(hashes)
@@ -206,21 +190,16 @@ class Inventory:
     def peak_memory(self, view: View) -> int:
         """Estimate a primary's peak memory use during the restore, in bytes, including a reserve."""
         name = view.name
-        backlog = min(self._sent_bytes[name], backlog_growth(view)) if has_backlog(view) else 0
+        backlog = min(self._sent_bytes[name], backlog_growth(view)) if memory.has_backlog(view) else 0
+        used = memory_and_limit(view)[0] or 0
         # A big key is in memory twice while it arrives.
-        return int(
-            (memory_and_limit(view)[0] or 0)
-            + _HEADROOM_FACTOR * self.needed_bytes[name]
-            + backlog
-            + self._largest_key[name]
-        )
+        return int(used + _HEADROOM_FACTOR * self.needed_bytes[name] + backlog + self._largest_key[name])
 
     def peak_memory_percent(self, views: Views) -> int | None:
         """Return the highest percentage of maxmemory that any primary reaches, or None if none has one."""
         limits = ((view, memory_and_limit(view)[1]) for view in slot_owners(views))
-        return max(
-            (percent_full(self.peak_memory(view), limit) for view, limit in limits if limit), default=None
-        )
+        percentages = (memory.percent_full(self.peak_memory(view), limit) for view, limit in limits if limit)
+        return max(percentages, default=None)
 
     def memory_refusals(self, views: Views) -> Iterator[Problem]:
         """Yield a refusal for each primary that would exceed its maxmemory."""
@@ -235,16 +214,14 @@ class Inventory:
 
 def _big_key_refusal(key: bytes, size: int) -> Problem:
     message = f"the key {_format_key(key)} is {megabytes(size)}, more than the nodes accept in one command."
-    limits = {setting: max(size * 5 // 4, default) for setting, default in SIZE_LIMITS.items()}
+    limits = {setting: max(size * 5 // 4, default) for setting, default in target_checks.SIZE_LIMITS.items()}
     commands = tuple(call_line((), f"CONFIG SET {setting} {value}") for setting, value in limits.items())
     return refusal("key-too-big", message, hint="raise their limits for the restore", commands=commands)
 
 
 def _slow_key_warning(key: bytes, seconds: float, owner: View) -> Problem:
-    message = (
-        f"restoring the key {_format_key(key)} may block {owner.name} for about {seconds:.1f} s, and a node "
-    )
-    message += f"that is silent for {owner.node_timeout:g} s is failed over."
+    message = f"restoring the key {_format_key(key)} may block {owner.name} for about {seconds:.1f} s, "
+    message += f"and a node that is silent for {owner.node_timeout:g} s is failed over."
     hint = f"set cluster-node-timeout to {1000 * ceil(2 * seconds + 1)} on all nodes for the restore"
     return warning("key-too-big", message, owner.name, hint=hint)
 

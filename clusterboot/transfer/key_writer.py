@@ -24,8 +24,8 @@ from clusterboot.wire.replies import Rejected, explain_reply
 
 _NOT_OK = Rejected("its reply is not OK", command="RESTORE")
 _PROGRESS_SECONDS = 0.1
-# _OVERHEAD: the size of a RESTORE command in bytes, not counting its value.
-# _MAX_BACKLOG_SHARE: the most bytes that one command adds to the replication backlog.
+# _COMMAND_OVERHEAD_BYTES: the size of a RESTORE command in bytes, not counting its value.
+# _MAX_BACKLOG_BYTES: the most bytes that one command adds to the replication backlog.
 _COMMAND_OVERHEAD_BYTES, _MAX_BACKLOG_BYTES = 150, 2**20
 
 
@@ -36,9 +36,8 @@ def _restore_commands(values: Values, *options: bytes) -> list[bytes]:
         b"\r\n$1\r\n0\r\n" if at == -1 else b"\r\n$%d\r\n%d\r\n" % (len(str(at)), at) for at in values.expiry
     ]
     keys, dumps = values.keys, values.dumps
-    parts = zip(
-        repeat(start), bulk_headers(keys), keys, ttls, bulk_headers(dumps), dumps, repeat(b"\r\n" + end)
-    )
+    starts, ends = repeat(start), repeat(b"\r\n" + end)
+    parts = zip(starts, bulk_headers(keys), keys, ttls, bulk_headers(dumps), dumps, ends, strict=False)
     return [*map(b"".join, parts)]
 
 
@@ -119,9 +118,7 @@ class KeyWriter:
         if written == len(replies):
             self.size += sum(map(len, values.dumps))
             return values.only([])
-        self.size += sum(
-            len(dump) for dump, reply in zip(values.dumps, replies, strict=True) if reply == b"OK"
-        )
+        self.size += sum(map(len, values.only([reply == b"OK" for reply in replies]).dumps))
         exists = [isinstance(reply, Rejected) and reply.startswith("BUSYKEY") for reply in replies]
         problems = {}
         for slot, reply, busy in zip(values.slots, replies, exists, strict=True):

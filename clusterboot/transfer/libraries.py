@@ -58,10 +58,5 @@ def _conflict_refusal(name: str, other: str, nodes: list[str]) -> Problem:
         return refusal("functions-differ", message, nodes[0], hint=hint)
     message = f"the library {other} on {nodes[0]} shares a function name with the source's library {name}."
     hint = f"use '--existing keep' to skip {name}, or save the code of {other} and then delete that library:"
-    return refusal(
-        "functions-differ",
-        message,
-        nodes[0],
-        hint=hint,
-        extra_lines=(call_line(nodes, f"FUNCTION DELETE {quote(other)}"),),
-    )
+    delete = call_line(nodes, f"FUNCTION DELETE {quote(other)}")
+    return refusal("functions-differ", message, nodes[0], hint=hint, extra_lines=(delete,))

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from clusterboot.base import manifest
+from clusterboot.base.manifest import MANIFEST_FILE, RDB_HEADER_BYTES, TOPOLOGY_FILE
 from clusterboot.base.wording import os_error_text
 from clusterboot.errors import Refused, UsageError
 
@@ -26,15 +26,14 @@ class PartialFile:
         self.header = b""
         self.sha256 = hashlib.sha256()
         with _explain_write_errors(path):
-            self._stream = os.fdopen(
-                os.open(self.partial_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb"
-            )
+            descriptor = os.open(self.partial_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+            self._stream = os.fdopen(descriptor, "wb")
 
     def write(self, data: bytes) -> None:
         """Append to the file."""
         with _explain_write_errors(self.path):
             self._stream.write(data)
-        self.header += data[: manifest.RDB_HEADER_BYTES - len(self.header)]
+        self.header += data[: RDB_HEADER_BYTES - len(self.header)]
         self.sha256.update(data)
         self.size += len(data)
 
@@ -89,18 +88,14 @@ class NewBackup:
             locked = False
         paths = [*self.directory.iterdir()]
         if not all(locked and _is_partial(path.name) for path in paths):
-            raise self._exists_error(
-                "already contains a backup"
-                if self.directory / manifest.MANIFEST_FILE in paths
-                else "is not empty"
-            )
+            has_backup = self.directory / MANIFEST_FILE in paths
+            raise self._exists_error("already contains a backup" if has_backup else "is not empty")
         for path in paths:
             path.unlink()
 
     def _exists_error(self, state: str) -> Refused:
-        return Refused.of(
-            "backup-exists", f"{self.directory} {state}.", hint="choose a new or empty directory"
-        )
+        hint = "choose a new or empty directory"
+        return Refused.of("backup-exists", f"{self.directory} {state}.", hint=hint)
 
     def create(self, name: str) -> PartialFile:
         """Return a new file, which gets this name in `finish`."""
@@ -142,9 +137,7 @@ class NewBackup:
 def _is_partial(name: str) -> bool:
     """Return whether `name` is that of a partial file left by `backup`."""
     stem = name.removesuffix(_PARTIAL_SUFFIX)
-    return stem != name and (
-        stem in (manifest.MANIFEST_FILE, manifest.TOPOLOGY_FILE) or stem.removesuffix(".rdb").isdigit()
-    )
+    return stem != name and (stem in (MANIFEST_FILE, TOPOLOGY_FILE) or stem.removesuffix(".rdb").isdigit())
 
 
 def _sync_directory(directory: Path) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
 from clusterboot.base import manifest
-from clusterboot.base.manifest import Shard
+from clusterboot.base.manifest import MANIFEST_FILE, Shard
 from clusterboot.base.slots import ALL_SLOTS, Slots, union
 from clusterboot.base.wording import os_error_text
 from clusterboot.errors import Problem, Refused, UsageError, refusal
@@ -56,9 +56,8 @@ def rdb_files(sources: Sequence[Path]) -> list[RdbFile]:
     """
     files: list[RdbFile] = []
     for source in sources:
-        files += (
-            _backup_files(source) if os.path.isdir(source) else [_rdb_file(source, _manifest_entry(source))]
-        )
+        is_backup = os.path.isdir(source)  # noqa: PTH112 - pathlib raises on long names
+        files += _backup_files(source) if is_backup else [_rdb_file(source, _manifest_entry(source))]
     for first, second in combinations((file for file in files if file.shard), 2):
         if both := first.slots & second.slots:
             message = f"{first.path} and {second.path} both contain {both.phrase}."
@@ -67,13 +66,13 @@ def rdb_files(sources: Sequence[Path]) -> list[RdbFile]:
 
 
 def _backup_files(directory: Path) -> list[RdbFile]:
-    if not os.path.lexists(directory / manifest.MANIFEST_FILE):
+    if not os.path.lexists(directory / MANIFEST_FILE):
         with _explain_read_errors(directory):
             next(directory.iterdir(), None)  # distinguishes a missing manifest from missing permissions
-        message = f"{directory} is not a complete backup: it has no {manifest.MANIFEST_FILE}, which is written last."
+        message = f"{directory} is not a complete backup: it has no {MANIFEST_FILE}, which is written last."
         hint = "use another backup; to restore RDB files from elsewhere, pass the files, not the directory"
         raise Refused(refusal("backup-incomplete", message, hint=hint))
-    shards = _read_manifest(directory / manifest.MANIFEST_FILE)
+    shards = _read_manifest(directory / MANIFEST_FILE)
     files: list[RdbFile] = []
     problems: list[Problem] = []
     for shard in shards:
@@ -82,7 +81,7 @@ def _backup_files(directory: Path) -> list[RdbFile]:
         except Refused as refused:
             problems += refused.problems
     if missing := ALL_SLOTS - union(shard.slots for shard in shards):
-        message = f"{directory / manifest.MANIFEST_FILE} lists no file for {missing.phrase}."
+        message = f"{directory / MANIFEST_FILE} lists no file for {missing.phrase}."
         problems.append(refusal("backup-incomplete", message, hint=RECOPY_HINT))
     if problems:
         raise Refused(*(with_other_files(problem, files) for problem in problems))
@@ -97,8 +96,8 @@ def with_other_files(problem: Problem, files: Sequence[RdbFile]) -> Problem:
 
 def _manifest_entry(path: Path) -> Shard | None:
     """Return the manifest entry for a file that was passed on its own, if a manifest next to it lists it."""
-    listing = path.parent / manifest.MANIFEST_FILE
-    shards = _read_manifest(listing) if os.path.isfile(listing) else []  # noqa: PTH113 - pathlib raises on long names
+    listing = path.parent / MANIFEST_FILE
+    shards = _read_manifest(listing) if os.path.isfile(listing) else []  # noqa: PTH113 - as in `rdb_files`
     return next((shard for shard in shards if shard.file == path.name), None)
 
 
@@ -120,16 +119,13 @@ def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
         message = f"{path} is missing. It holds the keys in {shard.slots.phrase}."
         raise Refused(refusal("backup-incomplete", message, hint=RECOPY_HINT))
     with _open_regular_file(path) as stream:
-        version, status = (
-            manifest.rdb_format(stream.read(manifest.RDB_HEADER_BYTES)),
-            os.fstat(stream.fileno()),
-        )
+        version = manifest.rdb_format(stream.read(manifest.RDB_HEADER_BYTES))
+        status = os.fstat(stream.fileno())
         stream.seek(max(0, status.st_size - _TRAILER_BYTES))
         complete = stream.read(1) == _EOF_OPCODE
     if shard and status.st_size != shard.bytes:
-        raise Refused(
-            damage_refusal(path, f"it is {status.st_size:,} bytes, but the manifest says {shard.bytes:,}")
-        )
+        reason = f"it is {status.st_size:,} bytes, but the manifest says {shard.bytes:,}"
+        raise Refused(damage_refusal(path, reason))
     if version is None:
         if shard or path.suffix == ".rdb":
             raise Refused(damage_refusal(path, "it has no RDB header"))
@@ -165,10 +161,8 @@ def damage_refusal(path: Path, reason: str) -> Problem:
 @contextmanager
 def _open_regular_file(path: Path) -> Iterator[BinaryIO]:
     # Without O_NONBLOCK, opening a FIFO that has no writer would block.
-    with (
-        _explain_read_errors(path),
-        os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY), "rb") as stream,
-    ):
+    flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY
+    with _explain_read_errors(path), os.fdopen(os.open(path, flags), "rb") as stream:
         if not stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
             raise _unreadable_error(path, "it is not a regular file")
         yield stream

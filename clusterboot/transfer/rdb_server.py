@@ -15,16 +15,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from clusterboot.base.wording import megabytes, os_error_text
-from clusterboot.errors import (
-    ClusterbootError,
-    Exit,
-    NodeFailed,
-    Problem,
-    Refused,
-    UsageError,
-    error_from,
-    refusal,
-)
+from clusterboot.errors import ClusterbootError, Exit, NodeFailed, Problem, Refused, UsageError, refusal
 from clusterboot.local.binary import Binary
 from clusterboot.local.guardian_client import GuardianClient
 from clusterboot.local.launch import last_lines
@@ -98,9 +89,8 @@ class RdbServer:
             return self._loaded
         await self.stop()
         self._path, self.name = file.path, f"the server for {file.path}"
-        fleet = self._fleet = Fleet(
-            Topology((Node(self.name, self._start(), 0),)), _no_login, on_exchange=self._on_exchange
-        )
+        topology = Topology((Node(self.name, self._start(), 0),))  # it needs no user or password
+        fleet = self._fleet = Fleet(topology, lambda node: (None, None), on_exchange=self._on_exchange)
         fields: dict[str, str] = {}
         pause = _POLL_SECONDS
         while fields.get("loading") != "0":
@@ -116,9 +106,8 @@ class RdbServer:
         if not file.is_unchanged:
             raise Refused(damage_refusal(file.path, "it was changed or removed during this run"))
         if _LOG_LOADED not in log:
-            hint = (
-                "make sure that your --server script does not change the server's files, log or 'appendonly'"
-            )
+            hint = "make sure that your --server script does not change the server's files, log or "
+            hint += "'appendonly'"
             raise self._load_error("it started without loading the file", hint)
         in_file = sum(map(int, _LOG_KEY_COUNTS.findall(log)))
         self._loaded = LoadedFile(file, fleet, view, max(view.keys, in_file))
@@ -162,12 +151,10 @@ class RdbServer:
         reason = last_lines(log) or f"it exited with status {status}"
         hint = "choose another server with --server"
         if module := _LOG_NO_MODULE.search(log):
-            reason, hint = (
-                last_lines(module[0]),
-                "set --server to a script that starts the server with that module",
-            )
+            reason = last_lines(module[0])
+            hint = "set --server to a script that starts the server with that module"
         elif self._loaded is None and (damage := next(filter(_LOG_DAMAGE.search, log.splitlines()), None)):
-            return error_from([damage_refusal(path, f'{self._binary.title} reports "{last_lines(damage)}"')])
+            return Refused(damage_refusal(path, f'{self._binary.title} reports "{last_lines(damage)}"'))
         elif status < 0:
             reason = f"it was killed by signal {-status}"
             hint = "this machine may be out of memory; free some, or run the command on another machine"
@@ -187,10 +174,6 @@ def _raise_oom_score(pid: int) -> None:
     """Make Linux kill this process first if memory runs out, rather than a cluster node on this machine."""
     with suppress(OSError):
         Path(f"/proc/{pid}/oom_score_adj").write_text("1000")
-
-
-def _no_login(_: Node) -> tuple[None, None]:
-    return None, None
 
 
 @asynccontextmanager
@@ -213,9 +196,8 @@ async def rdb_server(binary: Binary, on_exchange: OnExchange | None) -> AsyncIte
 def local_memory_refusal(file: RdbFile) -> Problem | None:
     """Return a refusal if this machine clearly has too little free memory to load a file (Linux only)."""
     with suppress(OSError):
-        available = 1024 * to_int(
-            parse_fields(Path("/proc/meminfo").read_text()).get("MemAvailable", "").strip(" kB")
-        )
+        fields = parse_fields(Path("/proc/meminfo").read_text())
+        available = 1024 * to_int(fields.get("MemAvailable", "").strip(" kB"))
         if 0 < available < (needed := _MEMORY_PER_FILE_BYTE * file.size):
             message = f"reading {file.path} needs at least {megabytes(needed)} of memory on this machine, "
             message += f"but only {megabytes(available)} is free."
@@ -229,6 +211,5 @@ def _explain_tmpdir_errors() -> Iterator[None]:
         yield
     except OSError as error:
         message = f"cannot write {error.filename or 'a temporary file'}: {os_error_text(error)}."
-        raise UsageError.of(
-            "file-unwritable", message, hint="set TMPDIR to a directory with free space"
-        ) from None
+        hint = "set TMPDIR to a directory with free space"
+        raise UsageError.of("file-unwritable", message, hint=hint) from None

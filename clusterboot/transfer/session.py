@@ -67,14 +67,12 @@ class Session:
             raise NodeFailed(*map(self.explain, failed.problems)) from failed
         except TimeoutError:
             limit = duration(self.deadline.seconds)
-            late = f"not finished within {limit}" if self.deadline.bounded else f"no progress for {limit}"
+            reason = f"not finished within {limit}" if self.deadline.bounded else f"no progress for {limit}"
             hint = "use --timeout to set a longer limit for the whole run"
-            away = chain(
-                *await asyncio.gather(*(session.away_problems() for session in (self, *self.sources)))
-            )
-            timed_out = not_ready(
-                "out-of-time", f"{late}: stopped while {self.waiting or self.activity}.", hint=hint
-            )
+            sessions = self, *self.sources
+            away = chain(*await asyncio.gather(*(session.away_problems() for session in sessions)))
+            message = f"{reason}: stopped while {self.waiting or self.activity}."
+            timed_out = not_ready("out-of-time", message, hint=hint)
             raise OutOfTime(timed_out, *(problem._replace(exit=Exit.NOT_READY) for problem in away)) from None
 
 

@@ -61,9 +61,8 @@ async def look_at_shards(session: Session, look: _LookFunction | None = None) ->
     # Refuse if keys are in danger. If a primary has restarted empty, a backup without its keys would look
     # complete.
     urgent = (problem for problem in urgent_problems(views, {}) if not problem.transient)
-    raise_problems(
-        with_status_hint(problem._replace(exit=Exit.REFUSED), as_command=True) for problem in urgent
-    )
+    refusals = (problem._replace(exit=Exit.REFUSED) for problem in urgent)
+    raise_problems(with_status_hint(problem, as_command=True) for problem in refusals)
     hiding = [name for name, view in views.items() if view.hides_info]
     raise_problems(await missing_permissions(fleet, [(name, ("INFO",)) for name in hiding]))
     # Without key counts, a primary that has lost its keys looks like one that never had any.
@@ -71,9 +70,8 @@ async def look_at_shards(session: Session, look: _LookFunction | None = None) ->
     for view in views.values():
         if view.compare_error and view.me.primary in empty:
             message = f"{view.name} has keys, but its primary has none and may have started without its data."
-            raise_problems(
-                [with_status_hint(refusal("primary-emptied", message, view.name), as_command=True)]
-            )
+            emptied = refusal("primary-emptied", message, view.name)
+            raise_problems([with_status_hint(emptied, as_command=True)])
     session.warn(with_status_hint(problem._replace(exit=Exit.DONE)) for problem in away.values())
     session.views = session.views.with_views(views)
     return views
@@ -87,11 +85,9 @@ async def look_at_nodes(session: Session) -> tuple[Views, dict[str, Problem]]:
         # After an outage, the order in which servers start decides whether keys survive.
         hint = f"check its host and port; if all servers are down, run '{STATUS}' before starting any of them"
         stopped = Cause.NOT_LISTENING | Cause.HUNG_UP
+        errors = look.away.values()
         raise NodeFailed(
-            *(
-                with_status_hint(problem, hint) if problem.cause in stopped else problem
-                for problem in look.away.values()
-            )
+            *(with_status_hint(error, hint) if error.cause in stopped else error for error in errors)
         )
     _, views = await find_members(fleet, topology, look.views)
     ids = away_node_ids(topology, views, look.away, fleet.ip)
@@ -123,14 +119,11 @@ def _dispute_refusals(views: Views) -> Iterator[Problem]:
     """Yield a refusal for each primary with slots that another node also claims or has taken over."""
     # Gossip lags behind moves, so rely on what others say about a node only if it did not answer.
     lines = (line for line in views.lines if line.slots and (line.myself or line.id not in views.names))
-    claims = {
-        (line.id, line.epoch, line.slots): line._replace(slots=line.slots - line.open_slots) for line in lines
-    }
+    claims = {(line.id, line.epoch, line.slots): line for line in lines}
+    stable = [line._replace(slots=line.slots - line.open_slots) for line in claims.values()]
     for view in slot_owners(views):
-        rivals, own = (
-            (line for line in claims.values() if line.id != view.id),
-            view.me.slots - view.me.open_slots,
-        )
+        own = view.me.slots - view.me.open_slots
+        rivals = (line for line in stable if line.id != view.id)
         rivals = (line for line in rivals if line.epoch >= view.me.epoch and line.slots & own)
         if rival := next(rivals, None):
             name = views.names.get(rival.id, rival.address)
@@ -143,15 +136,14 @@ async def refuse_moving_slots(fleet: Asker, views: Views) -> None:
     names = [view.name for view in views.primaries if view.me.has_open_slots or view.in_atomic_move]
     if names := names or [job.node for job in await running_jobs(fleet, views)]:
         hint = f"wait for the move to finish; if it was interrupted, '{REBALANCE}' completes it"
-        raise_problems(
-            [refusal("slots-open", f"slots are being moved to or from {names[0]}.", names[0], hint=hint)]
-        )
+        message = f"slots are being moved to or from {names[0]}."
+        raise_problems([refusal("slots-open", message, names[0], hint=hint)])
 
 
 async def catches_up(fleet: Asker, primary: View, replica: View, seconds: float) -> bool:
     """Return whether a replica catches up, within `seconds`, to the offset in its primary's view."""
 
-    async def behind() -> bool:
+    async def is_behind() -> bool:
         [reply] = await fleet.ask(replica.name, REPLICATION)
         now = replace(replica, info=parse_info(reply)[0])
         same_history = now.info.get("master_replid") == primary.info.get("master_replid")
@@ -161,5 +153,5 @@ async def catches_up(fleet: Asker, primary: View, replica: View, seconds: float)
 
     with suppress(NodeFailed, TimeoutError):
         async with timeout_without_pauses(seconds):
-            return not await poll_while(behind)
+            return not await poll_while(is_behind)
     return False

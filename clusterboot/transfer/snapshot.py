@@ -61,22 +61,17 @@ class Snapshot:
     @property
     def sync_delay(self) -> int:
         """The seconds that the sender waits for more replicas before it forks."""
-        config = self.sender.config
-        return (
-            to_int(config.get("repl-diskless-sync-delay", ""))
-            if config.get("repl-diskless-sync") == "yes"
-            else 0
-        )
+        diskless = self.sender.config.get("repl-diskless-sync") == "yes"
+        return to_int(self.sender.config.get("repl-diskless-sync-delay", "")) if diskless else 0
 
     async def receive(self) -> None:
         """Get the file from a replica that has caught up or, failing that, from the primary.
 
         Raises NodeFailed, or UsageError if the file cannot be written.
         """
+        fleet = self._session.fleet
         for replica in self._replicas:
-            if replica.in_sync and await catches_up(
-                self._session.fleet, self._primary, replica, _CATCH_UP_SECONDS
-            ):
+            if replica.in_sync and await catches_up(fleet, self._primary, replica, _CATCH_UP_SECONDS):
                 try:
                     return await self._receive_from(replica)
                 except NodeFailed as failed:
@@ -98,9 +93,8 @@ class Snapshot:
             # it is already writing for another reader, so wait for that save to finish and try again.
             await poll_while(self._writes_older_file, pause=_PROGRESS_SECONDS)
         message = f"{sender.name} offers only data from before the backup started. It may have restarted."
-        raise NodeFailed.of(
-            "primary-changed", message, node=sender.name, hint=f"run '{STATUS}' and follow its advice"
-        )
+        hint = f"run '{STATUS}' and follow its advice"
+        raise NodeFailed.of("primary-changed", message, node=sender.name, hint=hint)
 
     async def _writes_older_file(self) -> bool:
         return (await self._read_persistence()).get("rdb_bgsave_in_progress") == "1"
@@ -128,9 +122,8 @@ class Snapshot:
             fields = await self._read_persistence()
             self.saving = is_saving(fields)
             delayed = 0.0 if forked or self.saving else min(now() - since, self._allowed_delay)
-            self._session.deadline.note_progress(
-                delayed, *save_progress(self.sender, fields), key=(self, since)
-            )
+            saved = save_progress(self.sender, fields)
+            self._session.deadline.note_progress(delayed, *saved, key=(self, since))
             if forked:
                 sent = to_int(fields.get("current_save_keys_processed", ""))
                 self.keys = max(self.keys, min(sent, self.all_keys))
@@ -140,9 +133,8 @@ class Snapshot:
         """The seconds of sync delay that count as progress. A delay that puts syncs on hold does not."""
         if not self.sender.config:  # the user may not read the delay
             return HOLD_MIN_SECONDS
-        return (
-            self.sync_delay if self.sync_delay <= max(HOLD_MIN_SECONDS, self._session.deadline.seconds) else 0
-        )
+        limit = max(HOLD_MIN_SECONDS, self._session.deadline.seconds)
+        return self.sync_delay if self.sync_delay <= limit else 0
 
     def manifest_entry(self) -> Shard:
         """Return the manifest entry for the finished file."""
@@ -168,9 +160,8 @@ async def report_progress(session: Session, snapshots: Sequence[Snapshot]) -> No
         await asyncio.sleep(_PROGRESS_SECONDS)
         await asyncio.gather(*(snapshot.check_progress() for snapshot in running if snapshot.requested))
         if size := sum(snapshot.size for snapshot in snapshots):
-            session.report(
-                CopyProgress(sum(snapshot.keys for snapshot in snapshots), all_keys, size, now() - start)
-            )
+            keys = sum(snapshot.keys for snapshot in snapshots)
+            session.report(CopyProgress(keys, all_keys, size, now() - start))
 
 
 def _describe_activity(waiting: Sequence[Snapshot], running: Sequence[Snapshot]) -> str:

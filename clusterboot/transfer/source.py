@@ -56,6 +56,5 @@ class FileSource:
 
     async def _load(self) -> LoadedFile:
         attempt = object()  # each load counts its bytes from zero
-        return await self._server.load(
-            self._file, lambda size: self._session.deadline.note_progress(size, key=attempt)
-        )
+        deadline = self._session.deadline
+        return await self._server.load(self._file, lambda size: deadline.note_progress(size, key=attempt))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import product
 
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.wording import count_of, join_words
@@ -38,10 +39,8 @@ def existing_keys_refusals(views: Views) -> Iterator[Problem]:
     if nonempty := [view for view in slot_owners(views) if view.keys]:
         keys, first = sum(view.keys for view in nonempty), nonempty[0].name
         message = f"the cluster already has {keys:,} {'key, on' if keys == 1 else 'keys, some on'} {first}."
-        hint = (
-            "check that this is the right cluster. Then add '--existing keep' to restore only the keys that "
-        )
-        hint += "it lacks, or '--existing replace' to overwrite keys with the same name"
+        hint = "check that this is the right cluster. Then add '--existing keep' to restore only the keys "
+        hint += "that it lacks, or '--existing replace' to overwrite keys with the same name"
         yield refusal("target-has-keys", message, first, hint=hint)
 
 
@@ -55,11 +54,10 @@ def unwritable_problems(views: Views) -> Iterator[Problem]:
 
 def file_format_refusals(files: Sequence[RdbFile], views: Views) -> Iterator[Problem]:
     """Yield a refusal if a node cannot read a file's RDB format."""
-    pairs = ((file, view) for file in files for view in receivers(views))
-    if pair := next(
-        ((file, view) for file, view in pairs if not is_readable(file.format, rdb_format_of(view))), None
-    ):
-        file, view = pair
+    pairs = product(files, receivers(views))
+    unreadable = [(file, view) for file, view in pairs if not is_readable(file.format, rdb_format_of(view))]
+    if unreadable:
+        file, view = unreadable[0]
         origin = f" from {file.shard.server}" if file.shard else ""
         message = f"{view.name} runs {server_title(view)}, which cannot read {file.path} "
         message += f"(RDB format {file.format}{origin})."
@@ -153,6 +151,5 @@ async def max_value_size(fleet: Asker, views: Views) -> int:
     questions = [("CONFIG", "GET", setting) for setting in SIZE_LIMITS]
     answers = await asyncio.gather(*(fleet.ask(view.name, *questions) for view in slot_owners(views)))
     configs = [parse_config(*replies) for replies in answers]
-    return min(
-        to_int(config.get(name, "")) or default for config in configs for name, default in SIZE_LIMITS.items()
-    )
+    limits = SIZE_LIMITS.items()
+    return min(to_int(config.get(name, "")) or default for config in configs for name, default in limits)

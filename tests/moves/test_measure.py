@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from clusterboot.errors import ClusterbootError
-from clusterboot.moves.measure import _find_copy_reason, measure_moves
+from clusterboot.moves.measure import _copy_reason, measure_moves
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.wire.replies import Command, Rejected, Reply
 from tests.models.world import Server, World, slots
@@ -36,7 +36,7 @@ class Nodes:
 
 def why(says: Mapping[tuple[str, str], Reply]) -> str:
     views = World(*(Server(name, info={"redis_version": "8.10.2"}) for name in "ab")).views()
-    return asyncio.run(_find_copy_reason(Nodes(says), views["a"], views["b"], views))
+    return asyncio.run(_copy_reason(Nodes(says), views["a"], views["b"], views))
 
 
 @pytest.mark.parametrize("node", ["a", "b"])

@@ -375,7 +375,7 @@ def test_the_first_job_to_an_empty_target_is_alone_and_has_one_slot(
     pace: Callable[[View], JobPace], most: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only then would the target's replica be promoted if it died. A Redis node runs one job at a time."""
-    monkeypatch.setattr(module, "pace_of", pace)
+    monkeypatch.setattr(module, "pace_for", pace)
     jobs = Jobs(monkeypatch, random.Random(0))
     moves = [(f"n{place}", "n3", range(100 * place, 100 * place + 50)) for place in range(3)]
     run(Model(range(100), range(100, 200), range(200, 300), ()), *moves, method="atomic")
