@@ -41,17 +41,17 @@ async def ask_in_db(
     *commands: Command,
     asking: bool = False,
     timeout: float = _REPLY_SECONDS,
-    at_once: int | None = None,
+    batch_size: int | None = None,
 ) -> list[Reply]:
-    """Run commands in one of a node's databases, then select 0 again. For `at_once`, see `Asker.ask`.
+    """Run commands in one of a node's databases, then select 0 again. For `batch_size`, see `Asker.ask`.
 
     With `asking`, the node also answers for keys in slots that it is importing. Raises NodeFailed if it
     rejects any command but MIGRATE or RESTORE-ASKING. If a key has just moved away during a slot move, the
     reply for that key is None.
     """
-    pipeline = [word for command in commands for word in (ASKING, command)] if asking else commands
+    sent = [word for command in commands for word in (ASKING, command)] if asking else commands
     # Database 0 is used without SELECT, which needs an extra permission.
-    replies = await fleet.ask(name, *in_database(database, *pipeline), timeout=timeout, batch_size=at_once)
+    replies = await fleet.ask(name, *in_database(database, *sent), timeout=timeout, batch_size=batch_size)
     for index, reply in enumerate(replies):
         if isinstance(reply, Rejected) and reply.command not in ("MIGRATE", "RESTORE-ASKING"):
             # A source answers ASK for keys that it does not have (getNodeByQuery in cluster.c).

@@ -197,7 +197,7 @@ class WindowCopy:
         """Move keys, with one MIGRATE per slot."""
         # No other request may use the connection while a database other than 0 is selected, so in that case
         # the whole batch goes in one request.
-        calls, at_once = (_PIPELINE_DEPTH, None) if database else (len(todo), 1)
+        calls, batch_size = (_PIPELINE_DEPTH, None) if database else (len(todo), 1)
         while todo:
             batch = todo[:calls]
             # Every pipelined MIGRATE may time out, so each gets only a share of the timeout.
@@ -205,7 +205,7 @@ class WindowCopy:
             commands = [self._migrate_command(database, keys, seconds) for keys in batch]
             start = now()
             try:
-                replies = await self._ask(database, *commands, at_once=at_once)
+                replies = await self._ask(database, *commands, batch_size=batch_size)
             except NodeFailed as error:
                 if error.problems[0].cause is Cause.SILENT:
                     # If the source was only paused, it will still move these keys when it resumes.
@@ -318,10 +318,10 @@ class WindowCopy:
         milliseconds = str(max(1, int(seconds * 1000)))
         return ("MIGRATE", host, str(port), "", str(database), milliseconds, *options, login, "KEYS", *keys)
 
-    async def _ask(self, database: int, *commands: Command, at_once: int | None = None) -> list[Reply]:
+    async def _ask(self, database: int, *commands: Command, batch_size: int | None = None) -> list[Reply]:
         """Query the source in `database`. Raises NodeFailed if it rejects any command other than MIGRATE."""
         location, seconds = (self.fleet, self.source.name, database), self._reply_timeout
-        return await ask_in_db(*location, *commands, timeout=seconds, at_once=at_once)
+        return await ask_in_db(*location, *commands, timeout=seconds, batch_size=batch_size)
 
     def _migrate_problem(self, reply: Rejected) -> Problem:
         if reply.startswith("IOERR"):

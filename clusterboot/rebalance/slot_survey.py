@@ -196,7 +196,7 @@ async def _estimate_sizes(fleet: Asker, name: str, database: int, keys: Mapping[
     note_progress = work_counter("sample", name, database)
     for slots in batches([*keys], _MAX_SLOTS):
         commands = getkeys_commands(slots, _SAMPLE_KEYS)
-        lists = await ask_in_db(fleet, name, database, *commands, at_once=_PIPELINE_DEPTH)
+        lists = await ask_in_db(fleet, name, database, *commands, batch_size=_PIPELINE_DEPTH)
         listed = [(slot, key) for slot, reply in zip(slots, lists, strict=True) for key in as_strings(reply)]
         for batch in batches(listed, _PIPELINE_DEPTH):
             key_names = (key for _, key in batch)

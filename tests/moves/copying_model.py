@@ -51,7 +51,7 @@ class Model:
     """Nodes by name, as an Asker; the slots of each are `owned`."""
 
     def __init__(self, *owned: Iterable[int]) -> None:
-        self.lines: dict[tuple[str, ...], Any] = {}
+        self.peer_cache: dict[tuple[str, ...], Any] = {}
         nodes = [
             Node(f"n{place}", f"{place + 1:040x}", set(slots), epoch=place + 1)
             for place, slots in enumerate(owned)
@@ -101,7 +101,7 @@ class Model:
         return "\n".join(map(str.rstrip, lines))
 
     async def ask(
-        self, name: str, *commands: Command, timeout: float = 5.0, at_once: int | None = None
+        self, name: str, *commands: Command, timeout: float = 5.0, batch_size: int | None = None
     ) -> list[Reply]:
         self.asked += 1
         self.on_ask(self.asked)
@@ -109,7 +109,11 @@ class Model:
         replies: list[Reply] = []
         for place, command in enumerate(commands):
             # A packet is sent once the second-to-last one is answered, and never after an error.
-            known = replies[: (place // at_once - 1) * at_once] if at_once and place >= at_once else ()
+            known = (
+                replies[: (place // batch_size - 1) * batch_size]
+                if batch_size and place >= batch_size
+                else ()
+            )
             if any(isinstance(reply, Rejected) for reply in known):
                 break
             replies.append(with_command(command, self._answer(name, command)))

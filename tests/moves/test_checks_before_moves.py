@@ -223,7 +223,7 @@ def test_a_run_is_refused_while_another_tool_moves_slots(
         monkeypatch.setattr(module, name, reply)
 
     later("look_at", chain([Look(looked(7), {})], repeat(Look(looked(slot), {}))))
-    later("_calls", chain([{"a": "calls=1"}], repeat({"a": f"calls={calls}"})))
+    later("_migrate_calls", chain([{"a": "calls=1"}], repeat({"a": f"calls={calls}"})))
     watching = module._watch_for_moves(None, ("a",))
     if not busy:
         assert virtual_clock.run(watching)["a"].me.has_open_slots

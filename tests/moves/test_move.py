@@ -404,7 +404,7 @@ def test_no_job_continues_with_slots_that_a_copy_left_open(monkeypatch: pytest.M
         return answer(name, command)
 
     monkeypatch.setattr(redis_jobs.TaskWindow, "run", fail)
-    for name in ("cannot_copy", "cannot_log_in", "libraries"):
+    for name in ("copy_problems", "job_login_problem", "read_libraries"):
         monkeypatch.setattr(f"clusterboot.moves.atomic.{name}", nothing)
     monkeypatch.setattr("clusterboot.moves.atomic.library_refusals", lambda *libraries: [])
     monkeypatch.setattr("clusterboot.moves.atomic._RETRY_SECONDS", [0])

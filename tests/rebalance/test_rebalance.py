@@ -39,7 +39,11 @@ def do(monkeypatch: pytest.MonkeyPatch) -> Do:
     async def nothing(*args: object) -> bool:
         return False
 
-    for name in ("control.lock.Lock.acquire", "control.lock.Lock.beat", "rebalance.rebalance.settle"):
+    for name in (
+        "control.lock.Lock.acquire",
+        "control.lock.Lock.keep_alive",
+        "rebalance.rebalance.settle_slots",
+    ):
         monkeypatch.setattr(f"clusterboot.{name}", nothing)
 
     async def unmeasured(stages: object, goal: object) -> object:

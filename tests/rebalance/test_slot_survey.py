@@ -220,7 +220,7 @@ def test_measuring_load_over_and_over_is_not_progress(monkeypatch: pytest.Monkey
 
     async def main() -> float:
         deadline = Deadline(60, bounded=False)
-        boost = SimpleNamespace(release=nothing)
+        boost = SimpleNamespace(revert_borrowed=nothing)
         run: Any = SimpleNamespace(fleet=None, report=lambda _: None, boost=boost, deadline=deadline)
         with suppress(TimeoutError):
             async with deadline.enforced():

@@ -182,7 +182,7 @@ class KeyFleet:
     """A fake of `client.Fleet`."""
 
     def __init__(self, world: KeyWorld) -> None:
-        self.lines: dict[tuple[str, ...], Any] = {}
+        self.peer_cache: dict[tuple[str, ...], Any] = {}
         self._world = world
         self._aliases: dict[str, str] = {}
 
