@@ -32,12 +32,10 @@ ProbeResult = Literal["open", "refused", "silent", "unreachable"]
 Handshakes = Mapping[str, set[Endpoint]]
 """For each node, the client addresses that it has had a handshake with."""
 
-# Builds a problem that explains missing links. It replaces the problems about outdated roles and slots too,
+# Builds a problem that explains missing links. It hides the problems about outdated roles and slots too,
 # because gossip travels over the same links.
 bus_problem = partial(
-    not_ready,
-    hides=frozenset({"state-fail", "not-seen", "roles-disagree"}),
-    lasting=Lasting.NETWORK,
+    not_ready, hides=frozenset({"state-fail", "not-seen", "roles-disagree"}), lasting=Lasting.NETWORK
 )
 # Maximum gaps kept per node. A node that cannot reach even more peers is itself cut off.
 _MAX_GAPS = 50

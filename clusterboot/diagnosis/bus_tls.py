@@ -68,9 +68,9 @@ def old_port_problem(bus: BusView, ports: Mapping[str, int], evidence: Evidence)
         "changed without a restart."
     )
     hint = (
-        f"announce the old port with the commands below; {evidence.rerun}. Keep {ANNOUNCE_BUS_PORT} out of the "
-        "config files, because a restart moves the bus to the new port. If you prefer to restart, first add "
-        "the TLS settings to the config files and stop each server with 'SHUTDOWN SAVE', or it will lose "
+        f"announce the old port with the commands below; {evidence.rerun}. Keep {ANNOUNCE_BUS_PORT} out of "
+        "the config files, because a restart moves the bus to the new port. If you prefer to restart, first "
+        "add the TLS settings to the config files and stop each server with 'SHUTDOWN SAVE', or it will lose "
         "unsaved keys and any settings made with CONFIG SET"
     )
     commands = config_set_lines({name: {ANNOUNCE_BUS_PORT: port} for name, port in ports.items()})
@@ -85,13 +85,11 @@ def mixed_tls_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> 
     with_tls = [name for name in names if evidence.tls[name]]
     plaintext = [name for name in names if not evidence.tls[name]]
     message = (
-        f"{with_verb(with_tls, 'uses')} TLS on the cluster bus but {with_verb(plaintext, 'does')} not, so their "
-        "handshake never completes (CONFIG GET tls-cluster on both)."
+        f"{with_verb(with_tls, 'uses')} TLS on the cluster bus but {with_verb(plaintext, 'does')} not, so "
+        "their handshake never completes (CONFIG GET tls-cluster on both)."
     )
-    remedy = _enable_tls_remedy(bus, evidence)
-    return bus_problem(
-        "bus-tls-differs", message, with_tls[0], plaintext[0], **remedy, lasting=Lasting.UNTIL_FIXED
-    )
+    problem = bus_problem("bus-tls-differs", message, with_tls[0], plaintext[0], lasting=Lasting.UNTIL_FIXED)
+    return problem.with_hint(**_enable_tls_remedy(bus, evidence))
 
 
 def _enable_tls_remedy(bus: BusView, evidence: Evidence) -> Remedy:
@@ -103,11 +101,8 @@ def _enable_tls_remedy(bus: BusView, evidence: Evidence) -> Remedy:
     ports |= old_ports(bus, evidence)
     # Only Redis before 7.2 gets tls-replication at runtime. Newer servers would keep dialing their primary's
     # plaintext port, so they get the setting from their config file when they restart.
-    replication = [
-        name
-        for name, view in views.items()
-        if syncs_by_tls_cluster(view) and view.config.get("tls-replication") == "no"
-    ]
+    old_redis = (name for name, view in views.items() if syncs_by_tls_cluster(view))
+    replication = [name for name in old_redis if views[name].config.get("tls-replication") == "no"]
     commands = (
         *config_set_lines({name: {ANNOUNCE_BUS_PORT: port} for name, port in ports.items()}),
         *config_set_lines({name: {"tls-replication": "yes"} for name in replication}),
@@ -122,7 +117,7 @@ def _enable_tls_remedy(bus: BusView, evidence: Evidence) -> Remedy:
     hint = (
         "first switch all running nodes with the commands below, because the bus cannot move to TLS one "
         "restart at a time. Next, add 'tls-cluster yes' and 'tls-replication yes' to all config files (but "
-        f"not {ANNOUNCE_BUS_PORT}, since a restart moves the bus to tls-port + 10000); {evidence.rerun}. If you do "
-        f"not want TLS on the bus, set 'tls-cluster no' on {join_words(with_tls)} instead"
+        f"not {ANNOUNCE_BUS_PORT}, since a restart moves the bus to tls-port + 10000); {evidence.rerun}. If "
+        f"you do not want TLS on the bus, set 'tls-cluster no' on {join_words(with_tls)} instead"
     )
     return {"server_steps": server_steps, "hint": hint, "commands": commands}

@@ -26,21 +26,16 @@ def diagnose(bus: BusView, findings: Findings, evidence: Evidence) -> tuple[Prob
     reset = wrong_address.reset_nodes(bus)
     # Any node that ran CLUSTER FORGET may be rejecting the forgotten node. Even if it lists that node right
     # now, it may be about to drop it again.
-    banning = {
-        name for name in evidence.ran_forget if evidence.ports.get(bus.endpoint(name), "open") == "open"
-    }
+    ports = evidence.ports
+    banning = {name for name in evidence.ran_forget if ports.get(bus.endpoint(name), "open") == "open"}
     nodes = {problem.node for problem in findings.causes if problem.node}.union(*reset.values())
     pairs = {frozenset((node, peer)) for peer, names in banned.items() for node in banning.union(names)}
     explained = Explained(nodes, pairs)
     gaps = [gap for pair, gap in bus.gaps.items() if not explained(*pair) and pair not in evidence.healed]
-    causes = [
-        *(
-            wrong_address.forgotten_problem(bus, evidence, *item)
-            for item in islice(banned.items(), MAX_PER_KIND)
-        ),
-        *(wrong_address.reset_problem(names, cause) for cause, names in reset.items()),
-        *explain_gaps(bus, gaps, evidence),
-    ]
+    shown = islice(banned.items(), MAX_PER_KIND)
+    causes = [wrong_address.forgotten_problem(bus, evidence, peer, names) for peer, names in shown]
+    causes += [wrong_address.reset_problem(names, cause) for cause, names in reset.items()]
+    causes += explain_gaps(bus, gaps, evidence)
     if not causes and evidence.healed.isdisjoint(bus.gaps):
         causes = _not_met_problems(bus)
     # Do not report a forgotten replica as out of sync. Its peers keep dropping it, so it cannot finish its

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint
 from clusterboot.base.command_lines import UP
-from clusterboot.base.wording import count_of, inflect, it_or_them, join_some, join_words
+from clusterboot.base.wording import count_of, inflect, it_or_them, join_some, join_words, with_verb
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, GapKind, bus_problem
 from clusterboot.errors import Lasting, Problem
 
@@ -20,38 +20,35 @@ _CLEAREST_FIRST: tuple[GapKind, ...] = ("handshake", "noaddr", "fail", "fail?", 
 
 def unreachable_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for bus ports that the same set of nodes cannot reach."""
-    peers, nodes, addresses = _peers(gaps), _nodes(gaps), _addresses(gaps)
+    peers, nodes = _peers(gaps), _nodes(gaps)
     node = nodes[0] if len(nodes) == 1 else None
     symptom = symptom_text(gaps, evidence)
     if is_handshake_stuck(gaps, evidence):
         message = (
             f"{join_some(nodes)} and {join_some(peers)} never finish their handshake on the cluster bus at "
-            f"{_join_addresses(addresses)}: {symptom}. Most likely something else is answering there."
+            f"{_join_addresses(gaps)}: {symptom}. Most likely something else is answering there."
         )
-        advice = f"check that {join_words([str(address) for address in addresses])} leads directly to {join_words(peers)}"
+        addresses = join_words([str(address) for address in _addresses(gaps)])
+        advice = f"check that {addresses} leads directly to {join_words(peers)}"
         hint = f"{advice} and not to a proxy, and check the logs on both sides; {evidence.rerun}"
         return bus_problem("handshake-stuck", message, peers[0], node, hint)
     ports = "its bus port" if len(peers) == 1 else "their bus ports"
     message = (
-        f"{cannot_reach_phrase(bus, gaps)} {join_some(peers)} on {ports} {_join_addresses(addresses)}{_bus_port_note(bus, gaps)}: "
-        f"{symptom}{probe_note(addresses, evidence)}."
+        f"{cannot_reach_phrase(bus, gaps)} {join_some(peers)} on {ports} {_join_addresses(gaps)}"
+        f"{_bus_port_note(bus, gaps)}: {symptom}{probe_note(gaps, evidence)}."
     )
-    hint = (
-        f"open TCP port {_join_ports(addresses)} on {join_words(peers)} to the other nodes; {evidence.rerun}"
-    )
+    hint = f"open TCP port {_join_ports(gaps)} on {join_words(peers)} to the other nodes; {evidence.rerun}"
     return bus_problem("bus-unreachable", message, peers[0], node, hint)
 
 
 def both_ways_problem(first: Gap, second: Gap, evidence: Evidence) -> Problem:
     """Return the problem for two nodes that cannot reach each other."""
-    addresses = _addresses([second, first])
+    gaps = [second, first]
     both = f"{first.node} and {second.node}"
-    symptom = (
-        f"{symptom_text([first], evidence, first.peer)}, and {symptom_text([second], evidence, second.peer)}"
-    )
-    symptom += probe_note(addresses, evidence)
-    message = f"{both} cannot reach each other on their bus ports {_join_addresses(addresses)}: {symptom}."
-    hint = f"open TCP port {_join_ports(addresses)} between {both} in both directions; {evidence.rerun}"
+    symptom = ", and ".join(symptom_text([gap], evidence, gap.peer) for gap in (first, second))
+    symptom += probe_note(gaps, evidence)
+    message = f"{both} cannot reach each other on their bus ports {_join_addresses(gaps)}: {symptom}."
+    hint = f"open TCP port {_join_ports(gaps)} between {both} in both directions; {evidence.rerun}"
     return bus_problem("bus-unreachable", message, first.node, second.node, hint)
 
 
@@ -60,29 +57,22 @@ def cut_off_problem(isolated: Sequence[str], gaps: Sequence[Gap], evidence: Evid
 
     `gaps` are those in which other nodes fail to reach them.
     """
-    addresses = _addresses(gaps)
     names = join_some(isolated)
     message = (
-        f"{names} {inflect('is', isolated)} cut off from all other nodes on the cluster bus, in both directions: "
-        f"{symptom_text(gaps, evidence)}, and {names} {inflect('sees', isolated)} no other node"
-        f"{probe_note(addresses, evidence)}."
+        f"{names} {inflect('is', isolated)} cut off from all other nodes on the cluster bus, in both "
+        f"directions: {symptom_text(gaps, evidence)}, and {names} {inflect('sees', isolated)} no other node"
+        f"{probe_note(gaps, evidence)}."
     )
-    advice = f"open TCP port {_join_ports(addresses)} between {join_words(isolated)} and the other nodes"
-    return bus_problem(
-        "bus-cut-off", message, isolated[0], hint=f"{advice} in both directions; {evidence.rerun}"
-    )
+    advice = f"open TCP port {_join_ports(gaps)} between {join_words(isolated)} and the other nodes"
+    hint = f"{advice} in both directions; {evidence.rerun}"
+    return bus_problem("bus-cut-off", message, isolated[0], hint=hint)
 
 
 def outgoing_blocked_problem(name: str, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for a node that cannot reach any peer, although others can reach those peers."""
-    addresses = _addresses(gaps)
-    symptom = f"{symptom_text(gaps, evidence)}{probe_note(addresses, evidence)}"
-    message = (
-        f"{name} cannot reach any other node on the cluster bus at {_join_addresses(addresses)}: {symptom}."
-    )
-    hint = (
-        f"allow {name} to connect to TCP port {_join_ports(addresses)} on the other nodes; {evidence.rerun}"
-    )
+    symptom = f"{symptom_text(gaps, evidence)}{probe_note(gaps, evidence)}"
+    message = f"{name} cannot reach any other node on the cluster bus at {_join_addresses(gaps)}: {symptom}."
+    hint = f"allow {name} to connect to TCP port {_join_ports(gaps)} on the other nodes; {evidence.rerun}"
     return bus_problem("bus-outgoing-blocked", message, name, hint=hint)
 
 
@@ -112,15 +102,15 @@ def announced_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evide
     name, address = gaps[0].peer, gaps[0].address
     view, node = bus.views[name], bus.nodes[name]
     # Omit the usual guess at the cause, because here the address is wrong.
-    symptom = f"{symptom_text(gaps, evidence)}{probe_note([address], evidence, guess=False)}"
+    symptom = f"{symptom_text(gaps, evidence)}{probe_note(gaps[:1], evidence, guess=False)}"
     origin = "that the other nodes have for it"
     if node.announce and node.announce.host == address.host:
         origin = "announced in the topology"
     elif view.config.get("cluster-announce-ip") != "":
         origin = "that it announces"
     message = (
-        f"{cannot_reach_phrase(bus, gaps)} {name} at {address}, the address {origin}, although clusterboot reached it at "
-        f"{Endpoint(view.ip, node.port)}: {symptom}."
+        f"{cannot_reach_phrase(bus, gaps)} {name} at {address}, the address {origin}, although clusterboot "
+        f"reached it at {Endpoint(view.ip, node.port)}: {symptom}."
     )
     announce = f"set cluster-announce-ip (and -port, -bus-port) on {name} to an address its peers can reach"
     hint = f"{announce}, and set 'announce' in the topology to match; {evidence.rerun}"
@@ -148,34 +138,22 @@ def moved_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Prob
     """Return the problem for nodes that their peers still dial at an old address."""
     names = _peers(gaps)
     tried = [gap for gap in gaps if gap.kind != "noaddr"]
-    message = f"{join_some(names)} {inflect('has', names)} changed address: {symptom_text(gaps, evidence)}."
+    message = f"{with_verb(names, 'has')} changed address: {symptom_text(gaps, evidence)}."
     if tried:
-        before = _join_addresses(_addresses(tried))
-        now = _join_addresses([Endpoint(bus.views[name].ip, bus.nodes[name].port) for name in names])
+        now = join_some([str(Endpoint(bus.views[name].ip, bus.nodes[name].port)) for name in names])
         message = (
-            f"{join_some(names)} {inflect('is', names)} now at {now}, but the other nodes still try to reach "
-            f"{it_or_them(names)} at {before}: {symptom_text(tried, evidence)}."
+            f"{with_verb(names, 'is')} now at {now}, but the other nodes still try to reach "
+            f"{it_or_them(names)} at {_join_addresses(tried)}: {symptom_text(tried, evidence)}."
         )
     hint = f"run '{UP}' to give the nodes each other's new addresses"
-    server_steps = None
+    step = None
     # A node that changed address must have restarted, which resets its counters. So any MEET that it has
     # counted came after the change, as an attempt to reconnect it.
     if met := [gap for gap in tried if gap.node in names and evidence.ran_meet & {gap.node, gap.peer}]:
-        message = (
-            f"{message.removesuffix('.')}. A MEET did not help, so the network is most likely down as well."
-        )
-        server_steps = (
-            f"repair the network between {met[0].node} and {met[0].peer} (bus ports, both directions)"
-        )
-    return bus_problem(
-        "node-moved",
-        message,
-        names[0],
-        hint=hint,
-        server_steps=server_steps,
-        commands=(UP,),
-        lasting=Lasting.UNTIL_UP,
-    )
+        message += " A MEET did not help, so the network is most likely down as well."
+        step = f"repair the network between {met[0].node} and {met[0].peer} (bus ports, both directions)"
+    problem = bus_problem("node-moved", message, names[0], lasting=Lasting.UNTIL_UP)
+    return problem.with_hint(hint, server_steps=step, commands=(UP,))
 
 
 def reconnected_problem(gaps: Sequence[Gap]) -> Problem:
@@ -187,7 +165,7 @@ def reconnected_problem(gaps: Sequence[Gap]) -> Problem:
     names, nodes = _peers(gaps), _nodes(gaps)
     back = join_some(names)
     message = (
-        f"{back} {inflect('has', names)} just come back: {join_some(nodes)} {inflect('has', nodes)} reconnected "
+        f"{back} {inflect('has', names)} just come back: {with_verb(nodes, 'has')} reconnected "
         f"but still {inflect('lists', nodes)} {back} as fail (CLUSTER NODES)."
     )
     hint = "wait for this to clear, which takes seconds (at most twice cluster-node-timeout)"
@@ -212,10 +190,8 @@ def _bus_port_note(bus: BusView, gaps: Sequence[Gap]) -> str:
 
 def is_handshake_stuck(gaps: Sequence[Gap], evidence: Evidence) -> bool:
     """Return whether the connections are established but the handshakes never finish."""
-    handshakes = [gap for gap in gaps if gap.kind == "handshake"]
-    return bool(handshakes) and all(
-        evidence.links.get(gap.node, {}).get(gap.address) is True for gap in handshakes
-    )
+    links = [evidence.links.get(gap.node, {}).get(gap.address) for gap in gaps if gap.kind == "handshake"]
+    return bool(links) and all(links)
 
 
 def symptom_text(gaps: Sequence[Gap], evidence: Evidence, peer: str = "") -> str:
@@ -224,30 +200,29 @@ def symptom_text(gaps: Sequence[Gap], evidence: Evidence, peer: str = "") -> str
     clearest = [gap for gap in gaps if gap.kind == kind]
     nodes, peers = _nodes(clearest), _peers(clearest)
     names = join_some(nodes)
-    peer = peer or (it_or_them(peers))
+    peer = peer or it_or_them(peers)
     if kind == "handshake":
-        connected = [
-            evidence.links[gap.node].get(gap.address) for gap in clearest if gap.node in evidence.links
-        ]
-        if connected and not any(connected):
+        links = [evidence.links[gap.node].get(gap.address) for gap in clearest if gap.node in evidence.links]
+        if links and not any(links):
             return f"CLUSTER LINKS on {names} shows no connection to {peer}"
-        if connected and all(connected):
+        if links and all(links):
             return f"{names} can connect to {peer} but {inflect('gets', nodes)} no reply (CLUSTER LINKS)"
         return f"{names} {inflect('is', nodes)} stuck in a handshake with {peer} (CLUSTER NODES)"
     they = "they" if peer == "them" else peer
     symptoms = {
         "noaddr": f"{names} no longer {inflect('has', nodes)} an address for {peer} (CLUSTER NODES)",
         "down": f"{names} {inflect('has', nodes)} lost the link to {peer} (CLUSTER NODES)",
-        "one-sided": f"{they} {inflect('lists', peers)} {names}, but {names} {inflect('does', nodes)} not list "
-        f"{peer} (CLUSTER NODES on both)",
+        "one-sided": f"{they} {inflect('lists', peers)} {names}, but {names} {inflect('does', nodes)} not "
+        f"list {peer} (CLUSTER NODES on both)",
         "met": f"{names} {inflect('was', nodes)} told to meet {peer} but {inflect('does', nodes)} not list "
         f"{peer} (CLUSTER NODES)",
     }
     return symptoms.get(kind, f"{names} {inflect('lists', nodes)} {peer} as {kind} (CLUSTER NODES)")
 
 
-def probe_note(addresses: Sequence[Endpoint], evidence: Evidence, *, guess: bool = True) -> str:
-    """Return a sentence on whether this machine can connect to `addresses`. `guess` adds the most likely cause."""
+def probe_note(gaps: Sequence[Gap], evidence: Evidence, *, guess: bool = True) -> str:
+    """Return a sentence on whether this machine can connect to the peers. `guess` adds the likely cause."""
+    addresses = _addresses(gaps)
     outcomes = {evidence.ports.get(address) for address in addresses}
     outcome = outcomes.pop() if len(outcomes) == 1 else None
     port = "the port" if len(addresses) == 1 else "the ports"
@@ -259,30 +234,22 @@ def probe_note(addresses: Sequence[Endpoint], evidence: Evidence, *, guess: bool
             result = f"{port} also {inflect('refuses', addresses)} connections"
             likely = "nothing is listening or a firewall is rejecting them"
         case "silent":
-            result, likely = (
-                f"{port} {inflect('does', addresses)} not answer either",
-                "a firewall is dropping packets",
-            )
+            result = f"{port} {inflect('does', addresses)} not answer either"
+            likely = "a firewall is dropping packets"
         case "unreachable":
-            result, likely = (
-                f"there is no route to {port} either",
-                "the address is wrong or a route is missing",
-            )
+            result = f"there is no route to {port} either"
+            likely = "the address is wrong or a route is missing"
         case None:
             return ""
-    return (
-        f". From this machine, {result}, so most likely {likely}"
-        if guess
-        else f". From this machine, {result}"
-    )
+    return f". From this machine, {result}" + (f", so most likely {likely}" if guess else "")
 
 
-def _join_addresses(addresses: Sequence[Endpoint]) -> str:
-    return join_some([str(address) for address in addresses])
+def _join_addresses(gaps: Sequence[Gap]) -> str:
+    return join_some([str(address) for address in _addresses(gaps)])
 
 
-def _join_ports(addresses: Sequence[Endpoint]) -> str:
-    return join_words(list(dict.fromkeys(str(port) for _, port in addresses)))
+def _join_ports(gaps: Sequence[Gap]) -> str:
+    return join_words(list(dict.fromkeys(str(gap.address.port) for gap in gaps)))
 
 
 def _nodes(gaps: Sequence[Gap]) -> list[str]:

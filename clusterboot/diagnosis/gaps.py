@@ -25,12 +25,12 @@ def explain_gaps(bus: BusView, gaps: Iterable[Gap], evidence: Evidence) -> list[
     position = {name: index for index, name in enumerate(bus.names)}
     unexplained = sorted(gaps, key=lambda gap: (position[gap.peer], position[gap.node]))
     problems: list[Problem] = []
-    for rules in (_RULES, _RULES_FOR_SINGLE_NODES):
+    for rules in (_RULES, _NODE_RULES):
         for rule in rules:
             explained: set[Gap] = set()
-            for problem, its_gaps in rule(bus, unexplained, evidence):
+            for problem, group in rule(bus, unexplained, evidence):
                 problems.append(problem)
-                explained.update(its_gaps)
+                explained.update(group)
             unexplained = [gap for gap in unexplained if gap not in explained]
         del unexplained[_MAX_GAPS:]  # the first of the remaining gaps are enough to show the cause
     return problems
@@ -59,9 +59,9 @@ def _old_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iter
 
 
 def _wrong_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
-    for its_gaps in gaps_by_peer(gaps).values():
-        if wrong_address.has_wrong_bus_port(bus, its_gaps, evidence):
-            yield wrong_address.wrong_bus_port_problem(bus, its_gaps, evidence), its_gaps
+    for group in gaps_by_peer(gaps).values():
+        if wrong_address.has_wrong_bus_port(bus, group, evidence):
+            yield wrong_address.wrong_bus_port_problem(bus, group, evidence), group
 
 
 def _published_ports(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
@@ -81,18 +81,16 @@ def _other_source_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence)
 
 def _former_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     peers = gaps_by_peer(gaps).values()
-    former = [
-        its_gaps for its_gaps in peers if all(gap_problems.is_former_address(bus, gap) for gap in its_gaps)
-    ]
-    if moved := [gap for its_gaps in former for gap in its_gaps]:
+    former = [group for group in peers if all(gap_problems.is_former_address(bus, gap) for gap in group)]
+    if moved := [gap for group in former for gap in group]:
         yield gap_problems.moved_problem(bus, moved, evidence), moved
 
 
 def _announced_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
-    for name, its_gaps in gaps_by_peer(gaps).items():
-        if all(gap.address.host != bus.views[name].ip for gap in its_gaps):
+    for name, group in gaps_by_peer(gaps).items():
+        if all(gap.address.host != bus.views[name].ip for gap in group):
             explained = [gap for gap in gaps if name in (gap.node, gap.peer)]
-            yield gap_problems.announced_address_problem(bus, its_gaps, evidence), explained
+            yield gap_problems.announced_address_problem(bus, group, evidence), explained
 
 
 def _network_split(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
@@ -115,21 +113,17 @@ def _cut_off_nodes(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Ite
     isolated = [name for name in isolated if not bus.seen_by(name) and not bus.is_seen(name)]
     for names in [[name] for name in isolated] if len(isolated) < 3 else [isolated]:
         explained = [gap for gap in gaps if gap.node in names or gap.peer in names]
-        yield (
-            gap_problems.cut_off_problem(names, [gap for gap in explained if gap.peer in names], evidence),
-            explained,
-        )
+        incoming = [gap for gap in explained if gap.peer in names]
+        yield gap_problems.cut_off_problem(names, incoming, evidence), explained
 
 
 def _outgoing_blocked(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     outgoing = group_pairs((gap.node, gap) for gap in gaps)
     for name in bus.names:
-        its_gaps = outgoing.get(name, [])
-        reachable = all(
-            evidence.ports.get(gap.address) == "open" or bus.is_seen(gap.peer) for gap in its_gaps
-        )
-        if len(its_gaps) > 1 and reachable and not bus.seen_by(name):
-            yield gap_problems.outgoing_blocked_problem(name, its_gaps, evidence), its_gaps
+        group = outgoing.get(name, [])
+        reachable = all(evidence.ports.get(gap.address) == "open" or bus.is_seen(gap.peer) for gap in group)
+        if len(group) > 1 and reachable and not bus.seen_by(name):
+            yield gap_problems.outgoing_blocked_problem(name, group, evidence), group
 
 
 def _blocked_both_ways(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
@@ -141,35 +135,31 @@ def _blocked_both_ways(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
             yield gap_problems.both_ways_problem(reverse, gap, evidence), [gap, reverse]
 
 
-def _source_address_or_firewall(
-    bus: BusView, gaps: Sequence[Gap], evidence: Evidence
-) -> Iterator[Explanation]:
+def _ambiguous_gaps(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     unclear = (gap for gap in gaps if wrong_address.is_ambiguous(bus, gap, evidence))
-    for its_gaps in gaps_by_peer(unclear).values():
-        yield wrong_address.ambiguous_gap_problem(bus, its_gaps, evidence), its_gaps
+    for group in gaps_by_peer(unclear).values():
+        yield wrong_address.ambiguous_gap_problem(bus, group, evidence), group
 
 
 def _unreachable_peers(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     """Yield one problem per set of peers that the same nodes fail to reach in the same way, up to a limit."""
 
-    def signature(its_gaps: Sequence[Gap]) -> tuple[str | None, ...]:
-        texts = gap_problems.cannot_reach_phrase(bus, its_gaps), gap_problems.symptom_text(its_gaps, evidence)
-        return *texts, evidence.ports.get(its_gaps[0].address)
+    def signature(group: Sequence[Gap]) -> tuple[str | None, ...]:
+        texts = gap_problems.cannot_reach_phrase(bus, group), gap_problems.symptom_text(group, evidence)
+        return *texts, evidence.ports.get(group[0].address)
 
-    similar = group_pairs(
-        (signature(its_gaps), gap) for its_gaps in gaps_by_peer(gaps).values() for gap in its_gaps
-    )
+    similar = group_pairs((signature(group), gap) for group in gaps_by_peer(gaps).values() for gap in group)
     groups = list(similar.values())
-    for its_gaps in groups[:MAX_PER_KIND]:
-        yield gap_problems.unreachable_problem(bus, its_gaps, evidence), its_gaps
-    if more := [gap for its_gaps in groups[MAX_PER_KIND:] for gap in its_gaps]:
+    for group in groups[:MAX_PER_KIND]:
+        yield gap_problems.unreachable_problem(bus, group, evidence), group
+    if more := [gap for group in groups[MAX_PER_KIND:] for gap in group]:
         yield gap_problems.more_gaps_problem(more, evidence), more
 
 
 _RULES: tuple[Rule, ...] = (
     _tls_on_one_side,
-    # Must precede `_just_reconnected`. After a MEET, a node on its old port has a link until the next ping, so it
-    # could be mistaken for a node that has just come back.
+    # Must precede `_just_reconnected`. After a MEET, a node on its old port has a link until the next ping,
+    # so it could be mistaken for a node that has just come back.
     _old_bus_port,
     _just_reconnected,
     _wrong_bus_port,
@@ -180,9 +170,4 @@ _RULES: tuple[Rule, ...] = (
     _network_split,
     _cut_off_nodes,
 )
-_RULES_FOR_SINGLE_NODES: tuple[Rule, ...] = (
-    _outgoing_blocked,
-    _blocked_both_ways,
-    _source_address_or_firewall,
-    _unreachable_peers,
-)
+_NODE_RULES: tuple[Rule, ...] = (_outgoing_blocked, _blocked_both_ways, _ambiguous_gaps, _unreachable_peers)

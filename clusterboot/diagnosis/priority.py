@@ -13,7 +13,7 @@ from clusterboot.nodes.views import group_pairs
 
 
 def prioritize(problems: Iterable[Problem]) -> tuple[Problem, ...]:
-    """Return the problems, most urgent first, omitting those that a more urgent problem replaces.
+    """Return the problems, most urgent first, omitting those that a more urgent problem hides.
 
     Advice that would come too early is changed:
 
@@ -23,14 +23,14 @@ def prioritize(problems: Iterable[Problem]) -> tuple[Problem, ...]:
     """
     by_rank = group_pairs((_rank(problem), problem) for problem in dict.fromkeys(problems))
     shown: list[Problem] = []
-    replaced: set[object] = set()
+    hidden: set[object] = set()
     for rank in sorted(by_rank):
         shown += [
             problem
             for problem in by_rank[rank]
-            if replaced.isdisjoint((problem.code, problem.exit, (problem.code, problem.node)))
+            if hidden.isdisjoint((problem.code, problem.exit, (problem.code, problem.node)))
         ]
-        replaced.update(*(problem.hides for problem in by_rank[rank]))
+        hidden.update(*(problem.hides for problem in by_rank[rank]))
     first = _rank(shown[0]) if shown else Urgency.WARNING
     if any(problem.exit is Exit.NODE for problem in shown):
         shown = [*map(_without_release_advice, shown)]

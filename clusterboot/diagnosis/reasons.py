@@ -84,15 +84,11 @@ class Facts:
         self.unserved = _unserved_slots(verdict, judge, views)
         self.before_redis_7 = any(0 < view.version.major < 7 for view in self.views.values())
         # Nodes whose own CLUSTER NODES line differs from the plan. Peers may merely be repeating that line.
-        self.off_plan = {
-            name: self.views[name].me for name, health in self.nodes.items() if name in health.stale
-        }
-        # The nodes in `off_plan` that are planned as replicas and have not started replicating their primary yet.
-        self.pending_replicas = {
-            name: judge.target.primary_of[name]
-            for name, me in self.off_plan.items()
-            if name in judge.target.primary_of and not me.slots
-        }
+        self.off_plan = {name: views[name].me for name, health in self.nodes.items() if name in health.stale}
+        # The nodes in `off_plan` that are planned as replicas and do not replicate their primary yet.
+        planned = judge.target.primary_of
+        slotless = (name for name, me in self.off_plan.items() if not me.slots)
+        self.pending_replicas = {name: planned[name] for name in slotless if name in planned}
 
     def is_pending(self, name: str) -> bool:
         """Whether a node only needs to start replicating its primary, or to be given unassigned slots."""
@@ -101,9 +97,8 @@ class Facts:
         # still waiting for its slots.
         takes_over = me.primary is not None and me.primary not in self.judge.names
         is_primary = name not in target.primary_of and (takes_over or not me.is_replica)
-        return name in self.pending_replicas or (
-            is_primary and me.slots == target.places[name].slots - self.unserved
-        )
+        awaits_slots = is_primary and me.slots == target.places[name].slots - self.unserved
+        return awaits_slots or name in self.pending_replicas
 
 
 def with_reasons(verdict: Verdict, judge: Judge, views: Views, away: Mapping[str, Problem]) -> Verdict:
@@ -132,7 +127,7 @@ def memory_problems(judge: Judge, views: Views) -> Iterator[Problem]:
     if full and not judge.mesh_only:
         yield not_ready(
             "writes-refused",
-            f"{join_some(full)} {inflect('rejects', full)} writes (OOM) because maxmemory has been reached and "
+            f"{with_verb(full, 'rejects')} writes (OOM) because maxmemory has been reached and "
             "maxmemory-policy leaves nothing to evict.",
             full[0],
             hint="raise maxmemory, delete keys, or move slots. To move slots, add a node (or set "
@@ -178,34 +173,30 @@ def _writes_refused(facts: Facts) -> Iterator[Problem]:
     if primaries := [name for name in names if name not in (*unconfirmed, *replicas)]:
         yield _cannot_save_problem(
             primaries,
-            f"{join_some(primaries)} {inflect('rejects', primaries)} all client writes (MISCONF) because "
+            f"{with_verb(primaries, 'rejects')} all client writes (MISCONF) because "
             f"{inflect('it', primaries)} cannot save {inflect('its', primaries)} data.",
         )
     if replicas:
         yield _cannot_save_problem(
             replicas,
-            f"{join_some(replicas)} {inflect('replicates', replicas)} another node and cannot save "
-            f"{inflect('its', replicas)} data (MISCONF). The next write will crash {inflect('its', replicas)} "
-            "server unless replica-ignore-disk-write-errors is set to yes.",
+            f"{with_verb(replicas, 'replicates')} another node and cannot save "
+            f"{inflect('its', replicas)} data (MISCONF). The next write will crash "
+            f"{inflect('its', replicas)} server unless replica-ignore-disk-write-errors is set to yes.",
         )
     if unconfirmed:
         yield _cannot_save_problem(
             unconfirmed,
-            f"{join_some(unconfirmed)} most likely {inflect('rejects', unconfirmed)} all client writes because a save "
-            "failed (INFO persistence). PING would confirm this, but this user is not allowed to run it.",
+            f"{join_some(unconfirmed)} most likely {inflect('rejects', unconfirmed)} all client writes "
+            "because a save failed (INFO persistence). PING would confirm this, but this user is not "
+            "allowed to run it.",
         )
 
 
 def _cannot_save_problem(names: Sequence[str], message: str) -> Problem:
-    return not_ready(
-        "writes-refused",
-        message,
-        names[0],
-        hint="save the data, or the error persists until the next save, up to an hour after space is freed",
-        commands=(call_line(names, "BGSAVE SCHEDULE"),),
-        server_steps=f"free disk space on {join_words(names)}, or fix any other cause shown in the server log",
-        lasting=Lasting.UNTIL_FIXED,
-    )
+    step = f"free disk space on {join_words(names)}, or fix any other cause shown in the server log"
+    hint = "save the data, or the error persists until the next save, up to an hour after space is freed"
+    problem = not_ready("writes-refused", message, names[0], lasting=Lasting.UNTIL_FIXED)
+    return problem.with_hint(hint, server_steps=step, commands=(call_line(names, "BGSAVE SCHEDULE"),))
 
 
 def _link_and_role_problems(facts: Facts) -> Iterator[Problem]:
@@ -213,11 +204,8 @@ def _link_and_role_problems(facts: Facts) -> Iterator[Problem]:
     off_plan = facts.off_plan
     claims = {me.id: me.assignment for me in off_plan.values()}
     # Find the lines in which peers merely repeat what a node in `off_plan` says about itself.
-    repeats = (
-        {id(peer) for peer in facts.views.lines if peer.assignment == claims.get(peer.id)}
-        if off_plan
-        else set()
-    )
+    lines = facts.views.lines if off_plan else ()
+    repeats = {id(peer) for peer in lines if peer.assignment == claims.get(peer.id)}
     for name, health in facts.nodes.items():
         yield from _link_problems(facts, name, health)
         stale = [other for other in health.stale if other != name or not facts.is_pending(name)]
@@ -290,18 +278,17 @@ def _too_few_replicas(facts: Facts) -> Iterator[Problem]:
         good, wanted = view.good_replicas
         attached = sum(other.me.primary == view.id for other in facts.views.values())
         message = (
-            f"{view.name} rejects all client writes (NOREPLICAS) because it needs {count_of(wanted, 'replica')} "
-            f"in sync (min-replicas-to-write) but has {good}."
+            f"{view.name} rejects all client writes (NOREPLICAS) because it needs "
+            f"{count_of(wanted, 'replica')} in sync (min-replicas-to-write) but has {good}."
         )
         problem = symptom("replicas-too-few", message, view.name)
         if attached >= wanted:
             yield problem.with_hint("wait until its replicas are in sync")
         else:
-            yield problem._replace(lasting=Lasting.UNTIL_FIXED).with_hint(
-                f"lower min-replicas-to-write to {attached}, both at runtime and in the config file",
-                commands=(call_line([view.name], f"CONFIG SET min-replicas-to-write {attached}"),),
-                server_steps="if you cannot risk losing any write, start or add replicas instead, and stop here",
-            )
+            step = "if you cannot risk losing any write, start or add replicas instead, and stop here"
+            hint = f"lower min-replicas-to-write to {attached}, both at runtime and in the config file"
+            lines = (call_line([view.name], f"CONFIG SET min-replicas-to-write {attached}"),)
+            yield problem._replace(hint=hint, server_steps=step, commands=lines, lasting=Lasting.UNTIL_FIXED)
 
 
 def _cluster_down(facts: Facts) -> Iterator[Problem]:

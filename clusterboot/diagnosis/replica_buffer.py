@@ -17,8 +17,8 @@ from clusterboot.nodes.views import to_int
 LIMIT_SETTING = "client-output-buffer-limit"
 _COUNTER = "client_output_buffer_limit_disconnections"
 _REPLICA_LIMITS = re.compile(r"(?:slave|replica) (\d{1,19}) (\d{1,19}) ", re.ASCII)
-# The advice is to multiply the limit by _FACTOR, and to set at least _LEAST_MEGABYTES. Never advise removing
-# the limit. The primary could then run out of memory while it holds the only copy of a key.
+# The advice is to multiply the limit by _GROWTH_FACTOR, and to set at least _MIN_MEGABYTES. Never advise
+# removing the limit. The primary could then run out of memory while it holds the only copy of a key.
 _GROWTH_FACTOR, _MIN_MEGABYTES = 4, 1024
 
 
@@ -39,12 +39,9 @@ class BufferStats(NamedTuple):
     def parse(cls, primary: str, stats: Mapping[str, str], setting: str) -> Self:
         """Build a reading from the fields of INFO stats and the value of client-output-buffer-limit."""
         limits = _REPLICA_LIMITS.search(setting)
-        return cls(
-            primary,
-            max(map(int, limits.groups())) if limits else None,
-            to_int(stats.get("sync_full", "")),
-            to_int(stats[_COUNTER]) if _COUNTER in stats else None,
-        )
+        limit = max(map(int, limits.groups())) if limits else None
+        disconnections = to_int(stats[_COUNTER]) if _COUNTER in stats else None
+        return cls(primary, limit, to_int(stats.get("sync_full", "")), disconnections)
 
 
 def has_overflowed(before: BufferStats, after: BufferStats) -> bool:
@@ -62,28 +59,25 @@ def overflow_problem(replica: str, before: BufferStats, after: BufferStats) -> P
         return None
     primary = after.primary
     message = (
-        f"{replica} is not in sync with {primary}. Writes during each full sync exceed the {LIMIT_SETTING} on "
-        f"{primary}, so the sync starts over (sync_full and {_COUNTER} are rising in INFO stats)."
+        f"{replica} is not in sync with {primary}. Writes during each full sync exceed the {LIMIT_SETTING} "
+        f"on {primary}, so the sync starts over (sync_full and {_COUNTER} are rising in INFO stats)."
     )
-    # Not SETTING, because a sync succeeds as soon as clients write less.
-    lasting = Lasting.NETWORK
-    return not_ready(
-        "replica-out-of-sync", message, replica, primary, **raise_limit_remedy(after), lasting=lasting
-    )
+    remedy = raise_limit_remedy(after)
+    # Not UNTIL_FIXED, because a sync succeeds as soon as clients write less.
+    return not_ready("replica-out-of-sync", message, replica, primary, **remedy, lasting=Lasting.NETWORK)
 
 
 def raise_limit_remedy(buffer: BufferStats) -> Remedy:
     """Return the remedy that gives a primary a larger buffer for its replicas."""
     primary = buffer.primary
     if buffer.limit is None:
-        return {
-            "hint": f"raise the {LIMIT_SETTING} for replicas on {primary}, or reduce client writes for a while"
-        }
+        hint = f"raise the {LIMIT_SETTING} for replicas on {primary}, or reduce client writes for a while"
+        return {"hint": hint}
     hint = (
-        f"if {primary} has {_next_limit_mb(buffer)} MB of memory to spare, raise its limit, both at runtime and in "
-        "its config file; otherwise reduce client writes for a while"
+        f"if {primary} has {_next_limit_mb(buffer)} MB of memory to spare, raise its limit, both at runtime "
+        "and in its config file; otherwise reduce client writes for a while"
     )
-    return {"hint": hint, "commands": (_raise_command(buffer),)}
+    return {"hint": hint, "commands": (_config_line(buffer),)}
 
 
 def overflow_remark(buffer: BufferStats, replicas: int) -> str:
@@ -96,11 +90,11 @@ def overflow_remark(buffer: BufferStats, replicas: int) -> str:
         return ""
     counted = "" if buffer.disconnections is None else f", {_COUNTER}:{buffer.disconnections}"
     remark = (
-        f"if the sync keeps starting over, the {LIMIT_SETTING} on {buffer.primary} may be too small (INFO stats: "
-        f"sync_full:{buffer.syncs}{counted})"
+        f"if the sync keeps starting over, the {LIMIT_SETTING} on {buffer.primary} may be too small (INFO "
+        f"stats: sync_full:{buffer.syncs}{counted})"
     )
     return (
-        remark if buffer.limit is None else f"{remark}. If it has enough memory, run {_raise_command(buffer)}"
+        remark if buffer.limit is None else f"{remark}. If it has enough memory, run {_config_line(buffer)}"
     )
 
 
@@ -109,5 +103,5 @@ def _next_limit_mb(buffer: BufferStats) -> int:
     return max(_MIN_MEGABYTES, _GROWTH_FACTOR * (buffer.limit or 0) // 2**20)
 
 
-def _raise_command(buffer: BufferStats) -> str:
+def _config_line(buffer: BufferStats) -> str:
     return call_line([buffer.primary], f"CONFIG SET {LIMIT_SETTING} 'replica {_next_limit_mb(buffer)}mb 0 0'")

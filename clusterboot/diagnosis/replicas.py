@@ -22,7 +22,7 @@ from clusterboot.nodes.waiting_replicas import HOLD_MIN_SECONDS
 from clusterboot.safety.held_syncs import hold_warnings, save_and_stop_step
 from clusterboot.topology import Node
 
-_LOAD_MODULES_STEP = (
+_LOAD_STEP = (
     "make {0} load the same modules as the other nodes (loadmodule in its config), and start it again"
 )
 # The maximum uptime, in seconds, of a server that crashes on every sync and is restarted by its supervisor.
@@ -53,7 +53,7 @@ def with_sync_crash_advice(problem: Problem, views: Views) -> Problem:
     message = f"{problem.message.removesuffix('.')}. Most likely it exited during its first sync"
     if modules := missing_modules(view, views.values()):
         message += f" because it lacks the {modules}."
-        return problem._replace(message=message).with_hint(server_steps=_LOAD_MODULES_STEP.format(name))
+        return problem._replace(message=message).with_hint(server_steps=_LOAD_STEP.format(name))
     if not view.me.is_replica:
         return problem
     cause = f"fix the cause shown in the log of {name}, such as too little memory"
@@ -72,9 +72,7 @@ class _Replica:
         self.info = {**view.info, **evidence.replication.get(view.name, {})}
         self.link = self.info.get("master_link_status", "unknown")  # to its primary: up, down, …
         address = Endpoint(self.info.get("master_host", ""), to_int(self.info.get("master_port", "")))
-        self.dialed = (
-            str(address) if all(address) else self.primary
-        )  # the address that it dials for its primary
+        self.dialed = str(address) if all(address) else self.primary  # where it connects to its primary
         primary_info = evidence.replication.get(self.primary, {})
         self.state = sync_state(view, primary_info, views)  # its state according to its primary
         # A primary lists only the replicas that it has accepted. If it lists this replica, the errors that it
@@ -88,7 +86,7 @@ class _Replica:
         replicas = to_int(primary_info.get("connected_slaves", ""))
         self.sync_repeats = evidence.syncs.get(self.primary, 0) > max(1, replicas)
         self.buffers = evidence.buffers.get(self.primary)
-        self.overflow_remark = overflow_remark(self.buffers[1], replicas) if self.buffers else ""  # a remark
+        self.overflow_remark = overflow_remark(self.buffers[1], replicas) if self.buffers else ""
 
     def problem(self, code: str, message: str, hint: str | None, **fields: Any) -> Problem:
         return not_ready(code, message, self.name, self.peer, hint, **fields)
@@ -97,9 +95,9 @@ class _Replica:
         message = f"{self.name} is not in sync with {self.primary}{detail}."
         return self.problem(code, message, hint, **fields)
 
-    def lag_problem(self, detail: str, hint: str | None, *, passes: bool = False, **fields: Any) -> Problem:
-        lasting = Lasting.TRANSIENT if passes else Lasting.NETWORK
-        return self.sync_problem("replica-out-of-sync", detail, hint, lasting=lasting, **fields)
+    def lag_problem(self, cause: str, hint: str | None, *, transient: bool = False, **fields: Any) -> Problem:
+        lasting = Lasting.TRANSIENT if transient else Lasting.NETWORK
+        return self.sync_problem("replica-out-of-sync", cause, hint, lasting=lasting, **fields)
 
 
 def _versions_differ(replica: _Replica) -> Iterator[Problem]:
@@ -111,13 +109,13 @@ def _primary_lost(replica: _Replica) -> Iterator[Problem]:
     primary = replica.view.line_for(replica.view.me.primary or "")
     if primary and primary.id not in replica.views.names and primary.ip and not primary.healthy:
         message = (
-            f"{replica.name} has lost its primary, {primary.address}, and should take over once a majority of "
-            "the primaries list that node as fail (CLUSTER NODES)."
+            f"{replica.name} has lost its primary, {primary.address}, and should take over once a majority "
+            "of the primaries list that node as fail (CLUSTER NODES)."
         )
         wait = duration(replica.view.node_timeout)
         hint = f"check again in a little over {wait} (cluster-node-timeout)"
-        replaces = frozenset({"state-fail", "slots-missing"})
-        yield replica.problem("replica-waits", message, hint, hides=replaces)
+        hides = frozenset({"state-fail", "slots-missing"})
+        yield replica.problem("replica-waits", message, hint, hides=hides)
 
 
 def _just_synced(replica: _Replica) -> Iterator[Problem]:
@@ -133,9 +131,8 @@ def _old_primary_address(replica: _Replica) -> Iterator[Problem]:
         known = ("", None, source.ip, source.me.ip, source.config.get("cluster-announce-ip"))
         if replica.info.get("master_host") not in known or dials_old_address(view, source):
             detail = f" because it still connects to the primary's old address, {replica.dialed}"
-            yield replica.lag_problem(
-                detail, f"run '{UP}' to give {replica.name} the new address", commands=(UP,)
-            )
+            hint = f"run '{UP}' to give {replica.name} the new address"
+            yield replica.lag_problem(detail, hint, commands=(UP,))
 
 
 def _dials_port_for_other_protocol(replica: _Replica) -> Iterator[Problem]:
@@ -167,24 +164,21 @@ def _dials_port_for_other_protocol(replica: _Replica) -> Iterator[Problem]:
 def _lacks_module(replica: _Replica) -> Iterator[Problem]:
     evidence, primary = replica.evidence, replica.primary
     modules = missing_modules(replica.view, [replica.source] if replica.source else [])
-    restarted = to_int(
-        replica.info.get("uptime_in_seconds", "")
-    ) < _CRASH_LOOP_SECONDS + evidence.sync_delay.get(primary, 0)
+    uptime = to_int(replica.info.get("uptime_in_seconds", ""))
+    restarted = uptime < _CRASH_LOOP_SECONDS + evidence.sync_delay.get(primary, 0)
     can_sync = replica.link == "down" and not replica.denied and primary not in evidence.failed_saves
     if modules and restarted and can_sync:
         detail = f". It lacks the {modules}, and it exits whenever a sync includes data from such a module"
-        yield replica.lag_problem(detail, None, server_steps=_LOAD_MODULES_STEP.format(replica.name))
+        yield replica.lag_problem(detail, None, server_steps=_LOAD_STEP.format(replica.name))
 
 
 def _primary_cannot_save(replica: _Replica) -> Iterator[Problem]:
     primary, unsaved = replica.primary, replica.evidence.failed_saves
     if primary in unsaved and replica.link == "down":
-        detail = (
-            f". Syncs fail because {primary} cannot save its data (rdb_last_bgsave_status:err in INFO "
-            "persistence)"
-        )
+        symptom = "rdb_last_bgsave_status:err in INFO persistence"
+        detail = f". Syncs fail because {primary} cannot save its data ({symptom})"
         hint = f"check the log of {primary}. Most likely its disk is full or it lacks file permissions"
-        yield replica.lag_problem(detail, hint, passes=unsaved[primary] and not replica.sync_repeats)
+        yield replica.lag_problem(detail, hint, transient=unsaved[primary] and not replica.sync_repeats)
 
 
 def _buffer_overflows(replica: _Replica) -> Iterator[Problem]:
@@ -196,11 +190,9 @@ def _syncs_fail(replica: _Replica) -> Iterator[Problem]:
     if not replica.sync_repeats:
         return
     name, primary = replica.name, replica.primary
-    detail = (
-        f". Full syncs keep starting over and never finish (sync_full is rising in INFO stats on {primary})"
-    )
+    symptom = f"sync_full is rising in INFO stats on {primary}"
     log = f"check the log of {name} (most likely its disk is full, or it cannot read what {primary} sends)"
-    problem = replica.lag_problem(detail, log)
+    problem = replica.lag_problem(f". Full syncs keep starting over and never finish ({symptom})", log)
     buffer = replica.buffers[1] if replica.buffers else None
     # On a server that does not count disconnections, only its log shows whether the limit is the cause.
     if buffer and buffer.disconnections is None and buffer.limit != 0:
@@ -233,8 +225,8 @@ def _cannot_log_in(replica: _Replica) -> Iterator[Problem]:
             remedy = {"hint": f"set masterauth and masteruser on {replica.name}; {replica.evidence.rerun}"}
         yield replica.sync_problem(
             "replica-turned-away",
-            f"{replica.rejected_prefix} logins with {replica.denied} (INFO errorstats). Most likely masterauth or "
-            f"masteruser on {replica.name} does not match what {replica.primary} expects",
+            f"{replica.rejected_prefix} logins with {replica.denied} (INFO errorstats). Most likely "
+            f"masterauth or masteruser on {replica.name} does not match what {replica.primary} expects",
             **remedy,
             lasting=Lasting.UNTIL_FIXED,
         )
@@ -244,7 +236,7 @@ def _sync_in_progress(replica: _Replica) -> Iterator[Problem]:
     if replica.info.get("master_sync_in_progress") == "1":
         log = f"If it is still not in sync after that, check the log of {replica.name}"
         hint = f"wait for the sync to finish, for example with --wait 60. {log}"
-        problem = replica.lag_problem(" yet. A sync is in progress (INFO replication)", hint, passes=True)
+        problem = replica.lag_problem(" yet. A sync is in progress (INFO replication)", hint, transient=True)
         yield problem.with_remarks(replica.overflow_remark)
 
 
@@ -260,13 +252,11 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
         # less data. The sync would delete the replica's newer writes.
         if source and bytes_ahead(replica.view, source) <= 0:
             sooner = f", or start it immediately with CONFIG SET repl-diskless-sync-delay 0 on {primary}"
-    detail = (
-        f" yet. It is waiting (state=wait_bgsave in INFO replication on {primary}) because {primary} {cause}"
-    )
+    symptom = f"state=wait_bgsave in INFO replication on {primary}"
+    detail = f" yet. It is waiting ({symptom}) because {primary} {cause}"
     log = f"If it is still waiting after that, check the log of {name}"
-    problem = replica.sync_problem(
-        "replica-waits", detail, f"wait for the sync, for example with --wait 60{sooner}. {log}"
-    )
+    hint = f"wait for the sync, for example with --wait 60{sooner}. {log}"
+    problem = replica.sync_problem("replica-waits", detail, hint)
     if source is not None and not source.config:
         problem = problem.with_remarks(
             f"{primary} rejects CONFIG, so a held sync cannot be detected. If you put the sync on hold, back "
@@ -276,9 +266,7 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
     problem = problem.with_remarks(replica.overflow_remark)
     # A delay as long as an hour means that the user has put full syncs on hold.
     for held in hold_warnings(replica.views) if delay > HOLD_MIN_SECONDS else ():
-        problem = replica.sync_problem(
-            "replica-waits", detail, **held.remedy, kind=held.kind, lasting=Lasting.UNTIL_FIXED
-        )
+        problem = problem.with_hint(**held.remedy)._replace(kind=held.kind, lasting=Lasting.UNTIL_FIXED)
         # While the hold has to stay, other problems come first. Keys are compared once the cluster is up.
         if held.kind is not Kind.RELEASES_HOLD:
             problem = problem._replace(urgency=Urgency.SYMPTOM)
@@ -294,8 +282,9 @@ def _connections_rejected(replica: _Replica) -> Iterator[Problem]:
 
 def _link_down(replica: _Replica) -> Iterator[Problem]:
     never = " and has never been up" if replica.info.get("master_link_down_since_seconds") == "-1" else ""
+    link = f"Its link to {replica.dialed} is {replica.link}{never}"
     yield replica.lag_problem(
-        f". Its link to {replica.dialed} is {replica.link}{never}, and no sync is in progress (INFO replication)",
+        f". {link}, and no sync is in progress (INFO replication)",
         f"check the log of {replica.name}, its masterauth and tls-replication settings, maxclients on "
         f"{replica.primary}, and the network path to {replica.dialed}",
     ).with_remarks(replica.overflow_remark)
@@ -328,9 +317,9 @@ _RULES: tuple[Callable[[_Replica], Iterator[Problem]], ...] = (
 def sync_state(view: View, primary_info: Mapping[str, str], views: Views) -> str:
     """Return the state that a primary reports for an out-of-sync replica, or an empty string.
 
-    `primary_info` is the primary's INFO replication. It may list the replica at a different address, as happens
-    behind NAT. In that case, use the first replica line whose state is not online, provided that there are at
-    least as many such lines as out-of-sync replicas.
+    `primary_info` is the primary's INFO replication. It may list the replica at a different address, as
+    happens behind NAT. In that case, use the first replica line whose state is not online, provided that
+    there are at least as many such lines as out-of-sync replicas.
     """
     waiting = []
     for key, line in primary_info.items():

@@ -11,7 +11,7 @@ from clusterboot.base.wording import milliseconds
 from clusterboot.errors import Problem, warning
 from clusterboot.nodes.views import group_pairs
 
-# A reply is late if it takes at least FLOOR seconds and at least RATIO times the usual response time.
+# A reply is late if it takes at least this many seconds, and this many times the usual response time.
 MIN_LATE_SECONDS, LATE_RATIO = 0.05, 10
 # A single late reply may be due to a fork or a lost packet, so it takes this many to call a node slow.
 LATE_REPLIES = 3
@@ -23,7 +23,7 @@ class Timing(NamedTuple):
     """A node's timings, in seconds.
 
     `replies` has the time of each sampled reply. `look` is the total time for all of the look's queries.
-    `slow_command` is set if its slow log shows that a command recently blocked it for at least `MIN_LATE_SECONDS`.
+    `slow_command` is set if its slow log has a recent command that took at least `MIN_LATE_SECONDS`.
     """
 
     replies: tuple[float, ...]
@@ -80,8 +80,8 @@ def nodes_to_resample(timings: Mapping[str, Timing]) -> dict[str, float]:
     def is_suspect(name: str) -> bool:
         timing = timings[name]
         # The first threshold excludes a node that is just far away: even with TLS and login, a look takes
-        # fewer than `LATE_RATIO` round trips. The second excludes a busy machine, where all looks are slow and
-        # vary widely.
+        # fewer than `LATE_RATIO` round trips. The second excludes a busy machine, where all looks are slow
+        # and vary widely.
         slow_look = timing.look - usual_look >= max(late_threshold(timing.response), 2 * usual_look)
         return timing.response >= limits[name] or timing.slow_command or slow_look
 
@@ -95,9 +95,6 @@ def slow_node_warnings(timings: Mapping[str, Timing]) -> Iterator[Problem]:
         timing = timings[name]
         if timing.is_often_late(late_threshold(usual)):
             times = f"{milliseconds(timing.response)} instead of {milliseconds(usual)}"
-            yield warning(
-                "node-slow",
-                f"{name} answers much more slowly than the other nodes: {times}.",
-                name,
-                hint=f"check for slow commands with '{call_line([name], 'SLOWLOG GET')}'",
-            )
+            message = f"{name} answers much more slowly than the other nodes: {times}."
+            hint = f"check for slow commands with '{call_line([name], 'SLOWLOG GET')}'"
+            yield warning("node-slow", message, name, hint=hint)

@@ -55,8 +55,8 @@ class Verdict(NamedTuple):
     """Whether the cluster is Ready or at least a mesh, and what is wrong with each node.
 
     `reasons` explain why it is not Ready, and are filled in by `diagnosis.reasons`. `links` counts the links
-    seen, out of `total_links` = N(N-1). `covered` holds the slots that have an owner, and `served` the slots for
-    which clients get replies (`served_slots`).
+    seen, out of `total_links` = N(N-1). `covered` holds the slots that have an owner, and `served` the slots
+    for which clients get replies (`served_slots`).
     """
 
     ready: bool

@@ -17,7 +17,8 @@ def seconds_to_confirm_all(reasons: Iterable[Problem], meet_retry: float = 0.0) 
 
     Returns inf if any reason may still clear. `meet_retry` is the seconds until a lost MEET is sent again.
     """
-    return max((_seconds_to_confirm(reason, meet_retry) for reason in reasons), default=inf)
+    seconds = {**_CONFIRM_SECONDS, Lasting.NETWORK: _CONFIRM_SECONDS[Lasting.NETWORK] + meet_retry}
+    return max((seconds.get(reason.lasting, inf) for reason in reasons), default=inf)
 
 
 def seconds_to_confirm_any(reasons: Sequence[Problem]) -> float:
@@ -28,14 +29,5 @@ def seconds_to_confirm_any(reasons: Sequence[Problem]) -> float:
     # A problem that normally needs `up` may still clear while a node is unreachable, because another node may
     # take over from that node.
     away = any(reason.exit is Exit.NODE for reason in reasons)
-    for_up = inf if away else _CONFIRM_SECONDS[Lasting.UNTIL_FIXED]
-    return min(
-        (for_up if reason.lasting is Lasting.UNTIL_UP else _seconds_to_confirm(reason) for reason in reasons),
-        default=inf,
-    )
-
-
-def _seconds_to_confirm(reason: Problem, meet_retry: float = 0.0) -> float:
-    return _CONFIRM_SECONDS.get(reason.lasting, inf) + (
-        meet_retry if reason.lasting is Lasting.NETWORK else 0.0
-    )
+    seconds = {**_CONFIRM_SECONDS, Lasting.UNTIL_UP: inf if away else _CONFIRM_SECONDS[Lasting.UNTIL_FIXED]}
+    return min((seconds.get(reason.lasting, inf) for reason in reasons), default=inf)

@@ -13,12 +13,12 @@ removes a known ID.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_loopback_address
 from clusterboot.base.command_lines import UP, call_line, config_set_lines
 from clusterboot.base.slots import SLOT_COUNT
-from clusterboot.base.wording import inflect, it_or_them, join_some, join_words
+from clusterboot.base.wording import inflect, it_or_them, join_some, join_words, with_verb
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, bus_problem
 from clusterboot.diagnosis.gap_problems import cannot_reach_phrase, is_handshake_stuck, symptom_text
 from clusterboot.errors import Lasting, Problem, Remedy, Urgency, join_steps
@@ -29,7 +29,7 @@ from clusterboot.safety.held_syncs import unheld_nodes
 from clusterboot.safety.newer_replicas import promote_remedy
 
 # Fields of CLUSTER INFO.
-_COUNTER_FIELDS = (
+_COUNTERS = (
     *("cluster_stats_messages_ping_sent", "cluster_stats_messages_ping_received"),
     *("cluster_stats_messages_meet_sent", "cluster_stats_messages_meet_received"),
     *("cluster_current_epoch", "cluster_my_epoch"),
@@ -67,8 +67,8 @@ def source_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence
     hosts = sorted({host for gap in gaps for host in unexpected_sources(bus, gap, evidence)})
     return bus_problem(
         "announce-ip-missing",
-        f"{join_some(names)} {inflect('connects', names)} to {join_some(nodes)} from {join_some(hosts)}. "
-        f"Because {ANNOUNCE_IP} is not set, {join_some(nodes)} {inflect('dials', nodes)} back to that address, "
+        f"{with_verb(names, 'connects')} to {join_some(nodes)} from {join_some(hosts)}. "
+        f"Because {ANNOUNCE_IP} is not set, {with_verb(nodes, 'dials')} back to that address, "
         "which is wrong (CLUSTER NODES).",
         names[0],
         nodes[0],
@@ -96,9 +96,10 @@ def ambiguous_gap_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence)
     nodes = [gap.node for gap in gaps]
     node = nodes[0] if len(nodes) == 1 else None
     message = (
-        f"{cannot_reach_phrase(bus, gaps)} {name} on its bus port {address}: {symptom_text(gaps, evidence)}. From this "
-        f"machine, the port accepts connections, so most likely {name} connects to {join_some(nodes)} from "
-        f"an address other than {address.host}, or there is a firewall between the nodes."
+        f"{cannot_reach_phrase(bus, gaps)} {name} on its bus port {address}: {symptom_text(gaps, evidence)}. "
+        f"From this machine, the port accepts connections, so most likely {name} connects to "
+        f"{join_some(nodes)} from an address other than {address.host}, or there is a firewall "
+        "between the nodes."
     )
     fallback = f"If the problem persists, open TCP port {address.port} on {name} to the other nodes"
     hint = f"{_ANNOUNCE_HINT}; {evidence.rerun}. {fallback}"
@@ -111,9 +112,8 @@ def _announce_commands(bus: BusView) -> tuple[str, ...]:
     Every node needs cluster-announce-ip. If only some have it, they lose track of a peer without it as soon
     as that peer sends its next ping (nodeUpdateAddressIfNeeded).
     """
-    return config_set_lines(
-        {name: {ANNOUNCE_IP: bus.endpoint(name).host} for name in bus.names if _announces_no_ip(bus, name)}
-    )
+    names = (name for name in bus.names if _announces_no_ip(bus, name))
+    return config_set_lines({name: {ANNOUNCE_IP: bus.endpoint(name).host} for name in names})
 
 
 def is_port_mapped(bus: BusView, gap: Gap) -> bool:
@@ -131,20 +131,15 @@ def _announces_own_port(view: View) -> bool:
 def mapped_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for nodes that announce their port inside a container, not the published port."""
     names = list(dict.fromkeys(gap.peer for gap in gaps))
-    ports = {name: bus.nodes[name].port for name in bus.names}
-    settings = {
-        name: {
-            ANNOUNCE_IP: bus.endpoint(name).host,
-            ANNOUNCE_PORT: port,
-            ANNOUNCE_BUS_PORT: port + BUS_OFFSET,
-        }
-        for name, port in ports.items()
-        if bus.views[name].me.port != port
-    }
+    settings = {}
+    for name in bus.names:
+        host, port = bus.endpoint(name).host, bus.nodes[name].port
+        if bus.views[name].me.port != port:
+            settings[name] = {ANNOUNCE_IP: host, ANNOUNCE_PORT: port, ANNOUNCE_BUS_PORT: port + BUS_OFFSET}
     return bus_problem(
         "announce-port-missing",
         f"{cannot_reach_phrase(bus, gaps)} {join_some(names)} on port {bus.views[names[0]].me.port}, which "
-        f"{inflect('it', names)} {inflect('announces', names)}: {symptom_text(gaps, evidence)}. However, clusterboot "
+        f"{inflect('it announces', names)}: {symptom_text(gaps, evidence)}. However, clusterboot "
         f"reached {join_some([str(Endpoint(bus.views[name].ip, bus.nodes[name].port)) for name in names])}, "
         "which is typical of published container ports.",
         names[0],
@@ -168,11 +163,10 @@ def has_wrong_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
     real = _real_bus_address(bus, name)
     if real is None or real.host != dialed.host or evidence.ports.get(real) != "open":
         return False
-    return (
-        evidence.ports.get(dialed) != "open"
-        or is_handshake_stuck(gaps, evidence)
-        or dialed in _used_addresses(bus, name)
-    )
+    # The announced port may be in use for something else: a client port, or another node's bus port.
+    in_use = [Endpoint(view.ip, bus.nodes[other].port) for other, view in bus.views.items()]
+    in_use += [bus.endpoint(other) for other in bus.names if other != name]
+    return evidence.ports.get(dialed) != "open" or is_handshake_stuck(gaps, evidence) or dialed in in_use
 
 
 def _real_bus_address(bus: BusView, name: str) -> Endpoint | None:
@@ -189,18 +183,12 @@ def _real_bus_address(bus: BusView, name: str) -> Endpoint | None:
     return Endpoint(view.ip, real) if real not in (0, announced) else None
 
 
-def _used_addresses(bus: BusView, name: str) -> Iterable[Endpoint]:
-    """Return the endpoints that are in use for something else: client ports and other nodes' bus ports."""
-    clients = [Endpoint(view.ip, bus.nodes[other].port) for other, view in bus.views.items()]
-    return (*clients, *(bus.endpoint(other) for other in bus.names if other != name))
-
-
 def wrong_bus_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for a node that announces a bus port that it does not listen on."""
     name, dialed = gaps[0].peer, gaps[0].address
     view = bus.views[name]
     real = _real_bus_address(bus, name)
-    assert real is not None, "wrong_port has found it"
+    assert real is not None, "has_wrong_bus_port has found it"
     remove = f"remove {ANNOUNCE_BUS_PORT} from the config file of {name}"
     remedy: Remedy = {
         "server_steps": remove,
@@ -212,8 +200,9 @@ def wrong_bus_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence
         restart = f"run 'SHUTDOWN SAVE' on {name}, and start it again"
         remedy = {"server_steps": join_steps(remove, restart), "hint": evidence.rerun.removeprefix("then ")}
     message = (
-        f"{cannot_reach_phrase(bus, gaps)} {name} at {dialed}, the bus port that it announces ({ANNOUNCE_BUS_PORT} {dialed.port}): "
-        f"{symptom_text(gaps, evidence)}. Its real bus port is {real.port}."
+        f"{cannot_reach_phrase(bus, gaps)} {name} at {dialed}, the bus port that it announces "
+        f"({ANNOUNCE_BUS_PORT} {dialed.port}): {symptom_text(gaps, evidence)}. "
+        f"Its real bus port is {real.port}."
     )
     return bus_problem("announced-bus-port", message, name, **remedy, lasting=Lasting.UNTIL_FIXED)
 
@@ -246,11 +235,11 @@ def forgotten_problem(bus: BusView, evidence: Evidence, peer: str, nodes: Sequen
     """Return the problem for a `peer` that `nodes` reject, including the evidence."""
     dropping = [node for node in nodes if (node, peer) in evidence.dropped]
     if dropping == list(nodes):
-        lists, drops = inflect("lists", nodes), inflect("drops", nodes)
-        symptom = f"{join_some(nodes)} {lists} {peer} and then {drops} it again (CLUSTER NODES)"
+        drops = inflect("drops", nodes)
+        symptom = f"{with_verb(nodes, 'lists')} {peer} and then {drops} it again (CLUSTER NODES)"
     else:
-        pronoun, does = it_or_them(nodes), inflect("does", nodes)
-        symptom = f"{join_some(nodes)} {does} not list {peer}, although {peer} sees {pronoun} (CLUSTER NODES on both)"
+        sees = f"{peer} sees {it_or_them(nodes)}"
+        symptom = f"{with_verb(nodes, 'does')} not list {peer}, although {sees} (CLUSTER NODES on both)"
     address = bus.endpoint(peer)
     if evidence.ports.get(address) == "open":
         symptom += f". From this machine, its bus port {address} accepts connections"
@@ -260,29 +249,24 @@ def forgotten_problem(bus: BusView, evidence: Evidence, peer: str, nodes: Sequen
     ran_forget = list(nodes)
     if not evidence.ran_forget.issuperset(nodes):
         ran_forget = [name for name in bus.names if name in evidence.ran_forget]
-    cause = f"{join_some(ran_forget)} {inflect('was', ran_forget)} told to forget a node (INFO commandstats)"
+    cause = f"{with_verb(ran_forget, 'was')} told to forget a node (INFO commandstats)"
     message = f"{symptom}. {cause}, most likely {peer}, and a forgotten node is rejected for 60 s{caveat}."
+    problem = bus_problem("forgotten", message, nodes[0], peer, lasting=Lasting.MAY_CLEAR)
     if remedy := _takeover_remedy(bus, peer):
-        return bus_problem("forgotten", message, nodes[0], peer, **remedy, lasting=Lasting.MAY_CLEAR)
+        return problem.with_hint(**remedy)
     fallback = f"If the problem persists, open TCP port {address.port} on {peer} to {join_words(nodes)}"
     # A forgotten node without slots does not matter to clients. If slots are unserved, report those first.
     served = len(bus.views.served_slots) in (0, SLOT_COUNT) or bus.views[peer].me.slots
-    urgency = Urgency.CAUSE if served else Urgency.SYMPTOM
-    remedy = {"server_steps": "wait a minute", "hint": f"run '{UP}'. {fallback}", "commands": (UP,)}
-    return bus_problem(
-        "forgotten", message, nodes[0], peer, **remedy, lasting=Lasting.MAY_CLEAR, urgency=urgency
-    )
+    problem = problem._replace(urgency=Urgency.CAUSE if served else Urgency.SYMPTOM)
+    return problem.with_hint(f"run '{UP}'. {fallback}", server_steps="wait a minute", commands=(UP,))
 
 
 def _takeover_remedy(bus: BusView, name: str) -> Remedy | None:
     """Return the remedy that promotes a forgotten primary's replica, if all nodes know such a replica."""
     primary, views = bus.views[name], bus.views.values()
     for replica in views if primary.me.slots else ():
-        if (
-            replica.me.primary == primary.id
-            and replica.in_sync
-            and all(view.line_for(replica.id) for view in views)
-        ):
+        in_sync = replica.me.primary == primary.id and replica.in_sync
+        if in_sync and all(view.line_for(replica.id) for view in views):
             # Clients may still be writing to the forgotten node, which will later sync from this replica.
             advice = f"promote {replica.name}, which all nodes still know, to get the slots served right away"
             return promote_remedy([replica.name], unheld_nodes([replica]), advice)
@@ -306,9 +290,7 @@ def reset_nodes(bus: BusView) -> dict[str, list[str]]:
     for view in views:
         if bus.met or len(view.peers) > 1 or view.id not in listed_ids:
             continue
-        sent, heard, met, met_by, epoch, own = (
-            to_int(view.cluster.get(field, "")) for field in _COUNTER_FIELDS
-        )
+        sent, heard, met, met_by, epoch, own = (to_int(view.cluster.get(field, "")) for field in _COUNTERS)
         if heard and not (sent or met or met_by):
             by_cause.setdefault("nodes.conf listed no other node at startup", []).append(view.name)
         elif epoch > own:

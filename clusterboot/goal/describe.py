@@ -123,9 +123,8 @@ def _member_as_node(peer: Peer, answer: tuple[Endpoint, View] | None) -> Node:
     announce = Announce(peer.ip, None if peer.port == port else peer.port, bus_port)
     announced = node._replace(announce=announce)
     # Without cluster-announce-ip, the node announces nothing: others use the source address of its packets.
-    return (
-        node if any(address_contradictions(Topology((announced,)), Views({view.name: view}))) else announced
-    )
+    contradictions = address_contradictions(Topology((announced,)), Views({view.name: view}))
+    return node if any(contradictions) else announced
 
 
 def _replicas_per_primary(nodes: Collection[Node]) -> int:

@@ -6,8 +6,7 @@ Each warning that mentions --rebalance has a matching step in `stages`.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping
-from functools import partial
+from collections.abc import Callable, Iterator, Mapping
 
 from clusterboot.base.addresses import is_loopback
 from clusterboot.base.command_lines import REBALANCE, UP
@@ -23,7 +22,10 @@ from clusterboot.plan.shares import SlotsOrWeights, plan_moves, slot_shares
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.topology import Node, Topology
 
-_failover_warning = partial(warning, kind=Kind.FAILOVER)
+
+def _failover_warning(fact: str, node: str, peer: str | None, hint: str) -> Problem:
+    message = f"{fact}. The roles from the failover are kept."
+    return warning("failed-over", message, node, peer, hint, kind=Kind.FAILOVER)
 
 
 def difference_warnings(situation: Situation) -> Iterator[Problem]:
@@ -46,9 +48,8 @@ def _roles_differ(situation: Situation) -> Iterator[Problem]:
     topology, formats = situation.topology.without_leaving, situation.formats
     # With mixed versions, also try the layout that ignores versions: the cluster may predate the mix.
     layouts = (situation.fresh, place_nodes(topology)) if formats else (situation.fresh,)
-    yield from min(
-        ([*role_warnings(topology, layout, situation.staying, formats)] for layout in layouts), key=len
-    )
+    options = ([*role_warnings(topology, layout, situation.staying, formats)] for layout in layouts)
+    yield from min(options, key=len)
 
 
 def _primary_count_differs(situation: Situation) -> Iterator[Problem]:
@@ -63,16 +64,14 @@ def _primary_count_differs(situation: Situation) -> Iterator[Problem]:
         return
     if situation.mid_failover or not current or serving == wanted:
         return
-    old_value, new_value = primaries_value(topology, serving), primaries_value(topology, wanted)
-    hint = f"set 'primaries: {new_value}' in the topology and run '{REBALANCE}'"
+    old, new = primaries_value(topology, serving), primaries_value(topology, wanted)
+    hint = f"set 'primaries: {new}' in the topology and run '{REBALANCE}'"
     if topology.primaries:
         hint = f"run '{REBALANCE}' to change the number of primaries"
         serving, wanted = serving - (wanted - topology.primaries), topology.primaries
-    elif (
-        old_value - new_value == serving - wanted
-    ):  # otherwise the topology's roles rule out the current number
-        hint = f"to stay at {old_value}, set 'primaries: {old_value}' in the topology. To change to {new_value}, set "
-        hint += f"'primaries: {new_value}' and run '{REBALANCE}'"
+    elif old - new == serving - wanted:  # otherwise the topology's roles rule out the current number
+        hint = f"to stay at {old}, set 'primaries: {old}' in the topology. To change to {new}, set "
+        hint += f"'primaries: {new}' and run '{REBALANCE}'"
     verb, primaries = "is" if serving == 1 else "are", count_of(serving, "primary", "primaries")
     message = f"there {verb} {primaries}, but the topology calls for {wanted}. The current number is kept."
     yield warning("primaries-differ", message, hint=hint)
@@ -110,16 +109,12 @@ _RULES: tuple[Callable[[Situation], Iterator[Problem]], ...] = (
 def role_warnings(
     topology: Topology, fresh: Placement, current: Places, formats: RdbFormats
 ) -> Iterator[Problem]:
-    """Yield warnings where `current` (the current roles) differ from `fresh` (the roles on fresh nodes)."""
-    declared = declared_primaries(topology)
-    demoted = {
-        current.get(node.name, FRESH).primary for node in topology.nodes if declared_role(node) == "primary"
-    }
+    """Yield warnings where the `current` roles differ from those that `fresh` nodes would get."""
+    primaries = (node.name for node in topology.nodes if declared_role(node) == "primary")
+    demoted = {current.get(name, FRESH).primary for name in primaries}
     # If two nodes have swapped roles, the warning about the new replica names both.
     others = (node for node in topology.nodes if node.name not in demoted)
-    problems = [
-        problem for node in others for problem in _node_role_warnings(topology, node, current, declared)
-    ]
+    problems = [problem for node in others for problem in _node_role_warnings(topology, node, current)]
     yield from problems
     at_risk = [*_majority_at_risk(topology, current, formats)]
     named = {problem.node for problem in problems}
@@ -129,48 +124,33 @@ def role_warnings(
         # An upgrade promotes the newer node, and the older one should not take over again.
         upgraded = not is_readable(formats.get(place.primary or ""), formats.get(name))
         if planned is not None and planned.primary == name and name not in named and not upgraded:
-            message = (
-                f"{name} is a replica of {place.primary}, but would be its primary in a new cluster. The "
-                "roles from the failover are kept."
-            )
+            fact = f"{name} is a replica of {place.primary}, but would be its primary in a new cluster"
             hint = f"run CLUSTER FAILOVER on {name} to swap the roles back"
             hint += "" if at_risk else " (optional)"
-            yield _failover_warning("failed-over", message, name, place.primary, hint)
+            yield _failover_warning(fact, name, place.primary, hint)
     yield from at_risk
 
 
-def _node_role_warnings(
-    topology: Topology, node: Node, current: Places, declared: Collection[str]
-) -> Iterator[Problem]:
+def _node_role_warnings(topology: Topology, node: Node, current: Places) -> Iterator[Problem]:
     name, wanted, role = node.name, node.replica_of, declared_role(node)
     place = current.get(name)
     if place is None:
         return
     if place.role == "replica" and role == "primary":
         hint = f"'{REBALANCE}' swaps the roles back; or swap them in the topology"
-        if all(primary in declared for primary, other in current.items() if other.role == "primary"):
+        if {other for other in current if current[other].role == "primary"} <= declared_primaries(topology):
             edit = "" if topology.primaries else f"{more_primaries_hint(topology, current)}, then "
             hint = f"{edit}run '{REBALANCE}' to make it a primary; or change its role in the topology"
-        message = (
-            f"{name} is a replica of {place.primary}, but the topology lists it as a primary. The roles from "
-            "the failover are kept."
-        )
-        yield _failover_warning("failed-over", message, name, place.primary, hint)
-    elif (
-        place.role == "replica"
-        and wanted
-        and place.primary not in (wanted, current.get(wanted, FRESH).primary)
-    ):
+        fact = f"{name} is a replica of {place.primary}, but the topology lists it as a primary"
+        yield _failover_warning(fact, name, place.primary, hint)
+    elif place.primary and wanted and place.primary not in (wanted, current.get(wanted, FRESH).primary):
         message = f"{name} replicates {place.primary}, but the topology says {wanted}. It is left as it is."
         hint = f"'{REBALANCE}' moves {name}; or change the topology"
         yield warning("replica-moved", message, name, place.primary, hint)
     elif place.role == "primary" and role == "replica":
         hint = f"'{REBALANCE}' swaps the roles or drains the node; or change the topology"
-        message = (
-            f"{name} is a primary, but the topology lists it as a replica. The roles from the failover are "
-            "kept."
-        )
-        yield _failover_warning("failed-over", message, name, wanted, hint)
+        fact = f"{name} is a primary, but the topology lists it as a replica"
+        yield _failover_warning(fact, name, wanted, hint)
 
 
 def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) -> Iterator[Problem]:
@@ -199,19 +179,18 @@ def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) 
         primary = place.primary or ""
         if primary not in primaries - declared or declared_role(nodes[replica]) == "replica":
             continue  # the topology specifies these roles
-        old, new = domains(primary) - domains(replica), domains(replica) - domains(primary)
-        better = any(counts[domain] > limit for domain in old) and all(
-            counts[domain] < limit for domain in new
-        )
-        if better and is_readable(formats.get(replica), formats.get(primary)):
+        source, target = domains(primary) - domains(replica), domains(replica) - domains(primary)
+        relieves = any(counts[domain] > limit for domain in source)
+        has_room = all(counts[domain] < limit for domain in target)
+        if relieves and has_room and is_readable(formats.get(replica), formats.get(primary)):
             primaries.remove(primary)
             to_promote.append(replica)
-            counts.update(new)
-            counts.subtract(old)
+            counts.update(target)
+            counts.subtract(source)
     if max(counts.values()) <= limit:
         message = (
-            f"{crowd_size} of {total} primaries are {crowded}. If they fail together, the remaining primaries "
-            "have no majority, so no replica can take over."
+            f"{crowd_size} of {total} primaries are {crowded}. If they fail together, the remaining "
+            "primaries have no majority, so no replica can take over."
         )
         hint = f"run CLUSTER FAILOVER on {join_words(to_promote)} to spread the primaries out again"
         yield warning("majority-at-risk", message, to_promote[0], current[to_promote[0]].primary, hint)
@@ -227,21 +206,15 @@ def replica_count_warnings(
     layout, and `target` includes the replicas that have yet to join.
     """
     actual, wanted = Counter(target.primary_of.values()), _wanted_replicas(topology, fresh)
-    lacking = [
-        name
-        for name, place in target.places.items()
-        if name in current and place.role == "primary" and place.slots and actual[name] < wanted[name]
-    ]
+    owners = (name for name, place in target.places.items() if place.role == "primary" and place.slots)
+    lacking = [name for name in owners if name in current and actual[name] < wanted[name]]
     if not lacking:
         return
     primary_of = {name: place.primary for name, place in current.items() if place.primary}
-    spare = next(
-        (name for name, primary in primary_of.items() if actual[primary] > wanted.get(primary, 0)), None
-    )
+    spares = (name for name, primary in primary_of.items() if actual[primary] > wanted.get(primary, 0))
     hint = f"add a node to the topology and run '{UP}', which adds it as a replica"
-    if spare:
-        move = f"'{REBALANCE}' reassigns {spare}, a spare replica of {primary_of[spare]}"
-        hint = f"{move}; or {hint}"
+    if spare := next(spares, None):
+        hint = f"'{REBALANCE}' reassigns {spare}, a spare replica of {primary_of[spare]}; or {hint}"
     details = join_some([f"{name} has {actual[name] or 'none'} of {wanted[name]}" for name in lacking])
     primaries = count_of(len(lacking), "primary has", "primaries have")
     message = f"{primaries} fewer replicas than the topology calls for: {details}."
@@ -267,7 +240,7 @@ def _wanted_replicas(topology: Topology, fresh: Placement) -> dict[str, int]:
 def share_warnings(owned: Mapping[str, Slots], wanted: SlotsOrWeights) -> Iterator[Problem]:
     """Yield a warning if slots would have to move, which requires --rebalance.
 
-    The arguments are those of `plan_moves`. Retiring members are not named, because they have their own warning.
+    The arguments are those of `plan_moves`. Retiring members have their own warning, so they are not named.
     """
     steps, goal = plan_moves(owned, wanted), slot_shares(wanted)
     concerned = {name for step in steps for name in (step.node, step.peer)}

@@ -35,9 +35,9 @@ class Goal(NamedTuple):
     `target` is the layout to reach next, and `plan` has the steps to get there. `judge` decides whether later
     looks show a Ready cluster. `stages` has the steps that `--rebalance` takes afterward, stage by stage.
 
-    It is safe to proceed if there are no `refusals`. The refusals in `unconfirmed` count only if a second look
-    confirms them. `clones` has the problems of nodes that share their ID with another server, if a search for
-    such servers has run.
+    It is safe to proceed if there are no `refusals`. The refusals in `unconfirmed` count only if a second
+    look confirms them. `clones` has the problems of nodes that share their ID with another server, if a
+    search for such servers has run.
     """
 
     views: Views
@@ -71,8 +71,8 @@ def examine(
     """Return the goal that follows from `views`. `topology` must include the retiring members in `leaving`.
 
     `away` has the IDs of nodes that did not answer, by name. If there are any, some roles are unknown, so the
-    goal only checks that the nodes see each other (the mesh). `seen_before` has the doubtful refusals from the
-    previous look. `contents` describes what all slots contain, if known.
+    goal only checks that the nodes see each other (the mesh). `seen_before` has the unconfirmed refusals from
+    the previous look. `contents` describes what all slots contain, if known.
     """
     mesh_only = mesh_only or topology.slots == "none"
     views, drops = plan_slot_drops(views) if rebalance else (views, ())
@@ -86,12 +86,10 @@ def examine(
     pairs = primary_by_replica(views) if away else target.primary_of
     refusals = preflight.node_refusals(topology, views, (*away.values(), *topology.gone))
     refusals += (*leaving.refusals, *(leaving.removal_refusals if rebalance else ()))
-    unconfirmed = adopted.unconfirmed
     # A node that is listed twice also looks like two clusters, so report only the cause.
     if not any(problem.urgency is Urgency.CLONE for problem in refusals):
-        refusals += tuple(
-            problem for problem in adopted.refusals if problem in seen_before or problem not in unconfirmed
-        )
+        to_confirm = adopted.unconfirmed.difference(seen_before)
+        refusals += tuple(problem for problem in adopted.refusals if problem not in to_confirm)
         if away or not mesh_only:
             refusals += preflight.replication_refusals(pairs, views, topology.nodes)
     if not (away or views.fresh):
@@ -107,15 +105,14 @@ def examine(
         refusals = preflight.loopback_refusals(topology, steps.meets, views)
     judge = Judge(target, ids, mesh_only=mesh_only or bool(away), gone=topology.gone)
     warnings = (*topology.warnings, *preflight.node_warnings(views, pairs, topology.nodes), *target.warnings)
-    return Goal(views, target, judge, steps, adopted.stages, refusals, unconfirmed, warnings)
+    return Goal(views, target, judge, steps, adopted.stages, refusals, adopted.unconfirmed, warnings)
 
 
 def _adopt_fresh_nodes(topology: Topology, views: Views) -> Adoption:
     """Return the target for empty nodes that know no other node, so that there is nothing to keep."""
     target = place_nodes(topology, formats=mixed_formats(views))
-    return Adoption(
-        target._replace(warnings=(*target.warnings, *failover_warnings(target.primary_of, views)))
-    )
+    warnings = (*target.warnings, *failover_warnings(target.primary_of, views))
+    return Adoption(target._replace(warnings=warnings))
 
 
 def mid_run_problems(
@@ -129,17 +126,13 @@ def mid_run_problems(
     `acted` means that the run has already changed something. All problems then count as node failures,
     because a refusal's exit status promises that nothing was changed.
     """
-    replaced = {name: view for name, view in views.items() if ids.get(name, view.id) != view.id}
-    problems = prioritize(
-        (*(_replaced_problem(view, ids[name], views) for name, view in replaced.items()), *problems)
-    )
+    replaced = (view for name, view in views.items() if ids.get(name, view.id) != view.id)
+    problems = prioritize((*(_replaced_problem(view, ids[view.name], views) for view in replaced), *problems))
     return tuple(problem._replace(exit=Exit.NODE) if acted else problem for problem in problems)
 
 
 def _replaced_problem(view: View, old_id: str, views: Views) -> Problem:
-    remedy: Remedy = {
-        "hint": "if it was meant to leave, remove it from 'nodes'; otherwise rerun the same command to add it"
-    }
+    hint = "if it was meant to leave, remove it from 'nodes'; otherwise rerun the same command to add it"
     return node_problem(
         "node-replaced",
         f"{view.name} was replaced during this run. {Endpoint(view.ip, view.me.port)} now answers with "
@@ -147,5 +140,5 @@ def _replaced_problem(view: View, old_id: str, views: Views) -> Problem:
         view.name,
         urgency=Urgency.CLONE,
         hides=frozenset({"ghost", "stranger"}),
-        **(retire_remedy([old_id]) if views.lines_about(old_id) else remedy),
+        **(retire_remedy([old_id]) if views.lines_about(old_id) else Remedy(hint=hint)),
     )

@@ -43,9 +43,8 @@ def surplus_primaries(
     shards that are being dissolved anyway. `planned` has the primaries in the layout for fresh nodes.
     """
     declared = declared_primaries(topology)
-    too_many = (
-        len(successors) + len(_replicas_to_promote(topology, current, successors)) - primary_count(topology)
-    )
+    promoted = _replicas_to_promote(topology, current, successors)
+    too_many = len(successors) + len(promoted) - primary_count(topology)
     undeclared = [name for name, successor in successors.items() if successor not in declared]
     # A primary without slots gives way to a new node that is listed as a primary, even without `primaries`.
     waiting = len(declared - current.keys())
@@ -55,11 +54,9 @@ def surplus_primaries(
         return empty
     serving = [name for name in undeclared if name not in empty]
     # Primaries that have already given up most of their slots are the first to be demoted.
-    half_share = SLOT_COUNT // len(successors) // 2
+    drained = {name for name in serving if len(current[name].slots) < SLOT_COUNT // len(successors) // 2}
     nodes = {node.name: node for node in topology.nodes}
-    serving.sort(
-        key=lambda name: (len(current[name].slots) < half_share, _rank(nodes[successors[name]], planned))
-    )
+    serving.sort(key=lambda name: (name in drained, _rank(nodes[successors[name]], planned)))
     fixed = [node for node in topology.nodes if node.name in declared]
     keep = pick_evenly([nodes[successors[name]] for name in serving], fixed, len(undeclared) - too_many)
     kept = {node.name for node in keep}

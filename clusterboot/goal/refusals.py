@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 
 from clusterboot.base.command_lines import REBALANCE, TAKEOVER, call_line
 from clusterboot.base.slots import NO_SLOTS, union
-from clusterboot.base.wording import count_of, inflect, join_some, join_words
+from clusterboot.base.wording import count_of, join_some, join_words, with_verb
 from clusterboot.errors import Problem, refusal
 from clusterboot.goal.primaries import more_primaries_hint, primaries_key_text
 from clusterboot.goal.situation import Situation
@@ -89,8 +89,7 @@ def _busy_slots(situation: Situation) -> Iterator[Problem]:
             owner = views.names.get(peer.id)
             if peer.myself or owner is None:
                 continue  # preflight refuses nodes outside the topology
-            busy = (peer.slots & missing) - views[owner].me.slots - moving
-            if busy:
+            if busy := (peer.slots & missing) - views[owner].me.slots - moving:
                 reporters = [other for other, line in views.lines_about(peer.id).items() if line.slots & busy]
                 hint = f"clear them with CLUSTER DELSLOTS on {join_words(reporters)}, then retry"
                 # Suggest the former owner only if it does not list the slots under another node. If it does,
@@ -112,22 +111,16 @@ def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
     for name, view in views.items():
         if not view.keys or view.me.slots or view.me.is_replica or view.me.has_open_slots:
             continue
-        hint = f"run '{REBALANCE}' with this topology to merge its keys into the cluster"
-        server_steps = None
-        if not served:
-            # The node claims the slots when it loads the keys (verifyClusterConfigWithData).
-            server_steps = f"run SAVE on {name} and restart it, so that it claims the slots of its keys"
-            hint = "rerun the same command; or, instead of restarting the node, remove it from 'nodes'"
         keys = count_of(view.keys, "key")
         message = f"{name} has {keys} but owns no slots, so its keys would be lost or unreachable."
-        yield refusal(
-            "keys-without-slots",
-            message,
-            name,
-            hint=hint,
-            server_steps=server_steps,
-            commands=(REBALANCE,) if served else (),
-        )
+        if served:
+            hint = f"run '{REBALANCE}' with this topology to merge its keys into the cluster"
+            yield refusal("keys-without-slots", message, name, hint=hint, commands=(REBALANCE,))
+        else:
+            # The node claims the slots when it loads the keys (verifyClusterConfigWithData).
+            step = f"run SAVE on {name} and restart it, so that it claims the slots of its keys"
+            hint = "rerun the same command; or, instead of restarting the node, remove it from 'nodes'"
+            yield refusal("keys-without-slots", message, name, hint=hint, server_steps=step)
 
 
 def _load_not_tracked(situation: Situation) -> Iterator[Problem]:
@@ -146,8 +139,8 @@ def _unpromotable_replicas(situation: Situation) -> Iterator[Problem]:
                 f"{name} is listed as a primary in the topology, but is a replica of {primary}. There is no "
                 "primary that it could replace."
             )
-            hint = f"{more_primaries_hint(situation.topology.without_leaving, situation.staying)}, then rerun the same "
-            hint += "command; or change its role in the topology"
+            edit = more_primaries_hint(situation.topology.without_leaving, situation.staying)
+            hint = f"{edit}, then rerun the same command; or change its role in the topology"
             yield refusal("role-out-of-reach", message, name, primary, hint)
 
 
@@ -157,32 +150,28 @@ def _failing_members(situation: Situation) -> Iterator[Problem]:
     if not situation.stages or len(connected_groups(views)) > len(connected_groups(views, connected=False)):
         return
     lines = ((view.name, peer) for view in views.values() for peer in view.peers if peer.id in views.names)
-    failing = group_pairs(
-        (views.names[peer.id], name) for name, peer in lines if peer.flags & {"fail", "fail?"}
-    )
-    for name, reporters in failing.items():
-        message = (
-            f"{join_some(reporters)} {inflect('reports', reporters)} {name} as failing. Nothing is moved while a "
-            "member may be down."
-        )
+    failing = ((views.names[peer.id], name) for name, peer in lines if peer.flags & {"fail", "fail?"})
+    for name, reporters in group_pairs(failing).items():
+        report = with_verb(reporters, "reports")
+        message = f"{report} {name} as failing. Nothing is moved while a member may be down."
         hint = "wait until it recovers, or list it under 'retire' if it is gone, then rerun the same command"
         yield refusal("member-failing", message, reporters[0], name, hint)
 
 
 def _too_many_leave(situation: Situation) -> Iterator[Problem]:
-    topology, emptied = situation.topology, situation.final.drained
+    topology, drained = situation.topology, situation.final.drained
     owners = [name for name, place in situation.current.items() if place.slots]
-    leaving = [name for name in owners if name in topology.leaving | emptied]
+    leaving = [name for name in owners if name in topology.leaving | drained]
     too_many = len(leaving) - len(owners) // 2
     # With `primaries`, the topology says what remains, and each stage drains at most half of the primaries.
     if not situation.stages or too_many <= 0 or topology.primaries:
         return
     verb = "leave or become replicas"
-    hint = f"set {primaries_key_text(topology.without_leaving, situation.after_run.places)} to drain them in stages"
-    if emptied <= topology.leaving:
+    key = primaries_key_text(topology.without_leaving, situation.after_run.places)
+    hint = f"set {key} to drain them in stages"
+    if drained <= topology.leaving:
         verb, later = "leave", join_words(leaving[-too_many:])
-        two_runs = f"use two runs, and in the first, list {later} under 'nodes' instead of 'retire'"
-        hint = f"{two_runs}; or {hint}"
+        hint = f"use two runs, and in the first, list {later} under 'nodes' instead of 'retire'; or {hint}"
     serving = count_of(len(owners), "primary that serves", "primaries that serve")
     message = f"{join_some(leaving)} would {verb}. That is more than half of the {serving} slots."
     yield refusal("retire-too-many", message, leaving[0], hint=hint)
@@ -222,14 +211,11 @@ def _writes_would_stop(situation: Situation) -> Iterator[Problem]:
         least = min(fewest[name] for name in blocked)
         # Include replicas, because any of them may be promoted.
         stricter = [name for name in views if needed[name] > least]
-        yield refusal(
-            "writes-would-stop",
-            f"{join_some(blocked)} would drop below min-replicas-to-write and reject all writes.",
-            blocked[0],
-            hint=f"lower min-replicas-to-write to {least}, and make the same change in the config files",
-            commands=(call_line(stricter, f"CONFIG SET min-replicas-to-write {least}"), REBALANCE),
-            server_steps="if every write has to reach a replica, add nodes to the topology instead, and stop here",
-        )
+        message = f"{join_some(blocked)} would drop below min-replicas-to-write and reject all writes."
+        step = "if every write has to reach a replica, add nodes to the topology instead, and stop here"
+        hint = f"lower min-replicas-to-write to {least}, and make the same change in the config files"
+        lines = (call_line(stricter, f"CONFIG SET min-replicas-to-write {least}"), REBALANCE)
+        yield refusal("writes-would-stop", message, blocked[0], hint=hint, server_steps=step, commands=lines)
 
 
 Rule = Callable[[Situation], Iterator[Problem]]

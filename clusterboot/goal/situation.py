@@ -82,41 +82,31 @@ def _keep_primaries_with_keys(target: Placement, views: Views) -> Placement:
 
 
 def _current_places(topology: Topology, views: Views) -> tuple[dict[str, Place], dict[str, str | None]]:
-    """Return the current places ("pins") of the nodes that already have a role, and the orphaned replicas.
+    """Return the current places of the nodes that already have a role, and the orphaned replicas.
 
-    Pinned nodes are primaries that own slots, replicas of the topology's nodes, and those replicas'
-    primaries. An orphan is a replica whose replication chain leads to no primary. It gets no pin, because
+    Those nodes are primaries that own slots, replicas of the topology's nodes, and those replicas'
+    primaries. An orphan is a replica whose replication chain leads to no primary. It gets no place, because
     clusterboot never promotes such a replica. `preflight` refuses replicas of nodes outside the topology.
     """
-    primary_of = {
-        name: views.names.get(view.me.primary or "") for name, view in views.items() if view.me.is_replica
-    }
-    places = {
-        name: Place("primary", None, view.me.slots)
-        for name, view in views.items()
-        if view.me.slots and name not in primary_of
-    }
+    replicas = (view for view in views.values() if view.me.is_replica)
+    primary_of = {view.name: views.names.get(view.me.primary or "") for view in replicas}
+    places = {view.name: Place("primary", None, view.me.slots) for view in views.primaries if view.me.slots}
     for name, slots in nodes_from_backups(views).values():
         places[name] = Place("primary", None, places[name].slots | (slots - views.served_slots))
     orphans: dict[str, str | None] = {}
     for name, primary in primary_of.items():
         # A replica of a replica must end up replicating the primary at the top of the chain.
         root = root_primary(name, primary_of)
+        gone = views[root].line_for(views[root].me.primary or "") if root in primary_of else None
         if root not in primary_of:
             if name in topology.leaving and not views[root].me.slots and root not in topology.leaving:
                 continue  # this replica is retiring, so its empty primary is free to take another place
             places[name] = Place("replica", root)
             places.setdefault(root, Place("primary"))
-        elif (gone := views[root].line_for(views[root].me.primary or "")) and (
-            unserved := gone.slots - views.served_slots
-        ):
+        elif gone and (unserved := gone.slots - views.served_slots):
             # The primary is gone, so a replica should take over. It may have the last copy of the keys.
-            successor = successor_of(gone.id, views) or views[root]
-            places[name] = (
-                Place("primary", None, unserved)
-                if successor.name == name
-                else Place("replica", successor.name)
-            )
+            chosen = (successor_of(gone.id, views) or views[root]).name
+            places[name] = Place("primary", None, unserved) if chosen == name else Place("replica", chosen)
         elif primary_of[root] is not None or views[name].line_for(views[name].me.primary or "") is None:
             orphans[name] = primary
     return places, orphans

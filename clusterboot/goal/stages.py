@@ -36,13 +36,15 @@ from clusterboot.plan.steps import Failover, Forget, MoveSlots, Replicate, Reset
 from clusterboot.safety.leaving import Leaver
 from clusterboot.topology import Topology
 
+FRESH = Place("primary")  # the place of a node that has no role or slots yet
+
 
 class FinalTarget(NamedTuple):
     """The final roles of the nodes that stay, and how they get there.
 
-    `successors` maps primaries to the replicas that replace them. `drained` has the primaries that give up all
-    their slots, and `promoted` the replicas that become additional primaries, in order. `placement` has the
-    slots as they are currently served.
+    `successors` maps primaries to the replicas that replace them. `drained` has the primaries that give up
+    all their slots, and `promoted` the replicas that become additional primaries, in order. `placement` has
+    the slots as they are currently served.
     """
 
     placement: Placement
@@ -52,7 +54,7 @@ class FinalTarget(NamedTuple):
 
 
 def final_target(topology: Topology, current: Places, formats: RdbFormats, *, rebalance: bool) -> FinalTarget:
-    """Return the final places of the nodes that stay, given `current` (the current places of all nodes).
+    """Return the final places of the nodes that stay, given the `current` places of all nodes.
 
     A replica replaces its primary if the primary is retiring and there would otherwise be too few primaries.
     Without `rebalance`, all other roles are kept. With `rebalance`, a replica also replaces a primary if the
@@ -64,18 +66,16 @@ def final_target(topology: Topology, current: Places, formats: RdbFormats, *, re
     ineligible = topology.leaving | replicas if rebalance else topology.leaving
     outgoing = [name for name, place in current.items() if place.role == "primary" and name in ineligible]
     successors = _choose_successors(topology, current, formats, outgoing, rebalance=rebalance)
-    surplus, spares = (
-        _role_changes(staying, current, successors, outgoing, formats) if rebalance else ([], [])
-    )
+    primaries = (name for name, place in current.items() if place.role == "primary")
+    shards = {old: successors.get(old, old) for old in primaries if old in successors or old not in outgoing}
+    planned = fresh_primaries(staying, formats) if rebalance and staying.primaries else set()
+    surplus = surplus_primaries(staying, current, shards, planned) if rebalance else []
+    spares = spare_replicas(staying, current, shards, planned) if rebalance else []
     successors = {old: new for old, new in successors.items() if old not in surplus}
     demoted = {*outgoing, *surplus} - topology.leaving
     replaces = {new: old for old, new in successors.items()}
-    drained = {
-        name
-        for name in topology.leaving | demoted
-        if name not in successors and current.get(name, FRESH).slots
-    }
     unplaced = topology.leaving | (demoted - successors.keys())
+    drained = {name for name in unplaced if name not in successors and current.get(name, FRESH).slots}
     places: dict[str, Place] = {}
     for name, place in current.items():
         old = place.primary or name
@@ -93,32 +93,10 @@ def final_target(topology: Topology, current: Places, formats: RdbFormats, *, re
     placed = place_nodes(staying, places, formats, elsewhere)
     if rebalance:
         placed = _spread_replicas(staying, placed, formats)
-    # The replicas of a dissolved shard had no fixed place, so `place_nodes` may have made some of them primaries.
-    former_replicas = (
-        name for name in placed.places if current.get(name, FRESH).primary and name not in replaces
-    )
-    promoted = (name for name in former_replicas if placed.places[name].role == "primary")
+    # The replicas of a dissolved shard had no fixed place, so some of them may have become primaries.
+    primaries = (name for name, place in placed.places.items() if place.role == "primary")
+    promoted = (name for name in primaries if current.get(name, FRESH).primary and name not in replaces)
     return FinalTarget(placed, successors, frozenset(drained), tuple(dict.fromkeys((*spares, *promoted))))
-
-
-FRESH = Place("primary")
-
-
-def _role_changes(
-    topology: Topology,
-    current: Places,
-    successors: Mapping[str, str],
-    outgoing: Sequence[str],
-    formats: RdbFormats,
-) -> tuple[list[str], list[str]]:
-    """Return the primaries to demote and the replicas to promote to reach the wanted number of primaries."""
-    primaries = (name for name, place in current.items() if place.role == "primary")
-    leaders = {
-        name: successors.get(name, name) for name in primaries if name in successors or name not in outgoing
-    }
-    planned = fresh_primaries(topology, formats) if topology.primaries else set()
-    surplus = surplus_primaries(topology, current, leaders, planned)
-    return surplus, spare_replicas(topology, current, leaders, planned)
 
 
 def _choose_successors(
@@ -139,13 +117,9 @@ def _choose_successors(
     declared = declared_primaries(staying)
     primaries = [name for name, place in current.items() if place.role == "primary"]
     additional = additional_primaries(staying, current, len(primaries)) if rebalance else ()
-    candidates = {
-        node.name: current[node.name].primary
-        for node in staying.nodes
-        if current.get(node.name, FRESH).primary
-        and declared_role(node) != "replica"
-        and node.name not in additional
-    }
+    allowed = (node.name for node in staying.nodes if declared_role(node) != "replica")
+    shard_of = {name: current.get(name, FRESH).primary for name in allowed if name not in additional}
+    candidates = {name: primary for name, primary in shard_of.items() if primary}
     replicas = Counter(place.primary for place in current.values())
     joining = sum(node.name not in current and declared_role(node) == "primary" for node in staying.nodes)
     missing = primary_count(staying) - joining - len(additional) - (len(primaries) - len(outgoing))
@@ -175,11 +149,8 @@ def _choose_successors(
     for replica, primary in sorted(ranks, key=ranks.__getitem__):
         # With `primaries`, this shard may be surplus, in which case `missing` decides.
         swapped = candidates.get(replica) == primary and primary not in leaving and not topology.primaries
-        if (
-            replica in candidates
-            and primary not in successors
-            and (replica in declared or swapped or missing > 0)
-        ):
+        wanted = replica in declared or swapped or missing > 0
+        if wanted and replica in candidates and primary not in successors:
             successors[primary] = replica
             del candidates[replica]
             missing -= primary in outgoing
@@ -209,24 +180,22 @@ def _spread_replicas(topology: Topology, placed: Placement, formats: RdbFormats)
     fixed = Counter(primary for name, primary in placed.primary_of.items() if name not in free)
     pairs = [(nodes[name], nodes[primary]) for name, primary in free.items()]
     best = improved_pairs(pairs, primaries, fixed, formats)
-    places = {
-        name: place._replace(primary=best.get(name, place.primary)) for name, place in placed.places.items()
-    }
-    return placed._replace(places=places)
+    moved = {name: Place("replica", primary) for name, primary in best.items()}
+    return placed._replace(places={**placed.places, **moved})
 
 
 def next_target(topology: Topology, current: Places, final: FinalTarget) -> Placement:
     """Return the next target: existing nodes keep their places, and new nodes go to their final places."""
     served = union(place.slots for place in current.values())
-    final_places = final.placement.places
+    at_end = final.placement.places
     replaces = {new: old for old, new in final.successors.items()}
     unserved = {
-        replaces.get(name, name): place.slots - served for name, place in final_places.items() if place.slots
+        replaces.get(name, name): place.slots - served for name, place in at_end.items() if place.slots
     }
     places: dict[str, Place] = {}
     for node in topology.nodes:
         name = node.name
-        place = current.get(name) or (FRESH if name in topology.leaving else final_places[name])
+        place = current.get(name) or (FRESH if name in topology.leaving else at_end[name])
         if name not in current and place.primary is not None:
             # If a new replica's final primary has yet to take over, attach it to the shard's current primary.
             old = replaces.get(place.primary, place.primary)
@@ -265,11 +234,8 @@ def plan_stages(
     if contents is not None or not balances_by_contents(topology, views):
         moving = _move_steps(owned, wanted, contents) if owned else ()
         later += _demotions(current, final) if owned else ()
-        steps += (
-            *_move_stages(moving, owned, final.drained),
-            tuple(later),
-            _retire_steps(topology, leavers, views),
-        )
+        steps += tuple(_move_stages(moving, owned, final.drained))
+        steps += (tuple(later), _retire_steps(topology, leavers, views))
     return tuple(stage for stage in steps if stage)
 
 
@@ -305,13 +271,10 @@ def _move_stages(
 
 def _demotions(current: Places, final: FinalTarget) -> list[Replicate]:
     """Return the steps that turn drained primaries into replicas, without a failover."""
-    return [
-        Replicate(name, primary)
-        for name, primary in final.placement.primary_of.items()
-        if name in current
-        and current[name].role == "primary"
-        and not (name in final.successors and current[name].slots)
-    ]
+    primaries = {name for name, place in current.items() if place.role == "primary"}
+    drained = {name for name in primaries if not (name in final.successors and current[name].slots)}
+    replicas = final.placement.primary_of.items()
+    return [Replicate(name, primary) for name, primary in replicas if name in drained]
 
 
 def _replicate_steps(current: Places, final: FinalTarget) -> tuple[list[Replicate], list[Replicate]]:

@@ -23,9 +23,9 @@ from clusterboot.results import NodeRow, StandaloneResult
 from clusterboot.topology import Node, Topology
 
 _CALLS = re.compile(r"^cmdstat_([^:\n]+):calls=(\d+)", re.MULTILINE)
-# A cluster node rejects the commands in _DATABASES. Those in _ONE_NODE cover only the node that runs them.
-_DATABASES = ("select", "swapdb", "move")
-_ONE_NODE = ("keys", "scan", "dbsize", "randomkey", "flushall", "flushdb")
+# A cluster node rejects the first group of commands. The second covers only the node that runs them.
+_DATABASE_COMMANDS = ("select", "swapdb", "move")
+_NODE_COMMANDS = ("keys", "scan", "dbsize", "randomkey", "flushall", "flushdb")
 
 
 class Standalone(NamedTuple):
@@ -63,17 +63,17 @@ def report(
     used_memory, maxmemory = memory_and_limit(view)
     row = NodeRow(name, node.address, None, None, None, NO_SLOTS, f"{view.kind} {view.version}")
     row = row._replace(keys=view.keys, memory=used_memory, maxmemory=maxmemory)
-    needed = [f"'{setting}'" for setting in _needed(view)]
+    needed = [f"'{setting}'" for setting in _needed_settings(view)]
     message = f"{name} is a standalone server, not a cluster node."
     hint, *steps = _steps(node, view, needed, login, " --ask-pass" if ask_pass else "")
-    head = node_problem("cluster-disabled", message, name, hint=hint, extra_lines=tuple(steps))
+    problem = node_problem("cluster-disabled", message, name, hint=hint, extra_lines=tuple(steps))
     if info.get("role") == "slave":
-        return StandaloneResult(topology, (row,), (head,))
-    warnings = (*_around(server, view, needed), *_commands(view, server))
-    return StandaloneResult(topology, (row,), (head, *_obstacles(node, view)), warnings)
+        return StandaloneResult(topology, (row,), (problem,))
+    warnings = (*_setup_warnings(server, view, needed), *_command_warnings(view, server))
+    return StandaloneResult(topology, (row,), (problem, *_start_problems(node, view)), warnings)
 
 
-def _needed(view: View) -> Iterator[str]:
+def _needed_settings(view: View) -> Iterator[str]:
     """Yield the settings that every cluster node needs, given this server's version and databases."""
     yield "cluster-enabled yes"
     if view.last_database and _has_databases(view):
@@ -87,7 +87,8 @@ def _needed(view: View) -> Iterator[str]:
 
 def _steps(node: Node, view: View, needed: Sequence[str], login: str, prompt: str) -> Iterator[str]:
     if view.info.get("role") == "slave":
-        yield f"start with its primary: run 'clusterboot status {view.sync_source}{login}{prompt}' for the steps"
+        status = f"clusterboot status {view.sync_source}{login}{prompt}"
+        yield f"start with its primary: run '{status}' for the steps"
         return
     settings, address, up = needed, node.address, "clusterboot up topology.yaml"
     if node.bus_port not in (None, node.port + BUS_OFFSET):
@@ -100,9 +101,9 @@ def _steps(node: Node, view: View, needed: Sequence[str], login: str, prompt: st
         settings, address = [*needed, f"'cluster-port {node.bus_port}'"], f"{address}@{node.bus_port}"
     file = view.info.get("config_file") or "its config file"
     yield f"set {join_words(settings)} in {file}, and change nothing else"
-    memory = view.config.get("save") == "" and view.config.get("appendonly") == "no"
-    why = "its keys are only in memory" if memory else "this keeps its keys"
-    yield f"run 'SHUTDOWN SAVE' on it ({why}), and start it again"
+    volatile = view.config.get("save") == "" and view.config.get("appendonly") == "no"
+    reason = "its keys are only in memory" if volatile else "this keeps its keys"
+    yield f"run 'SHUTDOWN SAVE' on it ({reason}), and start it again"
     yield f"run 'clusterboot init {address}{login}', then '{up}{prompt}'. Clients get errors until you do"
     yield (
         f"to grow the cluster, start empty servers with {join_words(needed)}. Add them to topology.yaml, set "
@@ -115,8 +116,8 @@ def _has_databases(view: View) -> bool:
     return view.kind == "valkey" and view.version.major >= 9
 
 
-def _obstacles(node: Node, view: View) -> Iterator[Problem]:
-    """Yield the reasons why the server would not start as a cluster node."""
+def _start_problems(node: Node, view: View) -> Iterator[Problem]:
+    """Yield the reasons reason the server would not start as a cluster node."""
     others = view.keys - view.databases.get(0, 0)
     if others and not _has_databases(view):
         databases = [number for number, keys in sorted(view.databases.items()) if number and keys]
@@ -126,14 +127,12 @@ def _obstacles(node: Node, view: View) -> Iterator[Problem]:
             for number in databases
         )
         hint = "first delete them, or move them (MOVE replies 0 if the name is taken):"
-        message = (
-            f"{view.name} would not start as a cluster node, because it has {others:,} "
-            f"{'key' if others == 1 else 'keys'} outside database 0."
-        )
+        keys = f"{others:,} {'key' if others == 1 else 'keys'} outside database 0"
+        message = f"{view.name} would not start as a cluster node, because it has {keys}."
         yield node_problem("other-databases", message, view.name, hint=hint, extra_lines=tuple(moves))
 
 
-def _around(server: Standalone, view: View, needed: Sequence[str]) -> Iterator[Problem]:
+def _setup_warnings(server: Standalone, view: View, needed: Sequence[str]) -> Iterator[Problem]:
     """Yield warnings about what else depends on the server, and what every node will need."""
     name = view.name
     if server.sentinels:
@@ -157,34 +156,29 @@ def _around(server: Standalone, view: View, needed: Sequence[str]) -> Iterator[P
         yield warning("functions-needed", message, name, hint=hint)
 
 
-def _commands(view: View, server: Standalone) -> Iterator[Problem]:
+def _command_warnings(view: View, server: Standalone) -> Iterator[Problem]:
     """Yield warnings about commands that clients use and that a cluster supports only in part."""
     calls = used(server.info)
-    several = {str(row[0]) for row in server.commands if isinstance(row, list) and _several_keys(row)}
-    only = "there is only database 0"
+    multi_key = {str(row[0]) for row in server.commands if isinstance(row, list) and _is_multi_key(row)}
+    databases = "there is only database 0"
     if _has_databases(view):
-        only = "the number of databases is set by 'cluster-databases', and defaults to one"
-    for commands, what, hint in (
+        databases = "the number of databases is set by 'cluster-databases', and defaults to one"
+    for commands, limit, hint in (
         (
-            several | {"multi"},
+            multi_key | {"multi"},
             "all keys in one command or transaction must be in the same hash slot",
             "give related keys the same hash tag, as in {user1}:name",
         ),
-        (_DATABASES, only, "separate keys by name instead of by database"),
-        (_ONE_NODE, "each primary handles only its own keys", "send these commands to every primary"),
+        (_DATABASE_COMMANDS, databases, "separate keys by name instead of by database"),
+        (_NODE_COMMANDS, "each primary handles only its own keys", "send these commands to every primary"),
     ):
-        limited = sorted((word for word in calls if word in commands), key=lambda word: -calls[word])
-        if limited:
-            listed = join_some(
-                [
-                    f"{word.upper()} ({calls[word]:,} call{'' if calls[word] == 1 else 's'})"
-                    for word in limited
-                ]
-            )
-            message = f"clients use {listed}. In a cluster, {what}."
+        if limited := sorted((name for name in calls if name in commands), key=lambda name: -calls[name]):
+            counts = {name: f"{calls[name]:,} call{'' if calls[name] == 1 else 's'}" for name in limited}
+            listed = join_some([f"{name.upper()} ({count})" for name, count in counts.items()])
+            message = f"clients use {listed}. In a cluster, {limit}."
             yield warning("commands-limited", message, view.name, hint=hint)
 
 
-def _several_keys(row: list[object]) -> bool:
+def _is_multi_key(row: list[object]) -> bool:
     """Return whether a command can name several keys, according to its COMMAND INFO row."""
     return len(row) >= 6 and isinstance(row[2], list) and ("movablekeys" in row[2] or row[3] != row[4])

@@ -39,10 +39,7 @@ _Weights = Mapping[str, float]
 
 
 class Contents(NamedTuple):
-    """The contents of each nonempty slot: keys, estimated bytes, and µs of CPU time.
-
-    `by` selects the measure to balance.
-    """
+    """The keys, estimated bytes and µs of CPU time of each nonempty slot. `by` is the measure to balance."""
 
     by: Balance
     keys: Mapping[int, int]
@@ -101,9 +98,8 @@ def moves_by_contents(
         if best.owners == owners:
             break
         owners = best.owners
-    steps = group_pairs(
-        ((before[slot], name), slot) for slot, name in enumerate(owners) if name != before[slot]
-    )
+    moved = (((before[slot], name), slot) for slot, name in enumerate(owners) if name != before[slot])
+    steps = group_pairs(moved)
     return tuple(MoveSlots(*pair, Slots.from_numbers(steps[pair])) for pair in sort_pairs(steps, owned))
 
 
@@ -165,7 +161,6 @@ class _Round:
         self.fullest = max(totals[name] / weight for name, weight in weights.items()) / self._share
 
     def _current_totals(self, names: Iterable[str]) -> dict[str, float]:
-        """Return each primary's current total."""
         totals = dict.fromkeys(names, 0.0)
         for name, size in zip(self.owners, self._sizes, strict=True):
             totals[name] += size
@@ -174,8 +169,8 @@ class _Round:
     def _goal_totals(self) -> dict[str, float]:
         """Return the total that each primary should end up with.
 
-        A primary that owns a slot bigger than any share keeps only that slot, and is added to `_dedicated`. The
-        other primaries share the rest.
+        A primary that owns a slot bigger than any share keeps only that slot, and is added to `_dedicated`.
+        The other primaries share the rest.
         """
         self._dedicated: set[str] = set()
         sharing, total = dict(self._weights), sum(self._sizes)
@@ -201,25 +196,24 @@ class _Round:
 
     def _place_big_slots(self) -> None:
         """Assign the big slots, biggest first. A slot is big if it exceeds the smallest share's tolerance."""
-        min_size = self._share * min(self._weights.values()) * _AIM_PERCENT / 100
-        limits = {
-            name: self._share * weight * (1 + _AIM_PERCENT / 100) for name, weight in self._weights.items()
-        }
-        placed = dict.fromkeys(self._weights, 0.0)
+        weights, headroom = self._weights, 1 + _AIM_PERCENT / 100
+        min_size = self._share * min(weights.values()) * _AIM_PERCENT / 100
+        placed = dict.fromkeys(weights, 0.0)
         for size, slot in sorted(zip(self._sizes, range(SLOT_COUNT), strict=True), reverse=True):
             if size < min_size:
                 break
             name = self.owners[slot]
-            if name not in limits or placed[name] + size > limits[name]:
-                name = min(self._weights, key=lambda name: (placed[name] + size) / self._weights[name])
+            if name not in weights or placed[name] + size > self._share * weights[name] * headroom:
+                name = self._emptiest(placed, size)
             placed[name] += size
             self.owners[slot] = name
 
+    def _emptiest(self, totals: Mapping[str, float], size: float) -> str:
+        return min(self._weights, key=lambda name: (totals[name] + size) / self._weights[name])
+
     def _balance(self) -> None:
-        tolerance = {
-            name: 0 if name in self._dedicated else goal * _AIM_PERCENT / 100
-            for name, goal in self._goals.items()
-        }
+        tolerance = {name: goal * _AIM_PERCENT / 100 for name, goal in self._goals.items()}
+        tolerance |= dict.fromkeys(self._dedicated, 0)
         to_send, to_receive = amounts_to_move(self._totals, self._goals, tolerance)
         for name in sorted(to_send, key=to_send.__getitem__, reverse=True):
             remaining = self._move_off(name, to_send[name], to_receive)
@@ -285,7 +279,5 @@ class _Round:
         for slot in remaining:
             size, target = self._sizes[slot], self.owners[slot - 1]
             if target not in self._weights or size > self._slack:
-                target = min(
-                    self._weights, key=lambda name: (self._totals[name] + size) / self._weights[name]
-                )
+                target = self._emptiest(self._totals, size)
             self._move([slot], target)

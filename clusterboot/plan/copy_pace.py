@@ -36,7 +36,7 @@ class Pace:
     _BLOCK_SECONDS = 0.0003
     _INITIAL_KEYS, _MAX_KEYS = 4, 400
     # How many seconds it may take to copy a window's keys. When replicas lag, the budget shrinks from
-    # _WINDOW down to _LEAST_WINDOW.
+    # _MAX_SECONDS down to _MIN_SECONDS.
     _MAX_SECONDS, _MIN_SECONDS = 0.025, 0.001
     # The maximum number of slots in a window. The target receives all of them together.
     _MAX_SLOTS = 64

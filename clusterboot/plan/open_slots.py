@@ -1,15 +1,15 @@
 """Decides how to finish open slots, which a killed run or redis-cli left in the middle of a move. Pure.
 
-A primary's own line in CLUSTER NODES has a mark for each open slot: MIGRATING on the source and IMPORTING on
-the target. Redis loses these marks when the source or target fails over. So decisions depend on which primary
-owns the slot, and which other primary has keys in it. Clients can reach the keys on the owner and on the
-target that the owner redirects them to. Keys on any other primary are called leftovers.
+A primary's own line in CLUSTER NODES shows the state of each open slot: MIGRATING on the source and IMPORTING
+on the target. Redis loses this state when the source or target fails over. So decisions depend on which
+primary owns the slot, and which other primary has keys in it. Clients can reach the keys on the owner and on
+the target that the owner redirects them to. Keys on any other primary are called leftovers.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
@@ -37,8 +37,8 @@ def _unowned_refusal(owner: str, others: Sequence[str], owner_id: str, slots: Sl
         others[0],
         "rerun the same command",
         server_steps=join_steps(
-            f"if {join_words(others)} still {inflect('has its', others)} data, list {it_or_them(others)} under "
-            f"'nodes', run '{STATUS}' to see how to start {it_or_them(others)} safely, and stop here",
+            f"if {join_words(others)} still {inflect('has its', others)} data, list {it_or_them(others)} "
+            f"under 'nodes', run '{STATUS}' to see how to start {it_or_them(others)} safely, and stop here",
             f"run 'CLUSTER BUMPEPOCH' on {owner}",
             f"run 'CLUSTER SETSLOT n NODE {owner_id}' on {owner} for each of these slots",
         ),
@@ -72,8 +72,8 @@ def _lost_target_refusal(owner: str, others: Sequence[str], owner_id: str, slots
     """Refuse slots whose target, `others[0]`, has received keys and is no longer a member."""
     return refusal(
         "open-slot-lost",
-        f"{_slots_are(slots)} open from an unfinished move from {owner} to node {others[0]}, which is gone. Any "
-        "keys that were already moved exist only on that node.",
+        f"{_slots_are(slots)} open from an unfinished move from {owner} to node {others[0]}, which is gone. "
+        "Any keys that were already moved exist only on that node.",
         owner,
         others[0],
         "rerun the same command",
@@ -94,7 +94,7 @@ KeyCounts = Mapping[str, Mapping[int, int]]
 
 
 class SetOwner(NamedTuple):
-    """Tell `node` that `owner` owns `slots`, because `node` lists another owner or has a stale mark."""
+    """Tell `node` that `owner` owns `slots`, because `node` lists another owner or is still MIGRATING."""
 
     node: str
     owner: str
@@ -102,7 +102,7 @@ class SetOwner(NamedTuple):
 
 
 class SetStable(NamedTuple):
-    """Remove the marks for `slots` from `node`, because either no keys or all keys have moved."""
+    """Close `slots` on `node`, because either no keys or all keys have moved."""
 
     node: str
     slots: Slots
@@ -119,8 +119,8 @@ class Leftover(NamedTuple):
 class Settlement(NamedTuple):
     """The steps that finish all open slots, in field order. If there are `problems`, nothing may be changed.
 
-    `add_slots` assigns unowned slots to the node that has their keys. `moves` sends a slot's remaining keys to
-    the target that already has some of them.
+    `add_slots` assigns unowned slots to the node that has their keys. `moves` sends a slot's remaining keys
+    to the target that already has some of them.
     """
 
     add_slots: tuple[AddSlots, ...] = ()
@@ -132,15 +132,15 @@ class Settlement(NamedTuple):
 
 
 def open_slots(views: Views) -> Slots:
-    """Return the slots that are marked on any primary."""
+    """Return the slots that are open on any primary."""
     return union(view.me.open_slots for view in views.primaries)
 
 
 def stale_open_slots(views: Views) -> dict[str, Slots]:
-    """Return, by replica name, the slots that are marked on a replica but not on its primary.
+    """Return, by replica name, the slots that are open on a replica but not on its primary.
 
-    Valkey 8 replicates SETSLOT, so replicas carry their primary's marks. A replica that was unreachable when
-    the move finished keeps the marks, as does a primary that comes back as a replica. No sync removes them.
+    Valkey 8 replicates SETSLOT, so replicas have their primary's open slots. A replica that was unreachable
+    when the move finished keeps them, as does a primary that comes back as a replica. No sync closes them.
     """
     primaries = {view.id: view for view in views.primaries}
     return {
@@ -152,14 +152,14 @@ def stale_open_slots(views: Views) -> dict[str, Slots]:
 
 
 def confirmed_stale_slots(before: Views, after: Views) -> dict[str, Slots]:
-    """Return the `stale_open_slots` found in both looks. The marks of a move in progress change between looks."""
+    """Return the `stale_open_slots` of both looks. During a move, the open slots change between looks."""
     later = stale_open_slots(after)
     earlier = stale_open_slots(before).items()
     return {name: shared for name, slots in earlier if (shared := slots & later.get(name, NO_SLOTS))}
 
 
 def half_moved_slots(views: Views) -> Slots:
-    """Return the slots with any mark that `plan_settlement` removes."""
+    """Return the open slots of primaries and replicas, which `plan_settlement` closes."""
     return union((open_slots(views), *stale_open_slots(views).values()))
 
 
@@ -186,45 +186,36 @@ def lone_nodes_with_keys(views: Views) -> frozenset[str]:
 
 def needs_settling(views: Views) -> bool:
     """Return whether `plan_settlement` has anything to do."""
-    return bool(
-        slotless_nodes_with_keys(views)
-        or half_moved_slots(views)
-        or disputed_slots(views)
-        or find_disputes(views)
-    )
+    checks = slotless_nodes_with_keys, half_moved_slots, disputed_slots, find_disputes
+    return any(check(views) for check in checks)
 
 
 def move_state(views: Views) -> tuple[object, ...]:
     """Return all state that changes while slots move, for comparing two looks."""
-    return (
-        *((view.name, view.me.migrating, view.me.importing) for view in views.primaries),
-        *sorted((owner, str(slots)) for owner, slots in _slots_by_owner(views).items()),
-    )
+    opened = ((view.name, view.me.migrating, view.me.importing) for view in views.primaries)
+    return *opened, *sorted((owner, str(slots)) for owner, slots in _slots_by_owner(views).items())
 
 
 def was_slot_opened(before: Views, after: Views) -> bool:
     """Whether a slot was opened between two looks.
 
     A slot that was closed does not count, because a node may have just learned of an earlier move. Neither
-    does a mark that names a different node, since Valkey 8 updates marks after a failover
+    does a slot whose source or target has changed, since Valkey 8 updates those after a failover
     (clusterUpdateSlotsConfigWith).
     """
 
-    def open_ends(views: Views) -> set[tuple[str, int, bool]]:
-        return {
-            (view.name, slot, sends)
-            for view in views.primaries
-            for slots, sends in ((view.me.migrating, True), (view.me.importing, False))
-            for slot, _ in slots
-        }
+    def open_ends(views: Views) -> Iterator[tuple[str, int, str]]:
+        for view in views.primaries:
+            yield from ((view.name, slot, "migrating") for slot, _ in view.me.migrating)
+            yield from ((view.name, slot, "importing") for slot, _ in view.me.importing)
 
-    return bool(open_ends(after) - open_ends(before))
+    return bool({*open_ends(after)} - {*open_ends(before)})
 
 
 def plan_settlement(views: Views, keys: KeyCounts, merged: Container[str] = ()) -> Settlement:
     """Return the steps for open and disputed slots and for leftover keys. `keys` covers all primaries.
 
-    `merged` names the nodes whose keys came from their own disks, so that their marks do not show a move.
+    `merged` names the nodes whose keys came from their own disks, so their open slots do not show a move.
     """
     return _Planner(views, keys, merged).settlement()
 
@@ -243,13 +234,10 @@ class _Planner:
     """Decides slot by slot, and collects the slots that belong to each step and problem."""
 
     def __init__(self, views: Views, keys: KeyCounts, merged: Container[str]) -> None:
-        self._views = views
-        self._keys = keys
-        self._merged = merged
+        self._views, self._keys, self._merged = views, keys, merged
         self._names = views.names
-        self._owners = {
-            slot: self._names[id_] for id_, slots in _slots_by_owner(views).items() for slot in slots
-        }
+        owned = _slots_by_owner(views)
+        self._owners = {slot: self._names[node_id] for node_id, slots in owned.items() for slot in slots}
         self._unlisted = [peer for peer in views.lines if peer.id not in self._names and peer.slots]
         # Both map a node and a slot to the ID of the node at the other end of the move.
         self._migrating = {view.name: dict(view.me.migrating) for view in views.primaries}
@@ -266,23 +254,19 @@ class _Planner:
         undecided = opened | disputed_slots(views) | elsewhere
         for name, stale in stale_open_slots(views).items():
             if to_close := stale - undecided:
-                # A primary accepts STABLE even if it has no mark, and propagates it to its replicas.
+                # A primary accepts STABLE even if the slot is closed, and propagates it to its replicas.
                 self._decisions[SetStable, self._names[views[name].me.primary or ""]] += to_close
         for slot in undecided:
             self._plan_slot(slot, is_open=slot in opened)
-        results = [
-            make(*names, Slots.from_numbers(slots)) for (make, *names), slots in self._decisions.items()
-        ]
+        steps = [make(*names, Slots.from_numbers(slots)) for (make, *names), slots in self._decisions.items()]
 
-        def all_of(kind: type[Item]) -> tuple[Item, ...]:
-            return tuple(result for result in results if isinstance(result, kind))
+        def only(kind: type[Item]) -> tuple[Item, ...]:
+            return tuple(step for step in steps if isinstance(step, kind))
 
-        moves = all_of(MoveSlots)
+        moves = only(MoveSlots)
         refused = (move_version_refusal(views[move.node], views[move.peer], "copy") for move in moves)
-        problems = (*filter(None, refused), *all_of(Problem))
-        return Settlement(
-            all_of(AddSlots), all_of(SetOwner), all_of(Leftover), all_of(SetStable), moves, problems
-        )
+        problems = (*filter(None, refused), *only(Problem))
+        return Settlement(only(AddSlots), only(SetOwner), only(Leftover), only(SetStable), moves, problems)
 
     def _plan_slot(self, slot: int, *, is_open: bool) -> None:
         owner = self._owners.get(slot)
@@ -299,12 +283,11 @@ class _Planner:
             self._plan_open_slot(slot, owner)
             return
         # Skip any node that still claims the slot, because it deletes its keys when it learns of the owner.
-        with_keys = [
-            name for name in self._others_with_keys(slot, owner) if not self._lists_owner(name, slot, name)
-        ]
+        others = self._others_with_keys(slot, owner)
+        with_keys = [name for name in others if not self._lists_owner(name, slot, name)]
         promoted = [name for name in with_keys if was_promoted(self._views[name])]
         if promoted and was_promoted(self._views[owner]):
-            # The source and target of a move may both have failed over and lost their marks, so finish it.
+            # The source and target of a move may both have failed over and lost its state, so finish it.
             self._decisions[MoveSlots, owner, promoted[0]].append(slot)
             with_keys.remove(promoted[0])
         self._add_leftovers(slot, (owner,), with_keys)
@@ -315,9 +298,9 @@ class _Planner:
         importers = [name for name, slots in self._importing.items() if slot in slots and name != owner]
         target_id = self._migrating[owner].get(slot)
         named_target = self._shard_primary(target_id) if target_id else None
-        # If the target in the mark is no longer known, assume that a node with keys is its promoted replica.
+        # If the MIGRATING target is no longer known, assume that a node with keys is its promoted replica.
         lost_id = None if named_target else target_id
-        # Ignore an IMPORTING mark that does not name the owner. It remains from an interrupted deletion of
+        # Ignore an IMPORTING state that does not name the owner. It remains from an interrupted deletion of
         # leftovers (`moves.half_moved_slots`), not from a move.
         receivers = [name for name in importers if target_id or self._source_of(name, slot) in (None, owner)]
         receivers = [name for name in receivers if name not in self._merged]
@@ -334,7 +317,7 @@ class _Planner:
             self._refuse(_lost_target_refusal, slot, owner, [lost_id])
             return
         if target is None and named_target in importers:
-            # No key has moved yet, but both nodes are marked, so a move was intended. Finish it if possible.
+            # No key has moved yet, but both ends are open, so a move was intended. Finish it if possible.
             possible = not move_version_refusal(self._views[owner], self._views[named_target], "copy")
             target = named_target if possible else None
         for name in importers:
@@ -346,14 +329,14 @@ class _Planner:
             self._decisions[MoveSlots, owner, target].append(slot)
 
     def _source_of(self, importer: str, slot: int) -> str | None:
-        """Return the source named in an importing node's mark, or None if it is not currently a primary."""
+        """Return the source that a node imports a slot from, or None if it is not currently a primary."""
         name = self._names.get(self._importing[importer][slot])
         return None if name is None or self._views[name].me.is_replica else name
 
     def _absent_ids(self, slot: int) -> tuple[str, ...]:
         """Return the IDs of nodes without a view that may have keys in a slot that no other node serves.
 
-        Such a node is either listed as the slot's owner or named in a mark.
+        Such a node is either listed as the slot's owner or named as the source or target of its move.
         """
         owners = [peer.id for peer in self._unlisted if slot in peer.slots]
         ends = (slots.get(slot) for slots in chain(self._migrating.values(), self._importing.values()))
@@ -386,7 +369,7 @@ class _Planner:
         self._decisions[problem, owner, tuple(others), self._views[owner].id].append(slot)
 
     def _announce_owner(self, slot: int, owner: str) -> None:
-        """Announce a slot's owner to nodes that list a different owner or have a stale MIGRATING mark.
+        """Announce a slot's owner to nodes that list a different owner or have a stale MIGRATING state.
 
         A node that has not met the owner yet would reject the command. It learns the owner when they meet.
         """

@@ -1,6 +1,6 @@
 """Chooses primaries, replicas and slots. The same topology always yields the same placement. Pure.
 
-A node that already has a place (its role, primary and slots) keeps it. That place is called a pin.
+A node that already has a place (its role, primary and slots) keeps it.
 
 Primaries are spread across zones, then across hosts. Replicas are distributed evenly, each in a different
 zone from its primary or, failing that, on a different host. Slots assigned in the topology go to their nodes,
@@ -20,14 +20,7 @@ from clusterboot.base.slots import NO_SLOTS, Slots, allot_slots, split_by_weight
 from clusterboot.base.wording import count_of, inflect, join_some, join_words
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.nodes.versions import RdbFormats, is_readable
-from clusterboot.plan.spread import (
-    VersionFit,
-    closeness,
-    fill_level,
-    format_quotas,
-    pair_replicas,
-    pick_evenly,
-)
+from clusterboot.plan import spread
 from clusterboot.topology import Node, Role, Topology
 
 # With mixed versions, how many candidate sets of primaries are compared. Each set costs a full placement.
@@ -43,11 +36,11 @@ class Place(NamedTuple):
 
 
 Places = Mapping[str, Place]
-"""The places that nodes already have, by node name."""
+"""Each node's place (its role, primary and slots), by node name."""
 
 
 class Placement(NamedTuple):
-    """A spot for every node, by name in topology order, and any warnings about the placement."""
+    """A place for every node, by name in topology order, and any warnings about the placement."""
 
     places: Mapping[str, Place]
     warnings: tuple[Problem, ...] = ()
@@ -69,10 +62,10 @@ def place_nodes(
     formats: RdbFormats | None = None,
     elsewhere: Slots = NO_SLOTS,
 ) -> Placement:
-    """Return the placement for a valid topology, keeping `current` as they are.
+    """Return the placement for a valid topology, keeping the `current` places.
 
-    `formats` determines which node can replicate which (`versions.mixed_formats`). Without it, any node can. The
-    slots in `elsewhere` are served by unpinned nodes, and are not assigned.
+    `formats` determines which node can replicate which (`versions.mixed_formats`). Without it, any node can.
+    The slots in `elsewhere` are served by other nodes, and are not assigned.
     """
     current, formats = current or {}, formats or {}
     if topology.slots == "none":
@@ -121,9 +114,7 @@ def declared_primaries(topology: Topology) -> set[str]:
 def fresh_primaries(topology: Topology, formats: RdbFormats) -> set[str]:
     """Return the primaries for fresh nodes: the declared ones, then more spread across zones and hosts."""
     declared = declared_primaries(topology)
-    undeclared = [
-        node for node in topology.nodes if declared_role(node) is None and node.name not in declared
-    ]
+    undeclared = [node for node in topology.nodes if not (declared_role(node) or node.name in declared)]
     taken = [node for node in topology.nodes if node.name in declared]
     missing = max(0, primary_count(topology) - len(declared))
     options = [declared | set(option) for option in _primary_choices(undeclared, taken, missing, formats)]
@@ -134,13 +125,13 @@ def fresh_primaries(topology: Topology, formats: RdbFormats) -> set[str]:
 
     def total_closeness(option: set[str]) -> int:
         primary_of = _assign_replicas(topology, option, {}, {}, formats)
-        return sum(closeness(nodes[primary], nodes[name]) for name, primary in primary_of.items())
+        return sum(spread.closeness(nodes[primary], nodes[name]) for name, primary in primary_of.items())
 
     return min(fitting, key=total_closeness)
 
 
 def _live_primaries(topology: Topology, current: Places, fresh: set[str], formats: RdbFormats) -> set[str]:
-    """Return the primaries when some nodes are pinned.
+    """Return the primaries when some nodes already have a place.
 
     `fresh` holds the primaries that would be chosen if all nodes were fresh. They are preferred.
     """
@@ -163,22 +154,21 @@ def _live_primaries(topology: Topology, current: Places, fresh: set[str], format
         undeclared = [node for node in free if node.name not in declared]
         missing = len(chosen) + len(first) - len(fixed)
         options += [fixed | set(option) for option in _primary_choices(undeclared, taken, missing, formats)]
-    return next(
-        (option for option in options if _can_replicate(topology, option, current, formats)), options[0]
-    )
+    fitting = (option for option in options if _can_replicate(topology, option, current, formats))
+    return next(fitting, options[0])
 
 
 def _primary_choices(
     candidates: Sequence[Node], taken: Sequence[Node], count: int, formats: RdbFormats
 ) -> Iterator[list[str]]:
     """Yield choices of `count` primaries: first by zone and host alone, then preferring older versions."""
-    yield [node.name for node in pick_evenly(candidates, taken, count)]
+    yield [node.name for node in spread.pick_evenly(candidates, taken, count)]
     names = [node.name for node in candidates]
-    for share in format_quotas(map(formats.get, names), count) if formats else ():
+    for share in spread.format_quotas(map(formats.get, names), count) if formats else ():
         picked: list[Node] = []
         for version, quota in share.items():
             same_format = [node for node in candidates if formats.get(node.name) == version]
-            picked += pick_evenly(same_format, [*taken, *picked], quota)
+            picked += spread.pick_evenly(same_format, [*taken, *picked], quota)
         yield [node.name for node in picked]
 
 
@@ -186,15 +176,17 @@ def _can_replicate(topology: Topology, primaries: set[str], current: Places, for
     """Whether every replica that still needs a primary can get one with a compatible version."""
     if not formats:
         return True
-    given = _fixed_primary_of(topology, primaries, _current_primary_of(topology, primaries, current))
+    given = _fixed_primary_of(topology, primaries, current)
     free = [node.name for node in topology.nodes if node.name not in primaries and node.name not in given]
     counts = Counter(given.values())
     existing = {name: counts[name] for name in primaries}
-    return VersionFit(formats, existing, free, fill_level(existing.values(), len(free))[0]).possible
+    return spread.VersionFit(
+        formats, existing, free, spread.fill_level(existing.values(), len(free))[0]
+    ).possible
 
 
 def _current_primary_of(topology: Topology, primaries: set[str], current: Places) -> dict[str, str]:
-    """Return the current primary of each pinned replica, and of each former primary after a failover."""
+    """Return the current primary of each existing replica, and of each former primary after a failover."""
     replicates = {name: place.primary or name for name, place in current.items() if place.role == "replica"}
     for node in topology.nodes:
         # If a primary came back empty, the node that took over from it is now its primary.
@@ -233,10 +225,9 @@ def _assign_slots(
     return served
 
 
-def _fixed_primary_of(
-    topology: Topology, primaries: set[str], replicates: Mapping[str, str]
-) -> dict[str, str]:
-    """Return the primary of each replica that is pinned or whose primary the topology names."""
+def _fixed_primary_of(topology: Topology, primaries: set[str], current: Places) -> dict[str, str]:
+    """Return the primary of each replica that already exists or whose primary the topology names."""
+    replicates = _current_primary_of(topology, primaries, current)
     replicas = [node for node in topology.nodes if node.name not in primaries]
     primary_of = {node.name: replicates[node.name] for node in replicas if node.name in replicates}
     for node in replicas:
@@ -256,15 +247,15 @@ def _assign_replicas(
     """
     nodes = {node.name: node for node in topology.nodes}
     replicates = _current_primary_of(topology, primaries, current)
-    primary_of = _fixed_primary_of(topology, primaries, replicates)
+    primary_of = _fixed_primary_of(topology, primaries, current)
     free = [node for node in topology.nodes if node.name not in primaries and node.name not in primary_of]
     preferred: dict[str, str] = {}
     for name, planned in fresh.items():
         primary = replicates.get(planned, planned)
-        if closeness(nodes[primary], nodes[name]) <= closeness(nodes[planned], nodes[name]):
+        if spread.closeness(nodes[primary], nodes[name]) <= spread.closeness(nodes[planned], nodes[name]):
             preferred[name] = primary
     chosen = [node for node in topology.nodes if node.name in primaries]
-    return primary_of | pair_replicas(free, chosen, Counter(primary_of.values()), preferred, formats)
+    return primary_of | spread.pair_replicas(free, chosen, Counter(primary_of.values()), preferred, formats)
 
 
 def _warnings(
@@ -274,14 +265,11 @@ def _warnings(
     nodes = {node.name: node for node in topology.nodes}
     primaries = [name for name in nodes if name not in primary_of]
     if len(primaries) < 3:
-        yield warning(
-            "few-primaries",
-            f"with only {count_of(len(primaries), 'primary', 'primaries')}, there is no majority to approve a "
-            "failover when one fails.",
-            hint="use at least three primaries if the cluster must survive the loss of one",
-        )
-    slotless = [name for name in primaries if not slots.get(name) and nodes[name].slots is None]
-    if slotless:
+        few = count_of(len(primaries), "primary", "primaries")
+        message = f"with only {few}, there is no majority to approve a failover when one fails."
+        hint = "use at least three primaries if the cluster must survive the loss of one"
+        yield warning("few-primaries", message, hint=hint)
+    if slotless := [name for name in primaries if not slots.get(name) and nodes[name].slots is None]:
         senders = {formats.get(name) for name in primaries if slots.get(name)}
         old = [name for name in slotless if not all(is_readable(sent, formats.get(name)) for sent in senders)]
         upgrade = f"upgrade {join_words(old)}, which cannot read the other nodes' data; then " if old else ""

@@ -50,11 +50,8 @@ def restarted_nodes(
     newest = max(versions.values())
     if since is None and (named or len({*versions.values()}) == 1):
         return frozenset()
-    return frozenset(
-        name
-        for name, version in versions.items()
-        if version == newest and (since is None or 0 <= views[name].uptime <= now - since)
-    )
+    upgraded = (name for name, version in versions.items() if version == newest)
+    return frozenset(name for name in upgraded if since is None or 0 <= views[name].uptime <= now - since)
 
 
 def _version(view: View) -> tuple[bool, tuple[int, ...]]:
@@ -63,15 +60,15 @@ def _version(view: View) -> tuple[bool, tuple[int, ...]]:
 
 
 def needs_unprotected_bus(view: View) -> bool:
-    """Return whether this version requires BUS_MODE to be "no" when the bus does not use TLS."""
+    """Return whether this version requires BUS_PROTECTED_MODE to be "no" when the bus does not use TLS."""
     return view.kind == "redis" and view.version[:2] >= (8, 12)
 
 
 def upgrade_note(view: View) -> str:
     """Return a note on the setting that a node needs if its restart installs a newer server, or "" for none.
 
-    The node's current value of BUS_MODE is ignored, because older versions that have the setting use a
-    different default.
+    The node's current value of BUS_PROTECTED_MODE is ignored, because older versions that have the setting
+    use a different default.
     """
     if view.kind == "valkey" or needs_unprotected_bus(view) or view.config.get("tls-cluster") == "yes":
         return ""
@@ -79,7 +76,7 @@ def upgrade_note(view: View) -> str:
 
 
 def plan_restarts(topology: Topology, views: Views, done: Collection[str]) -> tuple[Step, ...]:
-    """Return all remaining steps, in order. The nodes in `done` are already done.
+    """Return all remaining steps, in order. The nodes in `done` need no restart.
 
     A partly finished shard comes first. Shards without replicas come next, because their keys have to move to
     other primaries, and those must not run an older version than the node that sends the keys.
@@ -90,13 +87,12 @@ def plan_restarts(topology: Topology, views: Views, done: Collection[str]) -> tu
         if view.me.is_replica:
             shards.setdefault(views.names.get(view.me.primary or "", name), []).append(name)
 
-    def order(shard: tuple[str, list[str]]) -> tuple[bool, bool, int]:
-        primary, replicas = shard
+    def order(primary: str) -> tuple[bool, bool, int]:
+        replicas = shards[primary]
         return primary not in done, bool(replicas), min(positions[name] for name in (primary, *replicas))
 
-    return tuple(
-        step for shard in sorted(shards.items(), key=order) for step in _shard_steps(*shard, views, done)
-    )
+    primaries = sorted(shards, key=order)
+    return tuple(step for name in primaries for step in _shard_steps(name, shards[name], views, done))
 
 
 def _shard_steps(primary: str, replicas: list[str], views: Views, done: Collection[str]) -> Iterator[Step]:
@@ -159,15 +155,11 @@ def restart_refusals(
     replicas = Counter(view.me.primary for view in views.values() if view.me.is_replica)
     shards = {primary_ids[step.node] for step in steps}
     affected = {name: least for name, least in needed.items() if primary_ids[name] in shards}
-    blocked = [name for name, least in affected.items() if 0 < replicas[primary_ids[name]] <= least]
-    if blocked:
-        yield refusal(
-            "writes-would-stop",
-            f"{join_some(blocked)} would reject writes while a replica restarts, because of "
-            "min-replicas-to-write.",
-            blocked[0],
-            hint=f"run 'CONFIG SET min-replicas-to-write 0' on {join_words(blocked)} for these restarts only",
-        )
+    if blocked := [name for name, least in affected.items() if 0 < replicas[primary_ids[name]] <= least]:
+        names = join_some(blocked)
+        message = f"{names} would reject writes while a replica restarts, because of min-replicas-to-write."
+        hint = f"run 'CONFIG SET min-replicas-to-write 0' on {join_words(blocked)} for these restarts only"
+        yield refusal("writes-would-stop", message, blocked[0], hint=hint)
     after_failover = {step.peer: step.node for step in steps if isinstance(step, Failover)}
     yield from masterauth_refusals(after_failover, views, nodes)
     for step in steps:

@@ -4,7 +4,7 @@ A primary should own either exactly the slots that the topology assigns to it, o
 slots according to its weight. A retiring primary should own none. A primary within 2% of its share is left
 alone, unless other primaries cannot reach their shares without it.
 
-Sources (givers) and targets (takers) are matched in order, as in the northwest corner rule for transportation
+Sources and targets are matched in order, as in the northwest corner rule for transportation
 problems. A source gives up its highest slots first, in the order of its targets. This makes plans resumable.
 Whichever moves have already run, a new plan sends the remaining slots to the same targets, and no slot moves
 twice. The targets can differ only where the 2% tolerance leaves a choice.
@@ -68,9 +68,7 @@ def plan_moves(
         pool[name] = slots - explicit
         if misplaced := (slots & explicit) - fixed.get(name, NO_SLOTS):
             steps |= {(name, owner): part for owner, want in fixed.items() if (part := misplaced & want)}
-    goal = dict.fromkeys(owned, 0) | {
-        n: 0 if n in fixed else share for n, share in slot_shares(wanted).items()
-    }
+    goal = dict.fromkeys(owned, 0) | slot_shares(wanted) | dict.fromkeys(fixed, 0)
     slack = {name: max(1, share * tolerance // 100) if tolerance else 0 for name, share in goal.items()}
     to_send, to_receive = amounts_to_move({name: len(slots) for name, slots in pool.items()}, goal, slack)
     targets = iter(to_receive.items())

@@ -26,7 +26,7 @@ def pick_evenly(candidates: Sequence[Node], taken: Iterable[Node], count: int) -
     order = {node.name: index for index, node in enumerate(candidates)}
 
     def interleave(nodes: Sequence[Node], domain: Callable[[Node], object]) -> list[Node]:
-        """Sort `nodes` by how many nodes from the same place precede them, then by topology order."""
+        """Sort `nodes` by how many nodes from the same zone or host precede them, then by topology order."""
         before = Counter(domain(node) for node in taken)
         rank: dict[str, tuple[int, int]] = {}
         for node in nodes:
@@ -34,9 +34,8 @@ def pick_evenly(candidates: Sequence[Node], taken: Iterable[Node], count: int) -
             before[domain(node)] += 1
         return sorted(nodes, key=lambda node: rank[node.name])
 
-    return interleave(interleave(candidates, lambda node: (node.zone, node.host)), lambda node: node.zone)[
-        :count
-    ]
+    by_host = interleave(candidates, lambda node: (node.zone, node.host))
+    return interleave(by_host, lambda node: node.zone)[:count]
 
 
 def closeness(primary: Node, replica: Node | None) -> int:
@@ -72,9 +71,9 @@ def pair_replicas(
     The replicas are dealt out like cards, and then swapped in pairs. The result is optimal on fresh nodes,
     and nearly optimal with existing replicas (tests/plan/test_placement.py tries all combinations).
 
-    `existing` counts each primary's existing replicas, which are the only thing that can make the result uneven.
-    `preferred` maps replicas to the primaries that they should get if the counts stay just as even. `formats` is
-    given for mixed versions, and is ignored if some replica would be left without a compatible primary.
+    `existing` counts each primary's replicas, which are the only thing that can make the result uneven.
+    `preferred` maps replicas to the primaries that they should get if the counts stay just as even. `formats`
+    is given for mixed versions, and is ignored if some replica would be left without a compatible primary.
     """
     if not replicas:
         return {}
@@ -96,10 +95,7 @@ def pair_replicas(
 
 
 def improved_pairs(
-    pairs: Sequence[tuple[Node, Node]],
-    primaries: Sequence[Node],
-    fixed: Mapping[str, int],
-    formats: RdbFormats,
+    pairs: Sequence[tuple[Node, Node]], primaries: Sequence[Node], fixed: Counter[str], formats: RdbFormats
 ) -> dict[str, str]:
     """Return the best primary for each replica in `pairs`, balancing counts first and distance second.
 
@@ -144,9 +140,8 @@ def _assign_round_robin(
     replicas: Sequence[Node], primaries: Sequence[Node], count: Counter[str], fit: VersionFit
 ) -> list[_Pair]:
     """Deal out `replicas`. In each turn, the primary with the fewest gets the replica furthest from it."""
-    domains = group_pairs(
-        ((node.zone, node.host, fit.formats.get(node.name)), node) for node in replicas[::-1]
-    )
+    keyed = (((node.zone, node.host, fit.formats.get(node.name)), node) for node in replicas[::-1])
+    domains = list(group_pairs(keyed).values())
     order = {node.name: index for index, node in enumerate(replicas)}
     queue = [(count[node.name], index) for index, node in enumerate(primaries)]
     heapify(queue)
@@ -154,24 +149,16 @@ def _assign_round_robin(
     while domains:
         existing, index = heappop(queue)
         primary = primaries[index]
-        # A place is a zone, host and format. Among equally distant places, take from the one with the most
+        # A domain is a zone, host and format. Among equally distant domains, take from the one with the most
         # replicas left, so that the last primaries still have a choice.
-        ranked = sorted(
-            domains.items(),
-            key=lambda domain: (
-                closeness(primary, domain[1][-1]),
-                -len(domain[1]),
-                order[domain[1][-1].name],
-            ),
-        )
-        for key, nodes in ranked:
+        domains.sort(key=lambda nodes: (closeness(primary, nodes[-1]), -len(nodes), order[nodes[-1].name]))
+        for nodes in domains:
             if fit.try_assign(primary.name, nodes[-1].name, existing):
                 heappush(queue, (existing + 1, index))
                 count[primary.name] += 1
                 pairs.append((nodes.pop(), primary))
-                if not nodes:
-                    del domains[key]
                 break
+        domains = [nodes for nodes in domains if nodes]
         # If no replica fit, this primary gets no more turns. Giving it one would leave another replica
         # without a compatible primary.
     return pairs
@@ -218,20 +205,18 @@ def _fits(fit: VersionFit, primary: Node, replica: Node | None) -> bool:
 class VersionFit:
     """Tracks whether the remaining replicas can be dealt out evenly to primaries that they can replicate.
 
-    `existing` counts each primary's existing replicas. Every primary gets `height` replicas, and some get one
-    extra (see `fill_level`). A primary with more keeps them. Without `formats`, any node can replicate any other.
+    `counts` has each primary's number of replicas. Every primary gets `height` replicas, and some one more
+    (see `fill_level`). A primary with more keeps them. Without `formats`, any node can replicate any other.
     """
 
-    def __init__(
-        self, formats: RdbFormats, existing: Mapping[str, int], replicas: list[str], height: int
-    ) -> None:
+    def __init__(self, formats: RdbFormats, counts: dict[str, int], replicas: list[str], height: int) -> None:
         self.formats = formats
         self._height = height
         self._unassigned = Counter(formats.get(name) for name in replicas)
         # For each primary format: how many replicas those primaries must get, and how many they can accept.
         self._need: Counter[RdbFormat] = Counter()
         self._room: Counter[RdbFormat] = Counter()
-        for name, count in existing.items():
+        for name, count in counts.items():
             self._need[formats.get(name)] += max(0, height - count)
             self._room[formats.get(name)] += max(0, height + 1 - count)
 
@@ -305,7 +290,7 @@ def format_quotas(candidates: Iterable[RdbFormat], count: int) -> Iterator[dict[
 
 
 def _splits(count: int, limits: Sequence[int]) -> Iterator[tuple[int, ...]]:
-    """Yield every way to write `count` as a sum whose terms do not exceed the limits in `limits`."""
+    """Yield every way to write `count` as a sum whose terms do not exceed `limits`."""
     if not limits:
         if not count:
             yield ()

@@ -191,8 +191,8 @@ def connected_groups(views: Views, *, connected: bool = True) -> list[list[str]]
 def mutual_groups(listed: Sequence[int], linked: Sequence[int]) -> list[int]:
     """Return the groups of nodes that list each other, as bit masks ordered by their lowest member.
 
-    `lists[i]` is the mask of the nodes that node i lists, and `linked[i]` of those that it has a link to. Two
-    nodes belong together if each lists the other and at least one of them has a link to the other.
+    `listed[i]` is the mask of the nodes that node i lists, and `linked[i]` of those that it has a link to.
+    Two nodes belong together if each lists the other and at least one of them has a link to the other.
     """
     unseen = (1 << len(listed)) - 1
     groups: list[int] = []

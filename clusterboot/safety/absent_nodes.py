@@ -1,7 +1,7 @@
 """Advice on bringing back nodes that do not answer, without losing a key. Pure.
 
 There is no way to tell whether a stopped server's disk has older or newer data than the running nodes. So the
-advice starts a server only while all full syncs are on hold (see `held_copies`). There are two exceptions, in
+advice starts a server only while all full syncs are on hold (see `held_syncs`). There are two exceptions, in
 which the disk is known to be outdated: a replica whose primary has kept running since the replica stopped,
 and a former primary after an ordinary failover (`nodes/failovers`).
 
@@ -22,19 +22,7 @@ from clusterboot.nodes.lost_primaries import find_lost_primaries, has_majority, 
 from clusterboot.nodes.ports import may_dial
 from clusterboot.nodes.versions import missing_modules
 from clusterboot.nodes.views import Peer, View, Views, to_int
-from clusterboot.safety.held_syncs import (
-    OLD_KEYS_CAUTION,
-    delete_nodes_conf_step,
-    detach_remedy,
-    hold_lines,
-    hold_remedy,
-    reasons_to_hold,
-    release_lines,
-    repair_network_steps,
-    save_and_stop_step,
-    start_held_step,
-    unheld_nodes,
-)
+from clusterboot.safety import held_syncs
 
 # After a downgrade, Valkey's log also suggests --fix for the newer version's AOF. That would truncate it.
 READ_LOG_STEP = (
@@ -54,7 +42,7 @@ HOLD_BEFORE_START_HINT = (
 _MAX_SYNC_SECONDS = 5
 
 
-class _AwayNode(NamedTuple):
+class _Away(NamedTuple):
     """A node that does not answer: the reason, its ID, and the other nodes' CLUSTER NODES lines about it."""
 
     name: str
@@ -112,17 +100,14 @@ class _AwayNode(NamedTuple):
 
 
 def retire_remedy(members: Sequence[str], *, append: bool = False, command: str = REBALANCE) -> Remedy:
-    """Return the remedy that removes `members` from the cluster, which ends with the command `command`.
+    """Return the remedy that removes `members` from the cluster, which ends with `command`.
 
     `append` means that the topology already has a `retire` list, so a second one would be an error.
     """
     entries = '", "'.join(members)
     line = f"""add '"{entries}"' to 'retire' in""" if append else f"""add 'retire: ["{entries}"]' to"""
-    return {
-        "hint": f"{line} the topology, then run '{command}'",
-        "retire": tuple(members),
-        "commands": (command,),
-    }
+    hint = f"{line} the topology, then run '{command}'"
+    return {"hint": hint, "retire": tuple(members), "commands": (command,)}
 
 
 def with_start_advice(
@@ -132,10 +117,7 @@ def with_start_advice(
 
     `has_retire` means that the topology already lists members under `retire`.
     """
-    nodes = [
-        _AwayNode(name, problem, ids[name], views.lines_about(ids[name]).values())
-        for name, problem in away.items()
-    ]
+    nodes = [_Away(name, away[name], ids[name], views.lines_about(ids[name]).values()) for name in away]
     stopped = [node for node in nodes if node.maybe_stopped or node.standalone]
     if not stopped:
         return dict(away)
@@ -143,11 +125,8 @@ def with_start_advice(
         return {**away, **_no_slots_problems(stopped, views)}
     former = [node for node in stopped if node.was_replaced(views) and not node.standalone]
     copy_reason = last_copy_reason([node.id for node in former], views) if former else None
-    if (
-        former
-        and not copy_reason
-        and _all_outdated(nodes if release_lines(views) else stopped, former, views)
-    ):
+    relevant = nodes if held_syncs.release_lines(views) else stopped
+    if former and not copy_reason and _all_outdated(relevant, former, views):
         remedy, hidden = _rejoin_remedy(stopped, former, views, has_retire=has_retire), {"copies-held"}
         advised = {node.name: _with_remedy(node, remedy, views) for node in stopped}
         problems = {name: problem._replace(hides=problem.hides | hidden) for name, problem in advised.items()}
@@ -164,35 +143,32 @@ def with_start_advice(
     return problems | {name: problem for name, problem in away.items() if name not in problems}
 
 
-def _all_outdated(nodes: Sequence[_AwayNode], former: Sequence[_AwayNode], views: Views) -> bool:
+def _all_outdated(nodes: Sequence[_Away], former: Sequence[_Away], views: Views) -> bool:
     """Whether `nodes` can simply start, given that the failovers of the `former` primaries were ordinary."""
     ids = {node.id for node in former}
 
-    def is_outdated(node: _AwayNode) -> bool:
+    def is_outdated(node: _Away) -> bool:
         in_shard = node.id in ids or (bool(node.lines) and all(line.primary in ids for line in node.lines))
-        return (
-            node.maybe_stopped and (in_shard or node.is_outdated(views)) and not node.replicas_at_risk(views)
-        )
+        outdated = in_shard or node.is_outdated(views)
+        return node.maybe_stopped and outdated and not node.replicas_at_risk(views)
 
-    must_hold = release_lines(views) and any(reasons_to_hold(views))
+    must_hold = held_syncs.release_lines(views) and any(held_syncs.reasons_to_hold(views))
     return all(map(is_outdated, nodes)) and not must_hold
 
 
 def _rejoin_remedy(
-    nodes: Sequence[_AwayNode], former: Sequence[_AwayNode], views: Views, *, has_retire: bool
+    nodes: Sequence[_Away], former: Sequence[_Away], views: Views, *, has_retire: bool
 ) -> Remedy:
     """Return the advice after an ordinary failover: start the servers or, if they are gone, replace them."""
     names, primaries = [node.name for node in nodes], [node.name for node in former]
-    release = "".join(f"\n  {line}" for line in release_lines(views))
+    release = "".join(f"\n  {line}" for line in held_syncs.release_lines(views))
     running = [node.name for node in nodes if not node.down]
     whose = inflect("its", names) if primaries == names else f"{join_words(primaries)}'s"
+    resume = f"resume {it_or_them(running)} or repair the network, and stop here"
     server_steps = join_steps(
         # With the hold, the next look would compare the keys, and take the deleted ones for lost writes.
         release and f"release the hold on full syncs, which is no longer needed:{release}",
-        f"if {with_verb(running, 'is')} only paused or cut off, resume {it_or_them(running)} or repair the "
-        "network, and stop here"
-        if running
-        else "",
+        f"if {with_verb(running, 'is')} only paused or cut off, {resume}" if running else "",
         f"start {join_words(names)} with {inflect('its', names)} data, and stop here: "
         f"{inflect('it becomes', names)} {'a replica' if len(names) == 1 else 'replicas'}. Copy {whose} data "
         "directory first if the last unreplicated writes matter",
@@ -218,7 +194,7 @@ def with_status_first_hint(problem: Problem, views: Views, *, writes_keys: bool 
     return problem.with_hint(hint, commands=(STATUS,))
 
 
-def _with_remedy(node: _AwayNode, remedy: Remedy, views: Views) -> Problem:
+def _with_remedy(node: _Away, remedy: Remedy, views: Views) -> Problem:
     problem = node.problem
     for primary in find_lost_primaries(views) if node.maybe_stopped else ():
         if primary.id == node.id and not node.replicas_at_risk(views):
@@ -227,27 +203,23 @@ def _with_remedy(node: _AwayNode, remedy: Remedy, views: Views) -> Problem:
     return problem.with_hint(**remedy).with_remarks(*problem.remarks)._replace(urgency=Urgency.SERVER_STEP)
 
 
-def _no_slots_problems(nodes: Sequence[_AwayNode], views: Views) -> dict[str, Problem]:
+def _no_slots_problems(nodes: Sequence[_Away], views: Views) -> dict[str, Problem]:
     """Return the problems if no node knows of any slots, which means a new cluster or a power outage."""
     names = [node.name for node in nodes]
     if len(nodes) + len(views) < 2:
         return {node.name: node.problem.as_server_step() for node in nodes}
     # If a stopped node is a replica, it would sync from an empty server at its primary's address.
-    holds = "".join(f"\n  {line}" for line in hold_lines(unheld_nodes(views.values())))
+    unheld = held_syncs.unheld_nodes(views.values())
+    holds = "".join(f"\n  {line}" for line in held_syncs.hold_lines(unheld))
     protect = "it could lose that data by syncing from an empty node. First put full syncs on hold"
     has_data = f"if {'this node has' if len(names) == 1 else 'these nodes have'} data from a cluster"
-    server_steps = join_steps(
-        f"if {with_verb(names, 'has')} data from a cluster, {protect}:{holds}" if holds else "",
-        f"{'then' if holds else f'{has_data},'} {start_held_step(names, views.values())}",
-        READ_LOG_STEP,
-        STOP_IF_RUNNING_STEP,
-    )
-    return {
-        node.name: node.problem.with_hint_as_fallback(server_steps, "if a node has no data") for node in nodes
-    }
+    hold = f"if {with_verb(names, 'has')} data from a cluster, {protect}:{holds}" if holds else ""
+    start = f"{'then' if holds else f'{has_data},'} {held_syncs.start_held_step(names, views.values())}"
+    steps = join_steps(hold, start, READ_LOG_STEP, STOP_IF_RUNNING_STEP)
+    return {node.name: node.problem.with_hint_as_fallback(steps, "if a node has no data") for node in nodes}
 
 
-def _next_remedy(nodes: Sequence[_AwayNode], stopped: Sequence[_AwayNode], views: Views) -> Remedy | None:
+def _next_remedy(nodes: Sequence[_Away], stopped: Sequence[_Away], views: Views) -> Remedy | None:
     """Return what to do about `nodes`, which must come back before the rest of the `stopped` nodes.
 
     Returns None for former primaries that need nothing else done first.
@@ -257,66 +229,51 @@ def _next_remedy(nodes: Sequence[_AwayNode], stopped: Sequence[_AwayNode], views
     former = all(node.was_replaced(views) and not node.standalone for node in nodes)
     if wait := _await_failover_remedy(nodes, views):
         return wait
-    if (unheld := unheld_nodes(views.values())) and not (former and all(node.down for node in nodes)):
-        return hold_remedy(unheld, HOLD_BEFORE_START_HINT)
+    unheld = held_syncs.unheld_nodes(views.values())
+    if unheld and not (former and all(node.down for node in nodes)):
+        return held_syncs.hold_remedy(unheld, HOLD_BEFORE_START_HINT)
     if stranded := [name for node in nodes for name in node.stranded_replicas(views)]:
-        return detach_remedy(stranded, views)
+        return held_syncs.detach_remedy(stranded, views)
     if nodes[0].standalone:
         names = [node.name for node in nodes]
         enable = f"set 'cluster-enabled yes' in the config file of {join_words(names)}"
-        server_steps = join_steps(
-            enable,
-            save_and_stop_step(names, views.values()),
-            start_held_step(names, views.values()),
-            READ_LOG_STEP,
-        )
-        return {"server_steps": server_steps, "hint": RERUN_STATUS}
+        stop = held_syncs.save_and_stop_step(names, views.values())
+        start = held_syncs.start_held_step(names, views.values())
+        return {"server_steps": join_steps(enable, stop, start, READ_LOG_STEP), "hint": RERUN_STATUS}
     return None if former else _start_remedy(nodes, views)
 
 
-def _await_failover_remedy(nodes: Sequence[_AwayNode], views: Views) -> Remedy | None:
+def _await_failover_remedy(nodes: Sequence[_Away], views: Views) -> Remedy | None:
     """Return advice to wait if replicas are about to be elected, or None.
 
     Their data is newer than the RDB file that their primary would load if it were started.
     """
     lost = [primary for primary in find_lost_primaries(views) if primary.id in {node.id for node in nodes}]
-    successors = [
-        primary.successor for primary in lost if primary.successor and is_electable(primary.successor, views)
-    ]
+    successors = [view for primary in lost if (view := primary.successor) and is_electable(view, views)]
     undecided = [primary for primary in lost if not is_lost_to_all(views.outside_lines[primary.id].values())]
     if not undecided or len(successors) < len(lost) or not has_majority(views, len(lost)):
         return None
     if any(successor.info.get("aof_enabled") != "0" for successor in successors):
         return None
-    names, wait = (
-        join_words([successor.name for successor in successors]),
-        duration(2 * successors[0].node_timeout + 2),
-    )
-    return {
-        "hint": f"do not start any server yet. Wait up to {wait} for {names} to take over, then {RERUN_STATUS}"
-    }
+    names = join_words([view.name for view in successors])
+    wait = f"Wait up to {duration(2 * successors[0].node_timeout + 2)} for {names} to take over"
+    return {"hint": f"do not start any server yet. {wait}, then {RERUN_STATUS}"}
 
 
-def _steps_if_running(nodes: Sequence[_AwayNode], views: Views) -> str:
+def _steps_if_running(nodes: Sequence[_Away], views: Views) -> str:
     """Return the steps for servers that may still be running, but are stuck or unreachable."""
     silent = join_words([node.name for node in nodes if node.problem.cause is Cause.SILENT])
-    return join_steps(
-        silent
-        and f"if {silent} may just be paused or overloaded, resume the process or wait for it, and stop here",
-        silent
-        and f"only if the process stays stuck, kill {silent} with 'kill -9'. Data not yet on disk is lost",
-        repair_network_steps([node.name for node in nodes if not node.down], views),
-    )
+    resume = f"if {silent} may just be paused or overloaded, resume the process or wait for it, and stop here"
+    kill = f"only if the process stays stuck, kill {silent} with 'kill -9'. Data not yet on disk is lost"
+    network = held_syncs.repair_network_steps([node.name for node in nodes if not node.down], views)
+    return join_steps(resume, kill, network) if silent else network
 
 
-def _start_remedy(nodes: Sequence[_AwayNode], views: Views, *, held: bool = True) -> Remedy:
+def _start_remedy(nodes: Sequence[_Away], views: Views, *, held: bool = True) -> Remedy:
     """Return the steps to start members with their nodes.conf, or to replace members whose data is lost."""
     names = [node.name for node in nodes]
     start = f"start {join_words(names)} with {inflect('its', names)} data"
     modules = missing_modules(None, views.values())
-    load_modules = (
-        f"load the {modules} on {join_words(names)}, as on the other nodes (loadmodule)" if modules else ""
-    )
     uncertain = held and not all(view.config for view in views.values())
     backup = "back up the data directories first, because some nodes reject CONFIG and cannot hold full syncs"
     # An empty server must not replace a node whose replicas have keys, because they would sync from it.
@@ -325,8 +282,8 @@ def _start_remedy(nodes: Sequence[_AwayNode], views: Views, *, held: bool = True
     server_steps = join_steps(
         _steps_if_running(nodes, views),
         backup if uncertain else "",
-        load_modules,
-        start_held_step(names, views.values()) if held else start,
+        f"load the {modules} on {join_words(names)}, as on the other nodes (loadmodule)" if modules else "",
+        held_syncs.start_held_step(names, views.values()) if held else start,
         READ_LOG_STEP,
         f"{empty}{', with the same options' if held else ''}" if replaceable else "",
     )
@@ -334,14 +291,14 @@ def _start_remedy(nodes: Sequence[_AwayNode], views: Views, *, held: bool = True
     return {"server_steps": server_steps, "hint": f"{RERUN_STATUS}{gone if replaceable else ''}"}
 
 
-def _copy_disk_step(nodes: Sequence[_AwayNode], reason: str | None) -> str:
+def _copy_disk_step(nodes: Sequence[_Away], reason: str | None) -> str:
     """Return the step that saves the disks of former primaries before anything can overwrite them."""
     copy = f"copy the data directory of {join_words([node.name for node in nodes])} to a safe place"
     return f"{copy}. It may have the last copy of its keys, because {reason}" if reason else copy
 
 
 def _former_primary_remedy(
-    nodes: Sequence[_AwayNode], copy_reason: str | None, views: Views, *, has_retire: bool
+    nodes: Sequence[_Away], copy_reason: str | None, views: Views, *, has_retire: bool
 ) -> Remedy:
     """Return the steps for former primaries whose keys may be needed; `copy_reason` is the reason, if known.
 
@@ -349,24 +306,23 @@ def _former_primary_remedy(
     nodes.conf they would delete their keys as soon as they learn of the slots' new owners.
     """
     names = [node.name for node in nodes]
-    if replicas := [*{view.name: view for node in nodes for view in node.replicas_at_risk(views)}.values()]:
+    if replicas := [*dict.fromkeys(view.name for node in nodes for view in node.replicas_at_risk(views))]:
         if any(not line.flags & {"fail"} for node in nodes for line in node.lines):
             hint = f"leave it stopped while a replica still connects to its address, and {RERUN_STATUS}"
             return {"hint": hint}
-        return detach_remedy([view.name for view in replicas], views)
+        return held_syncs.detach_remedy(replicas, views)
     start = f"start {join_words(names)} with {inflect('its', names)} data"
     server_steps = join_steps(
         _copy_disk_step(nodes, copy_reason),
         _steps_if_running(nodes, views),
         f"if the cluster lacks no keys, {start}, and stop here. A former primary becomes a replica",
-        f"{delete_nodes_conf_step(names)}, so that {inflect('its', names)} keys are merged. {OLD_KEYS_CAUTION}",
+        f"{held_syncs.delete_nodes_conf_step(names)}, so that {inflect('its', names)} keys are merged. "
+        f"{held_syncs.OLD_KEYS_CAUTION}",
         start,
         READ_LOG_STEP,
         f"only if {' or '.join(names)} has lost its data, start an empty server in its place. If the machine "
         "is gone, list another one under 'nodes' instead",
     )
-    command = STATUS if release_lines(views) else REBALANCE  # `up` would wait for a sync that is on hold
-    return {
-        **retire_remedy([node.id for node in nodes], append=has_retire, command=command),
-        "server_steps": server_steps,
-    }
+    command = STATUS if held_syncs.release_lines(views) else REBALANCE  # `up` would wait for a held sync
+    retire = retire_remedy([node.id for node in nodes], append=has_retire, command=command)
+    return {**retire, "server_steps": server_steps}

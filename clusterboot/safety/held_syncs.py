@@ -60,10 +60,8 @@ def old_settings_note(views: Iterable[View]) -> str:
     """Return a hint's note on the current values that a hold overwrites. They are not saved anywhere else."""
     names: dict[str, list[str]] = {}
     for view in views:
-        config = view.config
-        old = [
-            f"{key} {config[key]}" for key, held in _HOLD_SETTINGS.items() if config.get(key, held) != held
-        ]
+        changed = (key for key, held in _HOLD_SETTINGS.items() if view.config.get(key, held) != held)
+        old = [f"{key} {view.config[key]}" for key in changed]
         names.setdefault(join_words(old), []).append(view.name)
     same = len(names) == 1
     settings = [f"{old}{'' if same else f' on {join_words(nodes)}'}" for old, nodes in names.items() if old]
@@ -93,18 +91,16 @@ def repair_network_steps(names: Sequence[str], views: Views) -> str:
     running = f"if {join_words(names)} {inflect('is', names)} still running but unreachable"
     hosts = "its own host" if len(names) == 1 else "each node's own host"
     commands = "".join(f"\n  {command}" for view in [*views.values()][:1] for command in hold_commands(view))
-    return join_steps(
-        f"{running}, run this with redis-cli on {hosts}:{commands}",
-        f"{running}, repair the network now and stop here",
-    )
+    hold = f"{running}, run this with redis-cli on {hosts}:{commands}"
+    return join_steps(hold, f"{running}, repair the network now and stop here")
 
 
 def save_and_stop_step(names: Sequence[str], views: Iterable[View]) -> str:
     """Return the step that saves the servers' data to disk and stops them."""
-    return (
-        f"save and stop {join_words(names)} (if systemd or Kubernetes would restart {it_or_them(names)}, run "
-        f"SAVE and stop {it_or_them(names)} through that system instead):\n  {call_line(names, shutdown_command(views))}"
-    )
+    them = it_or_them(names)
+    note = f"if systemd or Kubernetes would restart {them}, run SAVE and stop {them} through that system"
+    command = call_line(names, shutdown_command(views))
+    return f"save and stop {join_words(names)} ({note} instead):\n  {command}"
 
 
 def delete_nodes_conf_step(names: Sequence[str]) -> str:
@@ -140,9 +136,7 @@ def hold_warnings(views: Views) -> Iterator[Problem]:
     extra_keys = any(view.difference and view.difference.source_only for view in views.values())
     risk = " Deleted keys may come back if a primary has restarted from an older file." if extra_keys else ""
     waiting = waiting_replicas(views).items()
-    if former := [
-        replica.name for name, group in waiting for replica in group if is_superseded(replica, views[name])
-    ]:
+    if former := [view.name for name, group in waiting for view in group if is_superseded(view, views[name])]:
         risk += f" As after any failover, unreplicated writes on {join_words(former)} are dropped."
     hint = (
         f"you can release the hold without losing a key.{risk} (Later, once the cluster is Ready, restore "
@@ -155,9 +149,8 @@ def hold_warnings(views: Views) -> Iterator[Problem]:
 
 def release_lines(views: Views) -> tuple[str, ...]:
     """Return the command lines that release the hold on all nodes that have one."""
-    return config_set_lines(
-        {name: {SYNC_DELAY: DEFAULTS[SYNC_DELAY]} for name, view in views.items() if has_hold_delay(view)}
-    )
+    held = (name for name, view in views.items() if has_hold_delay(view))
+    return config_set_lines({name: {SYNC_DELAY: DEFAULTS[SYNC_DELAY]} for name in held})
 
 
 def blocking_hold_problems(views: Views) -> Iterator[Problem]:
@@ -166,8 +159,8 @@ def blocking_hold_problems(views: Views) -> Iterator[Problem]:
     waited_for = any(has_hold_delay(views[name]) for name in waiting_replicas(views))
     for problem in hold_warnings(views) if joining or waited_for else ():
         if problem.kind is Kind.RELEASES_HOLD and not views.fresh:
-            replaces = frozenset({"copies-held", "replica-waits"})
-            yield problem._replace(exit=Exit.NOT_READY, urgency=Urgency.SERVER_STEP, hides=replaces)
+            hides = frozenset({"copies-held", "replica-waits"})
+            yield problem._replace(exit=Exit.NOT_READY, urgency=Urgency.SERVER_STEP, hides=hides)
 
 
 def reasons_to_hold(views: Views) -> Iterator[str]:
@@ -176,14 +169,10 @@ def reasons_to_hold(views: Views) -> Iterator[str]:
     for name, view in views.items():
         replicas = waiting.get(name, [])
         for replica in replicas:
-            if not (
-                is_contained_in(replica, view) or is_superseded(replica, view) or loses_nothing(replica, view)
-            ):
+            if not any(is_safe(replica, view) for is_safe in (is_contained_in, is_superseded, loses_nothing)):
                 yield f"{replica.name} may have newer data than {name}"
-        members = len(replicas) + sum(
-            other.me.primary == view.id and other.in_sync for other in views.values()
-        )
-        if has_hold_delay(view) and to_int(view.info.get("connected_slaves", "")) > members:
+        in_sync = sum(other.me.primary == view.id and other.in_sync for other in views.values())
+        if has_hold_delay(view) and to_int(view.info.get("connected_slaves", "")) > len(replicas) + in_sync:
             yield f"a server outside the topology is waiting to sync from {name} (INFO replication)"
     # A former primary becomes a replica as soon as it learns that another node has replaced it.
     if unaware := [name for name, view in views.items() if _has_missed_failover(view, views)]:

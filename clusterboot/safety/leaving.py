@@ -60,14 +60,10 @@ class Leaving(NamedTuple):
     def pending_warnings(self) -> Iterator[Problem]:
         """Yield a warning if any retiring member has not been removed yet."""
         if names := [leaver.name for leaver in self.leavers]:
-            yield warning(
-                "retire-pending",
-                f"{with_verb(names, 'is')} listed under 'retire' but {inflect('has', names)} not left the "
-                "cluster yet.",
-                names[0],
-                hint=f"run '{REBALANCE}' to drain, forget and reset the nodes under 'retire'",
-                kind=Kind.NEEDS_REBALANCE,
-            )
+            verb = inflect("has", names)
+            message = f"{with_verb(names, 'is')} listed under 'retire' but {verb} not left the cluster yet."
+            hint = f"run '{REBALANCE}' to drain, forget and reset the nodes under 'retire'"
+            yield warning("retire-pending", message, names[0], hint=hint, kind=Kind.NEEDS_REBALANCE)
 
 
 def find_leaving(
@@ -104,8 +100,7 @@ def find_leaving(
         if own and own.me.slots:
             warnings.append(_other_cluster_warning(entry, views))
         # The member itself did not answer. If a server did answer at its address, it may be a replacement.
-        known = addresses if view is None else {**addresses, entry.name: view.ip}
-        by_id = _lines_by_id(entry, members, known)
+        by_id = _lines_by_id(entry, members, addresses.get(entry.name) if view is None else view.ip)
         failure = away.get(entry.name)
         if not by_id and failure is not None and failure.cause in Cause.MAYBE_DEAD:
             warnings.append(_unknown_entry_warning(entry))
@@ -113,12 +108,10 @@ def find_leaving(
             name_taken = any(leaver.name == entry.name for leaver in leavers)
             leavers.append(Leaver(node_id if name_taken else entry.name, node_id, None, alive=False))
             maybe_alive += _maybe_alive_refusals(entry, node_id, lines, failure, given_up=node_id in gone)
-            refusals += (
-                _lost_slots_refusals(entry, node_id, lines, answering) if node_id not in backed_up else ()
-            )
-    return Leaving(
-        tuple(_flag_orphans(leavers, views, retiring)), tuple(refusals), tuple(maybe_alive), tuple(warnings)
-    )
+            if node_id not in backed_up:
+                refusals += _lost_slots_refusals(entry.name, node_id, lines, answering)
+    flagged = tuple(_flag_orphans(leavers, views, retiring))
+    return Leaving(flagged, tuple(refusals), tuple(maybe_alive), tuple(warnings))
 
 
 def _member_views(views: Views, retiring: Views) -> Views:
@@ -127,11 +120,9 @@ def _member_views(views: Views, retiring: Views) -> Views:
     Usually these are the nodes under `nodes`. But if none of them knows a node that owns slots, the whole
     current cluster is retiring, and the new nodes have not met it yet. The retiring nodes' views count then.
     """
-    serving = retiring.only(
-        {name for name, view in retiring.items() if any(peer.slots for peer in view.peers)}
-    )
+    serving = {name for name, view in retiring.items() if any(peer.slots for peer in view.peers)}
     joined = any(peer.slots for peer in views.lines)
-    return serving if serving and not joined else views
+    return retiring.only(serving) if serving and not joined else views
 
 
 def _flag_orphans(leavers: Sequence[Leaver], views: Views, retiring: Views) -> Iterator[Leaver]:
@@ -167,7 +158,7 @@ def retiring_nodes(topology: Topology, views: Views) -> Iterator[Node]:
 
 def _address_line(entry: RetireEntry, views: Views) -> Peer | None:
     """Return a line with the address of an ID-only entry, or None if no member is connected to it."""
-    lines = list(_lines_by_id(entry, views, {}).get(entry.id or "", {}).values())
+    lines = list(views.lines_about(entry.id).values()) if entry.id else []
     addressed = next((line for line in lines if line.ip and line.port), None)
     return addressed if any(line.connected for line in lines) else None
 
@@ -187,14 +178,12 @@ def _leaver_from_view(entry: RetireEntry, view: View, views: Views) -> Leaver | 
     return Leaver(entry.name, view.id, node, alive, view.me.is_replica)
 
 
-def _lines_by_id(
-    entry: RetireEntry, views: Views, addresses: Mapping[str, str]
-) -> dict[str, dict[str, Peer]]:
+def _lines_by_id(entry: RetireEntry, views: Views, ip: str | None) -> dict[str, dict[str, Peer]]:
     """Return the members' lines that match an entry's ID or address, keyed by node ID, then by member."""
     if entry.id is not None:
         lines = views.lines_about(entry.id)
         return {entry.id: lines} if lines else {}
-    endpoints = possible_addresses(entry.node, addresses.get(entry.name)) if entry.node is not None else ()
+    endpoints = possible_addresses(entry.node, ip) if entry.node is not None else ()
     at_address = {
         node_id: {name: line for name, line in lines.items() if (line.ip, line.port) in endpoints}
         for node_id, lines in views.outside_lines.items()
@@ -230,66 +219,53 @@ def _other_cluster_warning(entry: RetireEntry, views: Views) -> Problem:
 def _maybe_alive_refusals(
     entry: RetireEntry, node_id: str, lines: Mapping[str, Peer], failure: Problem | None, *, given_up: bool
 ) -> Iterator[Problem]:
-    """Refuse to retire a member that does not answer, as long as other nodes have not marked it as lost.
+    """Refuse to retire a member that does not answer, as long as other nodes have not flagged it as lost.
 
-    `failure` is the reason why it does not answer. `given_up` means that the operator has declared it lost. That
-    is enough, because a sole surviving primary never marks other nodes as failed.
+    `failure` is the reason why it does not answer. `given_up` means that the operator has declared it lost.
+    That is enough, because a sole surviving primary never flags other nodes as failed.
     """
     unaware = [name for name, line in lines.items() if not line.flags & LOST_FLAGS]
     if unaware and failure is not None and failure.cause not in Cause.MAYBE_DEAD:
         yield failure
     elif unaware and not given_up:
         message = (
-            f"{entry.name} is listed under 'retire' and does not answer, but {with_verb(unaware, 'does')} not "
-            f"report it as failing. It may still be running (ID {node_id})."
+            f"{entry.name} is listed under 'retire' and does not answer, but {with_verb(unaware, 'does')} "
+            f"not report it as failing. It may still be running (ID {node_id})."
         )
         hint = "rerun the same command once cluster-node-timeout has passed"
-        server_steps = f"make sure that {entry.name} is stopped, or that clusterboot can reach it"
-        yield refusal(
-            "retire-not-answering", message, unaware[0], entry.name, hint, server_steps=server_steps
-        )
+        step = f"make sure that {entry.name} is stopped, or that clusterboot can reach it"
+        yield refusal("retire-not-answering", message, unaware[0], entry.name, hint, server_steps=step)
 
 
-def _lost_slots_refusals(
-    entry: RetireEntry, node_id: str, lines: Mapping[str, Peer], views: Views
-) -> Iterator[Problem]:
+def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views: Views) -> Iterator[Problem]:
     """Refuse to forget a lost node that still owns slots; `views` covers every node that answers."""
     # A node that is importing a slot still lists the source as the owner, even after a replica takes over.
     slots = union(line.slots for line in lines.values()) - views.served_slots
     if not slots or not is_lost_to_all(lines.values()):
         return
-    # A member started from a backup marks the slots of its keys as importing (verifyClusterConfigWithData).
-    importers = (
-        name for name, view in views.items() if view.keys and node_id in dict(view.me.importing).values()
-    )
-    replica = successor_of(node_id, views)
-    server_steps = (
-        None
-        if replica
-        else f"if you can start {entry.name} with its data, list it under 'nodes' instead, and stop here"
-    )
-    if replica:
+    with_keys = [view for view in views.values() if view.keys]
+    # A member started from a backup shows the slots of its keys as importing (verifyClusterConfigWithData).
+    importers = (view.name for view in with_keys if node_id in dict(view.me.importing).values())
+    steps = f"if you can start {name} with its data, list it under 'nodes' instead, and stop here"
+    if replica := successor_of(node_id, views):
         keys_note = f"Its replica {replica.name} has their keys and will take over automatically"
         remedy: Remedy = {"hint": "rerun the same command in 30 seconds"}
     elif importer := next(importers, None):
         keys_note = f"{importer} has keys in these slots, but maybe not all of them"
-        remedy = give_up_keys_remedy(
-            node_id, views, f"assign these slots to {importer}, giving up any keys that it lacks:"
-        )
-    elif promoted := next((name for name, view in views.items() if was_promoted(view) and view.keys), None):
+        hint = f"assign these slots to {importer}, giving up any keys that it lacks:"
+        remedy = give_up_keys_remedy(node_id, views, hint)
+    elif promoted := next((view.name for view in with_keys if was_promoted(view)), None):
         # If a SETSLOT NODE that gave the lost node these slots reached only their previous owner, its replica
         # never learned of them.
         keys_note = f"The former replica {promoted} may have their keys"
-        remedy = give_up_keys_remedy(
-            node_id, views, "assign the slots to the node that has their keys, giving up any that it lacks:"
-        )
+        hint = "assign the slots to the node that has their keys, giving up any that it lacks:"
+        remedy = give_up_keys_remedy(node_id, views, hint)
     else:
         keys_note = "No surviving node has their keys"
         remedy = give_up_keys_remedy(node_id, views)
-        server_steps = f"{server_steps}\n{FROM_BACKUP_STEP}"
-    member = entry.name if entry.name == node_id else f"{entry.name} (ID {node_id})"
+        steps += f"\n{FROM_BACKUP_STEP}"
+    member = name if name == node_id else f"{name} (ID {node_id})"
     message = f"{member} is gone but still owns slots {slots.summary}. {keys_note}."
-    reporter = next(iter(lines))
-    remedy["server_steps"] = server_steps
+    remedy["server_steps"] = None if replica else steps
     lasting = Lasting.TRANSIENT if replica else Lasting.UNTIL_FIXED
-    yield refusal("slots-lost", message, reporter, entry.name, lasting=lasting, **remedy)
+    yield refusal("slots-lost", message, next(iter(lines)), name, lasting=lasting, **remedy)

@@ -29,14 +29,7 @@ from clusterboot.nodes.waiting_replicas import (
     newest_replica,
     waiting_replicas,
 )
-from clusterboot.safety.held_syncs import (
-    OLD_KEYS_CAUTION,
-    detach_remedy,
-    hold_lines,
-    hold_remedy,
-    old_settings_note,
-    unheld_nodes,
-)
+from clusterboot.safety import held_syncs
 
 urgent_problem = partial(refusal, urgency=Urgency.KEYS_IN_DANGER, hides=frozenset())
 # With these problems, keys are lost if the operator just waits.
@@ -61,9 +54,7 @@ class _Shard(NamedTuple):
         source, best = self.source, self.best
         if best.me.primary != source.id:
             return True  # the server at that address is not a member; its keys are merged when it joins
-        if not all(
-            replica.difference is None or replica.difference.covered_by_newest for replica in self.at_risk
-        ):
+        if not all(view.difference is None or view.difference.covered_by_newest for view in self.at_risk):
             return False
         difference = best.difference or KeyDifference()
         superset = difference.complete and not (difference.changed or difference.source_only)
@@ -85,25 +76,20 @@ def newer_replica_problems(views: Views) -> Iterator[Problem]:
             members = {view.name: view for view in (views[name], *waiting, *replicas)}
             shards.append(_Shard(views[name], [*members.values()], at_risk))
     emptied = [shard for shard in shards if not shard.source.keys and shard.promotable]
-    unheld = [shard for shard in shards if unheld_nodes(shard.members)]
+    unheld = [shard for shard in shards if held_syncs.unheld_nodes(shard.members)]
     if any(shard not in emptied for shard in unheld):
         # One command covers all shards, because the syncs start within seconds.
-        yield _newer_data_problem(
-            unheld, hold_remedy(_unheld_members(unheld), "put full syncs on hold immediately")
-        )
+        hold = held_syncs.hold_remedy(_unheld_members(unheld), "put full syncs on hold immediately")
+        yield _newer_data_problem(unheld, hold)
     elif emptied:
         yield _emptied_problem(emptied, views)
     elif promotable := [shard for shard in shards if shard.promotable]:
         yield _newer_data_problem(promotable, _promote_best_remedy(promotable))
     elif unfinished := [shard for shard in shards if all(map(_comparison_timed_out, shard.at_risk))]:
-        longer = f"{STATUS} --timeout 3000"
-        yield _newer_data_problem(
-            unfinished, {"hint": "allow more time to compare all keys:", "commands": (longer,)}
-        )
-    elif shards:
-        yield _newer_data_problem(
-            shards, detach_remedy([replica.name for shard in shards for replica in shard.at_risk], views)
-        )
+        hint, longer = "allow more time to compare all keys:", f"{STATUS} --timeout 3000"
+        yield _newer_data_problem(unfinished, {"hint": hint, "commands": (longer,)})
+    elif names := [replica.name for shard in shards for replica in shard.at_risk]:
+        yield _newer_data_problem(shards, held_syncs.detach_remedy(names, views))
 
 
 def _is_at_risk(replica: View, source: View) -> bool:
@@ -129,23 +115,19 @@ def _comparison_timed_out(replica: View) -> bool:
 
 
 def _unheld_members(shards: Sequence[_Shard]) -> list[View]:
-    return unheld_nodes(view for shard in shards for view in shard.members)
+    return held_syncs.unheld_nodes(view for shard in shards for view in shard.members)
 
 
-def promote_remedy(
-    names: Sequence[str], unheld: Sequence[View], advice: str, *, older: bool = False
-) -> Remedy:
+def promote_remedy(names: Sequence[str], unheld: list[View], advice: str, *, older: bool = False) -> Remedy:
     """Return advice to promote the replicas `names`; the hint starts with the text `advice`.
 
     The commands first put the full syncs of the nodes in `unheld` on hold. `older` means that a replica may
     have keys that clients have deleted.
     """
-    commands = (*hold_lines(unheld), *(call_line([name], TAKEOVER) for name in names))
-    risk = f" {OLD_KEYS_CAUTION}." if older else ""
-    return {
-        "hint": f"{advice}{old_settings_note(unheld)}.{risk} Run this, then {RERUN_STATUS}:",
-        "commands": commands,
-    }
+    commands = (*held_syncs.hold_lines(unheld), *(call_line([name], TAKEOVER) for name in names))
+    risk = f" {held_syncs.OLD_KEYS_CAUTION}." if older else ""
+    hint = f"{advice}{held_syncs.old_settings_note(unheld)}.{risk} Run this, then {RERUN_STATUS}:"
+    return {"hint": hint, "commands": commands}
 
 
 def _promote_best_remedy(shards: Sequence[_Shard]) -> Remedy:
@@ -166,24 +148,22 @@ def _sync_time_phrase(source: View) -> str:
 
 def _emptied_problem(shards: Sequence[_Shard], views: Views) -> Problem:
     """Return the problem of primaries that restarted empty, or of empty servers at a primary's address."""
-    successors = [successor_of(shard.best.me.primary or "", views) or shard.best for shard in shards]
+    best = [shard.best for shard in shards]
     successors = [
-        shard.best if shard.best.difference else successor
-        for shard, successor in zip(shards, successors, strict=True)
+        view if view.difference else successor_of(view.me.primary or "", views) or view for view in best
     ]
     emptied, replicas = [shard.source.name for shard in shards], [successor.name for successor in successors]
     keys = count_of(sum(successor.shard_keys or successor.reassigned_keys for successor in successors), "key")
     unheld = _unheld_members(shards)
     advice = f"{'put full syncs on hold and ' if unheld else ''}promote {join_words(replicas)} immediately"
     verb = "taken over" if all(was_promoted(shard.source) for shard in shards) else "started"
-    return key_loss_problem(
-        "primary-emptied",
+    when = _sync_time_phrase(shards[0].source)
+    message = (
         f"{with_verb(emptied, f'has {verb} without its')} data. {join_some(replicas)}, which still "
-        f"{inflect('has', replicas)} {keys}, will sync from {it_or_them(emptied)} {_sync_time_phrase(shards[0].source)}.",
-        emptied[0],
-        replicas[0],
-        **promote_remedy(replicas, unheld, advice, older=any(shard.may_undo_deletions for shard in shards)),
+        f"{inflect('has', replicas)} {keys}, will sync from {it_or_them(emptied)} {when}."
     )
+    remedy = promote_remedy(replicas, unheld, advice, older=any(shard.may_undo_deletions for shard in shards))
+    return key_loss_problem("primary-emptied", message, emptied[0], replicas[0], **remedy)
 
 
 def _newer_data_problem(shards: Sequence[_Shard], remedy: Remedy) -> Problem:
@@ -207,9 +187,8 @@ def _newer_data_problem(shards: Sequence[_Shard], remedy: Remedy) -> Problem:
 
 def _describe_difference(replica: View, source: View) -> str:
     difference = replica.difference or KeyDifference()
-    missing = max(
-        difference.missing, 0 if difference.complete else replica.shard_keys + replica.reassigned_keys
-    )
+    estimate = 0 if difference.complete else replica.shard_keys + replica.reassigned_keys
+    missing = max(difference.missing, estimate)
     facts = [f"{count_of(missing, 'key')} that {source.name} lacks"] if missing else []
     if difference.changed:
         facts.append(f"different values from {source.name} for {count_of(difference.changed, 'key')}")
@@ -217,7 +196,6 @@ def _describe_difference(replica: View, source: View) -> str:
         facts.append(f"deleted {count_of(difference.source_only, 'key')} that {source.name} still has")
     if facts:
         return f"{replica.name} has {' and '.join(facts)}"
-    reason = (
-        difference.error.removesuffix(".") or f"only {count_of(difference.compared, 'key')} compared in time"
-    )
+    compared = count_of(difference.compared, "key")
+    reason = difference.error.removesuffix(".") or f"only {compared} compared in time"
     return f"{replica.name} may have newer data than {source.name} ({reason})"

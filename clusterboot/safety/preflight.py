@@ -16,12 +16,7 @@ from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.slots import Slots
 from clusterboot.base.wording import join_some, join_words, with_verb
 from clusterboot.errors import Exit, Kind, Problem, Urgency, refusal, warning
-from clusterboot.nodes.addressing import (
-    address_contradictions,
-    meet_address,
-    possible_addresses,
-    unusable_announcements,
-)
+from clusterboot.nodes import addressing
 from clusterboot.nodes.masterauth import masterauth_refusals, masterauth_warnings
 from clusterboot.nodes.versions import bus_version_problems, replica_version_refusals
 from clusterboot.nodes.views import Peer, View, Views, group_pairs, to_int
@@ -39,8 +34,8 @@ def node_refusals(topology: Topology, views: Views, away: Iterable[str] = ()) ->
         *(unlisted_refusals(views, away, has_retire=bool(topology.retire)) if views.outside_lines else ()),
         *_unsupported_bus_ports(topology, views),
         *(bus_version_problems(views) if views.mixed_versions else ()),
-        *address_contradictions(topology, views),
-        *unusable_announcements(topology, views),
+        *addressing.address_contradictions(topology, views),
+        *addressing.unusable_announcements(topology, views),
     )
 
 
@@ -56,10 +51,8 @@ def databases_needed(views: Iterable[View]) -> int:
     A lower value could require another restart, because clients may write to a database that is still empty.
     For a node that rejects CONFIG, the highest database that has keys determines the value.
     """
-    settings = (
-        max(to_int(view.config.get("cluster-databases", "")), view.last_database + 1) for view in views
-    )
-    return max(settings, default=1)
+    counts = (max(to_int(view.config.get("cluster-databases", "")), view.last_database + 1) for view in views)
+    return max(counts, default=1)
 
 
 def database_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
@@ -78,15 +71,13 @@ def database_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[P
     emptying = "run 'SHUTDOWN NOSAVE', delete dump.rdb and appendonlydir, "
     for names, extra_step in ((slotless, ""), (replicas, emptying)):
         if names:
-            yield refusal(
-                "too-few-databases",
+            message = (
                 f"{with_verb(names, 'lacks')} database {last}, in which {owner} has keys. A replica without "
-                "that database mixes those keys into another one.",
-                names[0],
-                owner,
-                server_steps=f"on {join_words(names)}, set 'cluster-databases {databases_needed(views.values())}' "
-                f"in the config file, {extra_step}and start the server again",
+                "that database mixes those keys into another one."
             )
+            setting = f"'cluster-databases {databases_needed(views.values())}' in the config file"
+            steps = f"on {join_words(names)}, set {setting}, {extra_step}and start the server again"
+            yield refusal("too-few-databases", message, names[0], owner, server_steps=steps)
 
 
 def node_warnings(
@@ -133,15 +124,15 @@ def _modules_differ(views: Views) -> Iterator[Problem]:
         newest = max(versions.values())
         if older := [name for name, version in versions.items() if version < newest]:
             message = (
-                f"{with_verb(older, 'has')} an older version of the module {module} than other nodes. A replica "
-                "exits when it receives data that its module cannot read."
+                f"{with_verb(older, 'has')} an older version of the module {module} than other nodes. A "
+                "replica exits when it receives data that its module cannot read."
             )
             upgrade = "finish upgrading the module soon, replicas first"
             yield warning("modules-differ", message, older[0], server_steps=upgrade)
         if without := [name for name in modules_of if name not in versions]:
             message = (
-                f"{with_verb(without, 'lacks')} the module {module}, which other nodes have. Without it, a node "
-                "cannot accept the module's keys, and a replica exits when it receives them."
+                f"{with_verb(without, 'lacks')} the module {module}, which other nodes have. Without it, a "
+                "node cannot accept the module's keys, and a replica exits when it receives them."
             )
             load = "load the module on all nodes (loadmodule in their config files), and restart them"
             yield warning("modules-differ", message, without[0], server_steps=load)
@@ -152,19 +143,18 @@ def _databases_differ(views: Views) -> Iterator[Problem]:
     highest = max(databases.values(), default=0)
     if names := [name for name, count in databases.items() if count < highest]:
         message = (
-            f"{with_verb(names, 'has')} fewer databases than other nodes. Once clients use the extra databases, "
-            "a replica without them mixes up keys."
+            f"{with_verb(names, 'has')} fewer databases than other nodes. Once clients use the extra "
+            "databases, a replica without them mixes up keys."
         )
         hint = f"set 'cluster-databases {highest}' in every node's config file"
         yield warning("databases-differ", message, names[0], hint=hint)
 
 
 def _keys_unchecked(views: Views) -> Iterator[Problem]:
-    if unchecked := {name: view.compare_error for name, view in views.items() if view.compare_error}:
-        names = list(unchecked)
+    if names := [name for name, view in views.items() if view.compare_error]:
         message = (
             f"{join_some(names)} may have keys that the primary lacks, which a full sync would delete: "
-            f"{unchecked[names[0]]}"
+            f"{views[names[0]].compare_error}"
         )
         hint = "allow clusterboot's user to run CLUSTER COUNTKEYSINSLOT and CLUSTER GETKEYSINSLOT"
         yield warning("keys-unchecked", message, names[0], hint=hint)
@@ -190,27 +180,24 @@ def _open_slot_warnings(views: Views) -> Iterator[Problem]:
         )
         hint = f"wait for the move to finish; if it was interrupted, '{REBALANCE}' completes it"
         if not any(view.me.migrating for view in views.primaries):
-            # A node that starts with keys of other nodes' slots marks them as importing, before Redis 8.4.
+            # A node that starts with keys of other nodes' slots shows them as importing, before Redis 8.4.
             hint += f". {OLD_KEYS_CAUTION} if a node has restarted from an older file"
         yield warning("slots-open", message, names[0], hint=hint, kind=Kind.NEEDS_REBALANCE)
 
 
 def _describe_open_slots(views: Views) -> list[str]:
     """Return the open slots as "slots 12-14 from a to b", based on the state of both source and target."""
-    moves: dict[tuple[str, str], set[int]] = defaultdict(set)
+    moves: dict[str, set[int]] = defaultdict(set)
     for view in views.primaries:
         for slot, other in view.me.migrating:
-            moves[view.name, views.names.get(other, other)].add(slot)
+            moves[f"from {view.name} to {views.names.get(other, other)}"].add(slot)
         for slot, other in view.me.importing:
-            moves[views.names.get(other, other), view.name].add(slot)
-    return [
-        f"{Slots.from_numbers(slots).phrase} from {source} to {target}"
-        for (source, target), slots in moves.items()
-    ]
+            moves[f"from {views.names.get(other, other)} to {view.name}"].add(slot)
+    return [f"{Slots.from_numbers(slots).phrase} {move}" for move, slots in moves.items()]
 
 
 def stale_slot_warnings(stale: Mapping[str, Slots]) -> Iterator[Problem]:
-    """Warn about replicas that list open slots that their primaries do not (`open_slots.stale_open_slots`)."""
+    """Warn about replicas that list open slots that their primaries do not (`stale_open_slots`)."""
     if stale:
         details = join_some([f"{slots.phrase} on {name}" for name, slots in stale.items()])
         message = (
@@ -246,21 +233,13 @@ def _duplicate_ids(views: Views) -> Iterator[Problem]:
             original = max(processes, key=lambda name: (views[name].uptime, views[name].keys))
             copies = [name for name in processes if name != original]
             has_keys = any(views[name].keys for name in copies)
-            reset_step = (
-                start_empty_step(copies) if has_keys else f"run CLUSTER RESET HARD on {join_words(copies)}"
-            )
+            step = start_empty_step(copies) if has_keys else f"run CLUSTER RESET HARD on {join_words(copies)}"
             message = (
                 f"{join_some(processes)} have the same node ID {node_id}. This can happen when nodes.conf "
                 "or a whole data directory is copied."
             )
-            yield _clone_refusal(
-                "same-id",
-                message,
-                processes[0],
-                processes[1],
-                "rerun the same command",
-                server_steps=reset_step,
-            )
+            hint = "rerun the same command"
+            yield _clone_refusal("same-id", message, processes[0], processes[1], hint, server_steps=step)
 
 
 def _unsupported_bus_ports(topology: Topology, views: Views) -> Iterator[Problem]:
@@ -294,23 +273,16 @@ def loopback_refusals(topology: Topology, meets: Iterable[Meet], views: Views) -
 
     A node that learns of 127.0.0.1 through gossip assumes that this means its own host.
     """
-    hosts = {node.name: meet_address(node, views[node.name])[0] for node in topology.nodes}
+    hosts = {node.name: addressing.meet_address(node, views[node.name])[0] for node in topology.nodes}
     remote = next((name for name, host in hosts.items() if not is_loopback_address(host)), None)
-    if remote is None:
-        return ()
-    return tuple(
-        refusal(
-            "loopback-among-others",
-            f"{meet.peer} would be introduced as {meet.host}, which only its own host can reach, but "
-            f"{remote} is at {hosts[remote]}.",
-            meet.peer,
-            remote,
-            "list it at an address that all nodes can reach, or set cluster-announce-ip and 'announce' "
-            "for it",
-        )
-        for meet in meets
-        if is_loopback_address(meet.host)
-    )
+    hint = "list it at an address that all nodes can reach, or set cluster-announce-ip and 'announce' for it"
+    problems = []
+    for meet in meets:
+        if remote is not None and is_loopback_address(meet.host):
+            local = f"{meet.peer} would be introduced as {meet.host}, which only its own host can reach"
+            message = f"{local}, but {remote} is at {hosts[remote]}."
+            problems.append(refusal("loopback-among-others", message, meet.peer, remote, hint))
+    return tuple(problems)
 
 
 def away_node_ids(
@@ -326,7 +298,8 @@ def away_node_ids(
     ids: dict[str, str] = {}
     for node in topology.nodes:
         if node.name in away:
-            node_id = next(filter(None, map(id_at.get, possible_addresses(node, ip_of(node.name)))), None)
+            addresses = addressing.possible_addresses(node, ip_of(node.name))
+            node_id = next(filter(None, map(id_at.get, addresses)), None)
             ids[node.name] = node_id or UnknownId(f"?{node.name}")  # no real ID looks like this
     unmatched = {peer.id for peer in lines} - set(ids.values())
     unknown = [name for name, node_id in ids.items() if isinstance(node_id, UnknownId)]

@@ -27,23 +27,13 @@ from clusterboot.nodes.lost_primaries import (
 from clusterboot.nodes.ports import peer_port, redis_cli_line
 from clusterboot.nodes.replication_history import started_without_aof
 from clusterboot.nodes.views import View, Views, to_int
+from clusterboot.safety import held_syncs
 from clusterboot.safety.absent_nodes import HOLD_BEFORE_START_HINT, READ_LOG_STEP, STOP_IF_RUNNING_STEP
-from clusterboot.safety.held_syncs import (
-    OLD_KEYS_CAUTION,
-    delete_nodes_conf_step,
-    hold_commands,
-    hold_remedy,
-    old_settings_note,
-    repair_network_steps,
-    save_and_stop_step,
-    start_held_step,
-    unheld_nodes,
-)
 from clusterboot.safety.newer_replicas import key_loss_problem, newer_replica_problems, urgent_problem
 from clusterboot.topology import Auth
 
 # The cluster-migration-barrier that keeps replicas in their shards: a replica migrates only if its primary
-# keeps this many other replicas. A run cannot save and restore a higher barrier (see `nodes/borrowed`).
+# keeps this many other replicas. A run cannot save and revert a higher barrier (see `nodes/borrowed`).
 _NO_MIGRATION = 7
 
 
@@ -55,15 +45,14 @@ def urgent_problems(
     # A server that answers is not dead, whatever else is wrong with it.
     alive = {ids[name] for name, failure in (away or {}).items() if failure.cause not in Cause.MAYBE_DEAD}
     stopped = (ids[name] for name, failure in (away or {}).items() if failure.cause is Cause.NOT_LISTENING)
+    unnoticed = any(_is_unnoticed(node_id, views) for node_id in stopped)
     kinds = (
         newer_replica_problems(views),
         _rdb_ignored(views),
         _primaries_still_replicating(views),
         # Suggest no --take-over until the other nodes have noticed every stopped primary. Before that, the
         # suggested command would omit a primary that has just stopped.
-        ()
-        if any(_is_failure_unnoticed(node_id, views) for node_id in stopped)
-        else _no_election_problems(views, names, alive),
+        () if unnoticed else _election_problems(views, names, alive),
     )
     return next(filter(None, map(tuple, kinds)), ())
 
@@ -84,54 +73,41 @@ def merged_cluster_problems(
     `away` has the IDs of our nodes that do not answer, by name. Their nodes.conf must also be deleted, or
     they would merge the clusters again.
 
-    Some replicas in the other cluster may have changed shards, and `old_primaries` has their original primaries. They
-    must replicate those primaries again first, because a Valkey 9.1 node deletes its keys if it is promoted
-    in a different shard.
+    Some replicas in the other cluster may have changed shards, and `old_primaries` has their original
+    primaries. They must replicate those primaries again first, because a Valkey 9.1 node deletes its keys if
+    it is promoted in a different shard.
     """
     if not at_risk:
         return
-    clients = {
-        name: redis_cli_line(view.ip, peer_port(view, tls=False), auth) for name, view in others.items()
-    }
-    unheld, unheld_others = unheld_nodes(ours.values()), unheld_nodes(others.values())
+    cli = {name: redis_cli_line(view.ip, peer_port(view, tls=False), auth) for name, view in others.items()}
+    unheld = held_syncs.unheld_nodes(ours.values())
+    unheld_others = held_syncs.unheld_nodes(others.values())
     remedy: Remedy
     migratable = _migratable_replicas(others)
     if unheld or unheld_others or migratable:
-        settings = old_settings_note([*unheld, *unheld_others])
+        settings = held_syncs.old_settings_note([*unheld, *unheld_others])
         if migratable:
             barriers = join_words(sorted({view.config[BARRIER] for view in migratable}))
             settings += f". The commands also raise {BARRIER} to keep replicas in their shards; set it back "
             settings += f"to {barriers} later"
-        ours_held = call_lines(
-            {view.name: hold_commands(view) for view in unheld},
-            all_nodes=not away and len(unheld) == len(ours),
-        )
-        lines = (
-            f"{clients[view.name]} {command}" for view in unheld_others for command in hold_commands(view)
-        )
-        barrier_lines = (f"{clients[view.name]} CONFIG SET {BARRIER} {_NO_MIGRATION}" for view in migratable)
-        hint = (
-            f"put full syncs on hold in both clusters immediately{settings}. Run this, then {RERUN_STATUS}:"
-        )
-        remedy = {"hint": hint, "commands": (*ours_held, *lines, *barrier_lines)}
+        holds = {view.name: held_syncs.hold_commands(view) for view in unheld}
+        lines = [*call_lines(holds, all_nodes=not away and len(unheld) == len(ours))]
+        for view in unheld_others:
+            lines += [f"{cli[view.name]} {command}" for command in held_syncs.hold_commands(view)]
+        lines += [f"{cli[view.name]} CONFIG SET {BARRIER} {_NO_MIGRATION}" for view in migratable]
+        hint = f"put full syncs on hold in both clusters immediately{settings}"
+        remedy = {"hint": f"{hint}. Run this, then {RERUN_STATUS}:", "commands": tuple(lines)}
     else:
-        stop_step = (
-            f"make sure that {join_words([*away])} {inflect('is', away)} stopped as well" if away else ""
-        )
+        stop = held_syncs.save_and_stop_step([*ours], ours.values())
+        check = f"make sure that {join_words([*away])} {inflect('is', away)} stopped as well" if away else ""
+        steps = join_steps(stop, check, held_syncs.delete_nodes_conf_step([*ours, *away]))
         # Until they are promoted, the other cluster's nodes would sync from any server at our addresses.
         hint = (
             "leave those nodes stopped. The commands below promote the other cluster's nodes and make them "
             f"forget the stopped nodes (ignore errors about replicas). Run them, then {RERUN_STATUS}:"
         )
-        remedy = {
-            "server_steps": join_steps(
-                save_and_stop_step([*ours], ours.values()), stop_step, delete_nodes_conf_step([*ours, *away])
-            ),
-            "hint": hint,
-            "commands": tuple(
-                _separation_lines(others, clients, [*ours.names, *away.values()], old_primaries or {})
-            ),
-        }
+        commands = _separation_lines(others, cli, [*ours.names, *away.values()], old_primaries or {})
+        remedy = {"server_steps": steps, "hint": hint, "commands": tuple(commands)}
     when = "in seconds" if unheld or unheld_others else "once the hold is released"
     message = (
         "a CLUSTER MEET has merged two clusters, and their nodes now replicate each other. "
@@ -150,22 +126,22 @@ def _migratable_replicas(others: Views) -> list[View]:
 
 
 def _separation_lines(
-    others: Views, clients: Mapping[str, str], ids: Sequence[str], old_primaries: Mapping[str, str]
+    others: Views, cli: Mapping[str, str], ids: Sequence[str], old_primaries: Mapping[str, str]
 ) -> Iterator[str]:
     """Yield the command lines that make the other cluster reclaim its slots and forget our nodes (`ids`)."""
-    yield from (f"{clients[name]} CLUSTER REPLICATE {primary}" for name, primary in old_primaries.items())
+    yield from (f"{cli[name]} CLUSTER REPLICATE {primary}" for name, primary in old_primaries.items())
     for name, view in others.items():
         # A node that is still a primary may become a replica in the meantime.
         if view.keys and view.me.primary not in others.names:
-            yield f"{clients[name]} {TAKEOVER}"
+            yield f"{cli[name]} {TAKEOVER}"
     for name, view in others.items():
         # Valkey sends a MEET to any server at the address of a node that has been missing for a long time.
         if known := [node_id for node_id in ids if view.line_for(node_id)]:
-            yield " && ".join(f"{clients[name]} CLUSTER FORGET {node_id}" for node_id in known)
+            yield " && ".join(f"{cli[name]} CLUSTER FORGET {node_id}" for node_id in known)
 
 
 def merge_unchecked_problem(failure: Problem) -> Problem:
-    """Return the problem to report if the check for merged clusters failed; `failure` is the failure."""
+    """Return the problem to report if the check for merged clusters ended in `failure`."""
     return urgent_problem(
         "merge-unchecked",
         "some members are not in the topology and may belong to another cluster. Nodes that sync from those "
@@ -188,25 +164,21 @@ def _rdb_ignored(views: Views) -> Iterator[Problem]:
     # Replicas that are waiting for their first sync still have their own dump.rdb, which may be newer.
     ids = {view.id for view in primaries}
     names += [name for name, view in views.items() if view.me.primary in ids and started_without_aof(view)]
-    if unheld := unheld_nodes(views.values()):
-        remedy = hold_remedy(
-            unheld, "copy dump.rdb from these nodes to a safe place now, then put all full syncs on hold"
-        )
-        yield urgent_problem("rdb-ignored", message, names[0], **remedy)
+    if unheld := held_syncs.unheld_nodes(views.values()):
+        advice = "copy dump.rdb from these nodes to a safe place now, then put all full syncs on hold"
+        yield urgent_problem("rdb-ignored", message, names[0], **held_syncs.hold_remedy(unheld, advice))
         return
     nodes = join_words(names)
-    server_steps = join_steps(
-        f"if {nodes} {inflect('has', names)} no dump.rdb, or did not log 'Creating AOF base file' at the last "
-        f"start, run this and stop here:\n  {call_line(names, 'BGREWRITEAOF')}",
+    steps = join_steps(
+        f"if {nodes} {inflect('has', names)} no dump.rdb, or did not log 'Creating AOF base file' at the "
+        f"last start, run this and stop here:\n  {call_line(names, 'BGREWRITEAOF')}",
         f"kill {nodes} with 'kill -9'. Do not use SHUTDOWN or 'systemctl stop', which overwrite dump.rdb",
         f"move appendonlydir on {nodes} to a safe place. It contains the writes since the restart, and the "
-        f"cluster will not have them. {OLD_KEYS_CAUTION}",
-        start_held_step(names, views.values(), "--appendonly no"),
+        f"cluster will not have them. {held_syncs.OLD_KEYS_CAUTION}",
+        held_syncs.start_held_step(names, views.values(), "--appendonly no"),
     )
     hint, commands = "turn the AOF back on:", (call_line(names, "CONFIG SET appendonly yes"),)
-    yield urgent_problem(
-        "rdb-ignored", message, names[0], hint=hint, server_steps=server_steps, commands=commands
-    )
+    yield urgent_problem("rdb-ignored", message, names[0], hint=hint, server_steps=steps, commands=commands)
 
 
 def _primaries_still_replicating(views: Views) -> Iterator[Problem]:
@@ -220,32 +192,25 @@ def _primaries_still_replicating(views: Views) -> Iterator[Problem]:
         seconds = link_down_seconds(view)
         persistent = seconds is None or seconds > 3 * view.node_timeout
         if view.keys and not (view.me.is_replica or view.in_sync) and persistent:
-            yield urgent_problem(
-                "still-replicates",
+            message = (
                 f"{name} is a primary in the cluster (CLUSTER NODES), but is still trying to replicate "
-                "another node (INFO replication).",
-                name,
-                hint=RERUN_STATUS,
-                server_steps=join_steps(save_and_stop_step([name], [view]), start_held_step([name], [view])),
+                "another node (INFO replication)."
             )
+            stop = held_syncs.save_and_stop_step([name], [view])
+            steps = join_steps(stop, held_syncs.start_held_step([name], [view]))
+            yield urgent_problem("still-replicates", message, name, hint=RERUN_STATUS, server_steps=steps)
 
 
-def _is_failure_unnoticed(node_id: str, views: Views) -> bool:
+def _is_unnoticed(node_id: str, views: Views) -> bool:
     """Whether a stopped node owns slots and some members have not yet noticed that it is gone."""
     lines = views.lines_about(node_id).values()
     return any(line.slots for line in lines) and not is_lost_to_all(lines)
 
 
-def _no_election_problems(
-    views: Views, names: Mapping[str, str], alive: Collection[str]
-) -> Iterator[Problem]:
+def _election_problems(views: Views, names: Mapping[str, str], alive: Collection[str]) -> Iterator[Problem]:
     """Yield one problem that covers every lost primary whose keys survive on a replica."""
-    gone = [
-        primary
-        for primary in find_lost_primaries(views)
-        if is_lost_to_all(views.outside_lines[primary.id].values())
-    ]
-    gone.sort(key=lambda primary: primary.slots.ranges)
+    lost = sorted(find_lost_primaries(views), key=lambda primary: primary.slots.ranges)
+    gone = [primary for primary in lost if is_lost_to_all(views.outside_lines[primary.id].values())]
     successors = {primary.id: primary.successor for primary in gone if primary.successor}
     if not successors or any(primary.id in alive and primary.line.ip for primary in gone):
         return
@@ -254,32 +219,28 @@ def _no_election_problems(
         primary
         for primary in gone
         if (successor := successors.get(primary.id))
-        # A node without an address is never marked as failed.
+        # A node without an address is never flagged as failed.
         if not can_elect or not is_electable(successor, views) or "noaddr" in primary.line.flags
     ]
     if not stuck:
         replaceable = [_name_of(primary, names) for primary in gone if primary.id in successors]
         yield _failover_pending_problem(replaceable, list(successors.values()))
         return
-    first = next(iter(successors.values()))
+    first = successors[stuck[0].id]
     if can_elect:
-        first = successors[stuck[0].id]
-        reason = (
-            f"{first.name} cannot be elected as its replacement, because {_election_obstacle(first, views)}"
-        )
+        obstacle = _election_obstacle(first, views)
+        reason = f"{first.name} cannot be elected as its replacement, because {obstacle}"
     else:
         # The operator must make sure that every missing primary stays stopped. A primary that is only cut
         # off from these nodes may still be serving clients.
         stuck = gone
         total = len(gone) + sum(bool(view.me.slots) for view in views.primaries)
-        reason = (
-            f"{len(gone)} of {count_of(total, 'primary', 'primaries')} cannot vote, so no replica is elected"
-        )
+        primaries = count_of(total, "primary", "primaries")
+        reason = f"{len(gone)} of {primaries} cannot vote, so no replica is elected"
     dead = [_name_of(primary, names) for primary in stuck]
     message = f"{with_verb(dead, 'is')} gone. {reason}."
-    yield urgent_problem(
-        "no-election", message, dead[0], first.name, **_promote_or_start_remedy(stuck, views, names)
-    )
+    remedy = _promote_or_start_remedy(stuck, views, names)
+    yield urgent_problem("no-election", message, dead[0], first.name, **remedy)
 
 
 def _election_obstacle(successor: View, views: Views) -> str:
@@ -307,30 +268,24 @@ def _promote_or_start_remedy(gone: Sequence[LostPrimary], views: Views, names: M
     up_to_date = all(
         link_down_seconds(view) is not None and view.info.get("aof_enabled") != "1" for view in replicas
     )
-    successors = [
-        f"{primary.successor.name} ({count_of(primary.successor.shard_keys, 'key')})"
-        for primary in gone
-        if primary.successor
-    ]
+    successors = [primary.successor for primary in gone if primary.successor]
     options = "".join(f" --take-over {quote(names.get(primary.id, primary.id))}" for primary in gone)
     nodes, pronoun = join_words(dead), it_or_them(dead)
-    network = repair_network_steps(dead, views)
-    stop_step = f"make sure that {nodes} {inflect('is', dead)} stopped, and that nothing restarts {pronoun}"
+    network = held_syncs.repair_network_steps(dead, views)
+    stop = f"make sure that {nodes} {inflect('is', dead)} stopped, and that nothing restarts {pronoun}"
     # If other nodes list a primary without an address, another server has taken that address.
     startable = [name for name, primary in zip(dead, gone, strict=True) if primary.line.ip]
     if up_to_date and len(successors) == len(gone):
-        server_steps = join_steps(
-            network, f"{stop_step}. A primary with an older RDB file would overwrite its replicas"
-        )
-    elif unheld := unheld_nodes(views.values()):
-        return hold_remedy(unheld, HOLD_BEFORE_START_HINT)
+        steps = join_steps(network, f"{stop}. A primary with an older RDB file would overwrite its replicas")
+    elif unheld := held_syncs.unheld_nodes(views.values()):
+        return held_syncs.hold_remedy(unheld, HOLD_BEFORE_START_HINT)
     elif startable:
-        start = start_held_step(startable, views.values())
-        server_steps = join_steps(network, start, READ_LOG_STEP, STOP_IF_RUNNING_STEP, stop_step)
+        start = held_syncs.start_held_step(startable, views.values())
+        steps = join_steps(network, start, READ_LOG_STEP, STOP_IF_RUNNING_STEP, stop)
     else:
-        server_steps = stop_step
-    hint = f"promote {join_words(successors)}:"
-    return {"server_steps": server_steps, "hint": hint, "commands": (f"{REBALANCE}{options}",)}
+        steps = stop
+    promoted = join_words([f"{view.name} ({count_of(view.shard_keys, 'key')})" for view in successors])
+    return {"server_steps": steps, "hint": f"promote {promoted}:", "commands": (f"{REBALANCE}{options}",)}
 
 
 def _failover_pending_problem(gone: Sequence[str], successors: Sequence[View]) -> Problem:

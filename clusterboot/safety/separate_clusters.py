@@ -40,11 +40,12 @@ class _Group(NamedTuple):
 
 
 def _owning_groups(views: Views) -> list[_Group]:
-    return [
-        _Group(names, owners, union(views[name].me.slots for name in owners), _key_count(views, names))
-        for names in connected_groups(views, connected=False)
-        if (owners := [name for name in names if views[name].me.slots])
-    ]
+    groups = []
+    for names in connected_groups(views, connected=False):
+        if owners := [name for name in names if views[name].me.slots]:
+            slots = union(views[name].me.slots for name in owners)
+            groups.append(_Group(names, owners, slots, sum(views[name].keys for name in names)))
+    return groups
 
 
 def join_refusals(
@@ -58,10 +59,8 @@ def join_refusals(
     if len(groups) < 2 or (rebalance and not any(_overlapping_pairs(groups))):
         return
     with_keys = [cluster for cluster in groups if cluster.keys]
-    # If a lost node is not under `retire` yet, `strangers` reports it and the node restored from its backup.
-    from_backup = {
-        backup.name for lost, backup in nodes_from_backups(views).items() if lost not in topology.gone
-    }
+    # Until a lost node is under `retire`, `unlisted_nodes` reports it and the node restored from its backup.
+    from_backup = {node.name for lost, node in nodes_from_backups(views).items() if lost not in topology.gone}
     # If no group has keys, the largest group that serves all slots is the cluster.
     largest, second = sorted(groups, key=lambda cluster: cluster.size, reverse=True)[:2]
     serves = len(largest.slots) == SLOT_COUNT and largest.size > second.size
@@ -75,9 +74,8 @@ def join_refusals(
         # `up --rebalance` joins a node that has a copy of another's keys only if no other groups overlap.
         distinct = [pair for pair in pairs if not any(views[group.names[0]].copy_of for group in pair)]
         merge = _merge_remedy(topology, with_keys, views)
-        yield (None if distinct else _copied_keys_refusal(views)) or _both_have_keys_refusal(
-            distinct or pairs, views, merge
-        )
+        copies = None if distinct else _copied_keys_refusal(views)
+        yield copies or _rival_keys_refusal(distinct or pairs, views, merge)
     elif len(parts := [part for part in with_keys if part.names[0] not in from_backup]) > 1:
         yield _outside_owner_refusal(parts, views) or _disjoint_parts_refusal(parts, views)
 
@@ -89,7 +87,7 @@ def with_merge_caution(problem: Problem, views: Views) -> Problem:
     """
     joining = (view for view in views.primaries if len(view.peers) == 1 or not view.me.slots)
     merges = REBALANCE in problem.commands and any(view.keys for view in joining)
-    if not merges or OLD_KEYS_CAUTION in problem.advice:
+    if not merges or OLD_KEYS_CAUTION in problem.advice:  # the search only avoids repeating the sentence
         return problem
     if problem.unmentioned_commands:  # a remark would come between the hint and its commands
         return problem._replace(message=f"{problem.message} {OLD_KEYS_CAUTION} when the nodes rejoin.")
@@ -108,10 +106,6 @@ def plan_slot_drops(views: Views) -> tuple[Views, tuple[DropSlots, ...]]:
     return views.with_views(freed), steps
 
 
-def _key_count(views: Views, names: Sequence[str]) -> int:
-    return sum(views[name].keys for name in names)
-
-
 def _overlapping_pairs(groups: Sequence[_Group]) -> Iterator[tuple[_Group, _Group]]:
     """Yield (earlier, later) for every group that shares a slot with an earlier one, using the first match.
 
@@ -121,8 +115,7 @@ def _overlapping_pairs(groups: Sequence[_Group]) -> Iterator[tuple[_Group, _Grou
     if len(union(owners.slots for owners in groups)) == sum(len(owners.slots) for owners in groups):
         return
     for index, later in enumerate(groups):
-        earlier = next((other for other in groups[:index] if other.slots & later.slots), None)
-        if earlier is not None:
+        if earlier := next((other for other in groups[:index] if other.slots & later.slots), None):
             yield earlier, later
 
 
@@ -143,8 +136,8 @@ def outranked_owner_refusals(views: Views) -> Iterator[Problem]:
                 reporters = list(views.lines_about(line.id))
                 yield refusal(
                     "slots-held",
-                    f"{with_verb(reporters, 'lists')} node {line.id} as the owner of {taken.phrase}, which {name} "
-                    f"owns. {name} would lose these slots and their keys.",
+                    f"{with_verb(reporters, 'lists')} node {line.id} as the owner of {taken.phrase}, which "
+                    f"{name} owns. {name} would lose these slots and their keys.",
                     reporters[0],
                     name,
                     "make the cluster forget that node:",
@@ -156,13 +149,13 @@ def _leftover_refusals(
     topology: Topology, views: Views, fresh: Placement, groups: list[_Group]
 ) -> Iterator[Problem]:
     """Refuse groups without keys whose slots overlap, or differ from the layout for fresh nodes."""
-    hint = f"{_OWN_TOPOLOGY_HINT}. If this is left over from an earlier attempt, '{DOWN} --reset --yes' empties the nodes"
+    reset = f"If this is left over from an earlier attempt, '{DOWN} --reset --yes' empties the nodes"
+    hint = f"{_OWN_TOPOLOGY_HINT}. {reset}"
     for cluster in groups if topology.slots == "auto" else ():
         for name in cluster.owners:
             # A retiring node gets no slots.
-            if extra := views[name].me.slots - (
-                fresh.places[name].slots if name in fresh.places else NO_SLOTS
-            ):
+            planned = fresh.places[name].slots if name in fresh.places else NO_SLOTS
+            if extra := views[name].me.slots - planned:
                 others = [other.owners[0] for other in groups if other is not cluster]
                 message = (
                     f"{name} does not know {join_some(others)} and already owns {extra.phrase}, which this "
@@ -188,9 +181,9 @@ def _empty_groups_refusal(main: _Group, empty: Sequence[_Group], views: Views) -
         hint = f"{reset}, then rerun the same command; or {hint}"
     return refusal(
         "two-clusters-with-keys" if main.keys else "two-clusters",
-        f"{with_verb(names, 'owns')} {union(group.slots for group in empty).phrase} but {inflect('has', names)} "
-        f"no keys, and {inflect('does', names)} not know the cluster of {owner}, which "
-        f"{'has keys' if main.keys else 'serves all slots'}.",
+        f"{with_verb(names, 'owns')} {union(group.slots for group in empty).phrase} but "
+        f"{inflect('has', names)} no keys, and {inflect('does', names)} not know the cluster of {owner}, "
+        f"which {'has keys' if main.keys else 'serves all slots'}.",
         owner,
         hint=hint,
     )
@@ -219,30 +212,25 @@ def _copied_keys_refusal(views: Views) -> Problem | None:
 def _rival_owners(first: _Group, second: _Group, views: Views) -> tuple[str, str, Slots]:
     """Return one node from each group that owns a shared slot, and all slots that both groups own."""
     shared = first.slots & second.slots
-    owner, peer = (
-        next(name for name in cluster.owners if views[name].me.slots & shared) for cluster in (first, second)
-    )
+    owner = next(name for name in first.owners if views[name].me.slots & shared)
+    peer = next(name for name in second.owners if views[name].me.slots & shared)
     return owner, peer, shared
 
 
-def _both_have_keys_refusal(
-    pairs: Sequence[tuple[_Group, _Group]], views: Views, merge: Remedy | None
-) -> Problem:
+def _rival_keys_refusal(pairs: list[tuple[_Group, _Group]], views: Views, merge: Remedy | None) -> Problem:
     smaller = [first if len(first.names) < len(second.names) else second for first, second in pairs]
     owner, peer, shared = _rival_owners(*pairs[0], views)
     if len(views[smaller[0].names[0]].peers) > 1:
         return _overlap_refusal(owner, peer, shared, merge or _remove_remedy(smaller[0].names))
-    lone = {
-        group.names[0]: views[group.names[0]] for group in smaller if len(views[group.names[0]].peers) == 1
-    }
+    lone = {view.name: view for group in smaller if len((view := views[group.names[0]]).peers) == 1}
     # Only the operator knows which cluster these keys belong to.
     names, keys = [*lone], count_of(sum(view.keys for view in lone.values()), "key")
     nodes = join_words(names)
     remedy: Remedy = {
         "server_steps": f"if the data on {nodes} ({keys}) belongs to another cluster, remove {nodes} "
         "from 'nodes' and stop here",
-        "hint": f"make {nodes} give up {inflect('its', names)} slots and join the cluster. Every key is kept. "
-        "If two values differ, the cluster keeps its own, and the other is saved to a file. "
+        "hint": f"make {nodes} give up {inflect('its', names)} slots and join the cluster. Every key is "
+        "kept. If two values differ, the cluster keeps its own, and the other is saved to a file. "
         f"{OLD_KEYS_CAUTION}:",
         "commands": (*(call_line([name], _delslots_command(view)) for name, view in lone.items()), REBALANCE),
     }
@@ -273,9 +261,8 @@ def _merge_remedy(topology: Topology, clusters: Sequence[_Group], views: Views) 
     Returns None unless every cluster serves all slots, because `restore` requires that. The restore is not
     among the `commands`, which scripts may run, because only the operator knows whether a merge is intended.
     """
-    if any(
-        len(union(peer.slots for peer in views[group.owners[0]].peers)) < SLOT_COUNT for group in clusters
-    ):
+    listed = (union(peer.slots for peer in views[group.owners[0]].peers) for group in clusters)
+    if any(len(slots) < SLOT_COUNT for slots in listed):
         return None
     by_size = sorted(clusters, key=lambda group: group.size, reverse=True)
     target = next((group for group in by_size if _can_read_all(group, clusters, views)), None)
@@ -288,11 +275,9 @@ def _merge_remedy(topology: Topology, clusters: Sequence[_Group], views: Views) 
     arguments = [nodes[group.owners[0]].address for group in sources]
     # A source given as a plain address has neither a login nor TLS.
     if topology.tls or any(nodes[name].auth or views[name].config.get("requirepass") for name in members):
-        arguments = [f"source-{index}.yaml" for index, _ in enumerate(sources, 1)]
-        files = [
-            f"{join_words(group.names)} in a new file {file}"
-            for group, file in zip(sources, arguments, strict=True)
-        ]
+        by_file = {f"source-{index}.yaml": group for index, group in enumerate(sources, 1)}
+        arguments = [*by_file]
+        files = [f"{join_words(group.names)} in a new file {file}" for file, group in by_file.items()]
         hint += f"list {'; '.join(files)}, with the 'auth' and 'tls' that they need, and "
     hint += f"copy the keys into the cluster of {target.owners[0]} (its existing keys are not overwritten):"
     return {"hint": hint, "extra_lines": tuple(map(restore_line, arguments))}
@@ -300,9 +285,8 @@ def _merge_remedy(topology: Topology, clusters: Sequence[_Group], views: Views) 
 
 def _can_read_all(target: _Group, clusters: Sequence[_Group], views: Views) -> bool:
     """Return whether every node in `target` can read the keys of all other clusters."""
-    written = {
-        rdb_format_of(views[name]) for group in clusters if group is not target for name in group.owners
-    }
+    sources = (group for group in clusters if group is not target)
+    written = {rdb_format_of(views[name]) for group in sources for name in group.owners}
     return all(is_readable(sent, rdb_format_of(views[name])) for sent in written for name in target.names)
 
 
@@ -328,7 +312,7 @@ def _disjoint_parts_refusal(parts: Sequence[_Group], views: Views) -> Problem:
         f"{inflect('has', others)} keys in other slots.",
         owner,
         hint=f"run '{REBALANCE}'. No slot has two owners, so all keys are kept",
-        server_steps="make sure that these nodes belong to one cluster (for example, restored from its backups). "
-        f"If they do not, {_OWN_TOPOLOGY_HINT} and stop here",
+        server_steps="make sure that these nodes belong to one cluster (for example, restored from its "
+        f"backups). If they do not, {_OWN_TOPOLOGY_HINT} and stop here",
         commands=(REBALANCE,),
     )

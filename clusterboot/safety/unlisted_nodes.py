@@ -168,7 +168,7 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
     lines = {node_id: by_node for node_id, by_node in views.outside_lines.items() if node_id not in away}
     successors, restored = address_successors(lines, views), nodes_from_backups(views)
     nodes = [_Unlisted(node_id, by_node, successors.get(node_id)) for node_id, by_node in lines.items()]
-    # An outsider may have come back without its data, and therefore with a new ID.
+    # An unlisted node may have come back without its data, and therefore with a new ID.
     alone = [
         name for name, view in views.items() if len(view.peers) == 1 and not (view.me.slots or view.keys)
     ]
@@ -177,19 +177,15 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
     failed = {node.id for node in nodes if is_lost_to_all(node.lines.values())}
     gone = {node.id for node in nodes if suspect or node.dead or node.id in failed or node.id in restored}
     # A dead primary's disk may have the last copy of its keys. Its lost replicas are given up only with it.
-    last_copies = {
-        node.id
-        for node in nodes
-        if node.dead and node.id not in restored and node.peer.slots - views.served_slots
-    }
+    unserved = (node for node in nodes if node.peer.slots - views.served_slots)
+    last_copies = {node.id for node in unserved if node.dead and node.id not in restored}
     replicas = {node.id for node in nodes if node.id in gone and node.peer.primary in last_copies}
     # Servers list nodes in arbitrary order.
     nodes.sort(key=lambda node: (node.id not in last_copies, node.peer.ip, node.peer.port, node.id))
     # A topology has only one `retire` list, so all lost members share one hint. Running members are left out.
-    retire_gone = retire_remedy(
-        [node.id for node in nodes if node.id in gone - last_copies - replicas], append=has_retire
-    )
-    # A node that is away, and that no node lists at its address, may be one of these outsiders: it may have
+    to_retire = [node.id for node in nodes if node.id in gone - last_copies - replicas]
+    retire_gone = retire_remedy(to_retire, append=has_retire)
+    # A node that is away, and that no node lists at its address, may be one of these nodes: it may have
     # moved, or its name may not resolve.
     moved = sum(isinstance(node_id, UnknownId) for node_id in away)
     alive: dict[tuple[str, ...], list[Peer]] = defaultdict(list)
@@ -220,6 +216,10 @@ _unlisted_refusal = partial(
 )
 
 
+def _lost_contact_text(lost: _Unlisted) -> str:
+    return f"{with_verb([*lost.lines], 'has')} lost contact with {lost.label}, which is not in the topology"
+
+
 def _relist_step(lost: _Unlisted) -> str:
     """Return the step for a lost member whose disk may have keys: list it again, so `status` can advise."""
     return f"if {lost.peer.address} still has its data, add it to 'nodes' before you start it, and stop here"
@@ -228,26 +228,22 @@ def _relist_step(lost: _Unlisted) -> str:
 def _has_backup_refusal(lost: _Unlisted, restored: View, retire: Remedy) -> Problem:
     """Return the problem that a member is lost and that `restored` has keys in its slots.
 
-    If the lost node restarts after `restored` has taken its slots, it becomes a replica of `restored` and deletes its
-    own keys (clusterUpdateSlotsConfigWith). That cannot happen if another node has its address.
+    If the lost node restarts after `restored` has taken its slots, it becomes a replica of `restored` and
+    deletes its own keys (clusterUpdateSlotsConfigWith). That cannot happen if another node has its address.
     """
     names = tuple(lost.lines)
-    message = (
-        f"{with_verb(names, 'has')} lost contact with {lost.label}, which is not in the topology. {restored.name} "
-        f"has {count_of(restored.keys, 'key')} in its slots, as if restored from a backup."
-    )
-    server_steps = None if lost.successor or not lost.peer.ip else _relist_step(lost)
-    problem = refusal("data-lost", message, names[0], restored.name, **retire)._replace(
-        server_steps=server_steps
-    )
+    keys = f"{restored.name} has {count_of(restored.keys, 'key')} in its slots"
+    message = f"{_lost_contact_text(lost)}. {keys}, as if restored from a backup."
+    step = None if lost.successor or not lost.peer.ip else _relist_step(lost)
+    problem = refusal("data-lost", message, names[0], restored.name, **retire)._replace(server_steps=step)
     return problem.with_remarks(f"{restored.name} then takes its place and keeps all its keys")
 
 
 def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retire: Remedy) -> Problem:
     """Return the problem that members still list a node that no longer exists.
 
-    `retire` is the remedy that retires it, and `suspect` is the node that may once have had its ID. If the dead
-    node's slots are unserved, the advice mentions that a backup may have their keys.
+    `retire` is the remedy that retires it, and `suspect` is the node that may once have had its ID. If the
+    dead node's slots are unserved, the advice mentions that a backup may have their keys.
     """
     names, successor = tuple(dead.lines), dead.successor
     address = dead.peer.address if dead.peer.ip else None
@@ -264,19 +260,13 @@ def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retir
         f"{join_some(names)} still {inflect('lists', names)} a node that is gone: "
         f"{address or 'address unknown'} (ID {dead.id}){detail}."
     )
-    server_steps, remedy = (
-        FROM_BACKUP_STEP if half_moved or lost else None,
-        give_up_keys_remedy(dead.id, views) if lost else retire,
-    )
+    step = FROM_BACKUP_STEP if half_moved or lost else None
+    remedy = give_up_keys_remedy(dead.id, views) if lost else retire
     # A replica of a node outside the topology cannot be in sync.
-    orphans = (
-        name for name, view in views.items() if view.me.is_replica and view.me.primary not in views.names
-    )
-    replaces = frozenset(("replica-out-of-sync", name) for name in orphans) | {"stranger"}
+    orphans = (view for view in views.values() if view.me.is_replica and view.me.primary not in views.names)
+    hides = frozenset(("replica-out-of-sync", view.name) for view in orphans) | {"stranger"}
     peer = successor or suspect or address
-    return refusal("ghost", message, names[0], peer, hides=replaces, **remedy)._replace(
-        server_steps=server_steps
-    )
+    return refusal("ghost", message, names[0], peer, hides=hides, **remedy)._replace(server_steps=step)
 
 
 def _same_address_refusal(node: _Unlisted, successor: str) -> Problem:
@@ -298,9 +288,7 @@ def _lost_node_refusal(lost: _Unlisted, suspect: str | None, retire: Remedy) -> 
     """Return the problem that an unlisted member is lost; `suspect` may be the same node with a new ID."""
     names = tuple(lost.lines)
     detail = f". That may have been {suspect}, which is empty and knows no other node" if suspect else ""
-    message = (
-        f"{with_verb(names, 'has')} lost contact with {lost.label}, which is not in the topology{detail}."
-    )
+    message = f"{_lost_contact_text(lost)}{detail}."
     retire = {**retire, "server_steps": _relist_step(lost)}
     if suspect:
         return refusal("data-lost", message, names[0], suspect, **retire)
@@ -315,7 +303,7 @@ def _live_nodes_refusal(
     `retire` is the remedy that retires them, or None if there may be several clusters.
     """
     listed = join_some([f"{peer.address} (ID {peer.id})" for peer in members])
-    subject, wait = inflect("it", members), ""
+    wait = ""
     if newcomer:  # the other nodes need a few seconds to notice that the old node is gone
         wait = f"if {newcomer} has just lost its data, rerun the same command in 30 seconds. Otherwise, "
     if retire is None:
@@ -323,7 +311,7 @@ def _live_nodes_refusal(
         add = "add this cluster's missing nodes to 'nodes', and give any other cluster its own topology"
         retire = {"hint": f"{wait}{add}"}
     else:
-        detail = f"{subject.capitalize()} {inflect('belongs', members)} to the same cluster"
+        detail = f"{inflect('it belongs', members).capitalize()} to the same cluster"
         add = f"add {it_or_them(members)} to 'nodes'"
         unlisted = "the unlisted node" if len(members) == 1 else "the unlisted nodes"
         retire = {**retire, "server_steps": f"{wait}if {unlisted} should stay, {add} and stop here"}

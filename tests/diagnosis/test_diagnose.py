@@ -52,17 +52,17 @@ GAPS: dict[str, tuple[int, dict[str, dict[str, str]], dict[str, Any], str]] = {
     "one that another was told to meet": (2, ALONE, {}, "ab"),
     "something else answers": (2, SHAKING, {"links": {"a": {B: True}}}, ""),
     "seven that have not met": (7, {name: missing_all(name, 7) for name in NAMES[:7]}, {}, ""),
-    "a closed connection": (3, {"a": {"b": "down"}}, {"closed": {("a", "b")}}, ""),
+    "a closed connection": (3, {"a": {"b": "down"}}, {"healed": {("a", "b")}}, ""),
     "TLS on one side": (2, SHAKING, {"tls": {"a": False, "b": True}}, ""),
     "swapped addresses": (4, {"a": {"b": "noaddr"}, "b": {"a": "noaddr"}}, {}, ""),
     "a port that drops packets": (4, MISSED, {"links": NO_LINK, "ports": {B: "silent"}}, "ab"),
     "a port behind a firewall, before Redis 7": (4, MISSED, {"ports": {B: "open"}}, "ab"),
     "two that cannot reach each other": (4, APART, {"ports": {B: "open", C: "open"}}, ""),
-    "forgotten by one": (4, {"a": {"b": ""}}, {"forgot": {"a"}, "ports": {B: "open"}}, ""),
-    "forgotten by two": (4, {name: {"b": ""} for name in "ac"}, {"forgot": {"a", "c", "d"}}, ""),
-    "forgotten and met again": (4, {}, {"forgot": {"c"}, "dropped": {("a", "b"), ("c", "b")}}, ""),
+    "forgotten by one": (4, {"a": {"b": ""}}, {"ran_forget": {"a"}, "ports": {B: "open"}}, ""),
+    "forgotten by two": (4, {name: {"b": ""} for name in "ac"}, {"ran_forget": {"a", "c", "d"}}, ""),
+    "forgotten and met again": (4, {}, {"ran_forget": {"c"}, "dropped": {("a", "b"), ("c", "b")}}, ""),
     "forgotten while a handshake goes on": (
-        *(4, {"a": {"b": "handshake"}}, {"forgot": {"a"}, "links": {"a": {}}}, ""),
+        *(4, {"a": {"b": "handshake"}}, {"ran_forget": {"a"}, "links": {"a": {}}}, ""),
     ),
 }
 
@@ -193,7 +193,7 @@ def test_a_node_is_not_reported_as_forgotten_if_that_is_unlikely(state: str, evi
             "replica-out-of-sync",
             "Full syncs keep starting over and never finish (sync_full",
         ),
-        ({"unsaved": {"a": False}}, "replica-out-of-sync", "a cannot save its data"),
+        ({"failed_saves": {"a": False}}, "replica-out-of-sync", "a cannot save its data"),
         # Node a refuses another replica.
         ({"denied": {"a": "WRONGPASS"}}, "replica-waits", "It is waiting"),
     ],
@@ -415,7 +415,7 @@ MODULE = {"module": "module:name=ft,ver=2,api=1"}
         ({}, {"uptime_in_seconds": "10"}, "Its link to"),
         ({"sync_delay": {"a": 5}}, {"uptime_in_seconds": "10"}, "It lacks the module ft, and it exits"),
         ({"denied": {"a": "WRONGPASS"}}, {}, "a has rejected logins with WRONGPASS"),
-        ({"unsaved": {"a": False}}, {}, "a cannot save its data"),
+        ({"failed_saves": {"a": False}}, {}, "a cannot save its data"),
     ],
 )
 def test_a_replica_may_lack_a_module(evidence: dict[str, Any], info: dict[str, str], words: str) -> None:
