@@ -97,8 +97,10 @@ def repair_network_steps(names: Sequence[str], views: Views) -> str:
 
 def save_and_stop_step(names: Sequence[str], views: Iterable[View]) -> str:
     """Return the step that saves the servers' data to disk and stops them."""
-    them = it_or_them(names)
-    note = f"if systemd or Kubernetes would restart {them}, run SAVE and stop {them} through that system"
+    pronoun = it_or_them(names)
+    note = (
+        f"if systemd or Kubernetes would restart {pronoun}, run SAVE and stop {pronoun} through that system"
+    )
     command = call_line(names, shutdown_command(views))
     return f"save and stop {join_words(names)} ({note} instead):\n  {command}"
 
