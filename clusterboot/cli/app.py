@@ -26,14 +26,12 @@ from clusterboot.errors import usage_error
 
 _BOOLEANS = dict.fromkeys(("1", "true", "t", "yes", "y", "on"), True)
 _BOOLEANS |= dict.fromkeys(("0", "false", "f", "no", "n", "off", ""), False)
-_NOT_OF_KIND = {bool: "neither true nor false", int: "not a whole number", float: "not a number"}
+_CONVERSION_ERRORS = {bool: "neither true nor false", int: "not a whole number", float: "not a number"}
 
 
-def option(
-    name: str, text: str, metavar: str | None = None, *, least: float | None = None, default: Any = None
-) -> Any:
-    """Return an option for use as a parameter default; `metavar` names its value, `least` is its minimum."""
-    return typer.Option(default, name, metavar=metavar, min=least, help=text, show_default=False)
+def option(name: str, text: str, metavar: str | None = None, *, minimum: float | None = None) -> Any:
+    """Return an option for use as a parameter default; `metavar` names its value."""
+    return typer.Option(None, name, metavar=metavar, min=minimum, help=text, show_default=False)
 
 
 def flag(name: str, text: str, *short: str) -> Any:
@@ -41,8 +39,8 @@ def flag(name: str, text: str, *short: str) -> Any:
     return typer.Option(False, name, *short, help=text, show_default=False)
 
 
-def variable(
-    name: str, text: str, *short: str, default: Any, metavar: str | None = None, least: float | None = None
+def env_option(
+    name: str, text: str, *short: str, default: Any, metavar: str | None = None, minimum: float | None = None
 ) -> Any:
     """Return an option that the variable CLUSTERBOOT_<NAME> can also set.
 
@@ -50,7 +48,7 @@ def variable(
     """
     env = f"CLUSTERBOOT_{name.upper()}"
     return typer.Option(
-        default, f"--{name}", *short, metavar=metavar, min=least, help=text, envvar=env, show_default=False
+        default, f"--{name}", *short, metavar=metavar, min=minimum, help=text, envvar=env, show_default=False
     )
 
 
@@ -85,10 +83,10 @@ class ConvertingCommand(TyperCommand):
         return rest
 
 
-def _convert(value: Any, kind: Any, least: float | None) -> Any:
+def _convert(value: Any, kind: Any, minimum: float | None) -> Any:
     """Return `value` as the type `kind`. Raises ValueError with the reason."""
     if isinstance(value, list | tuple):
-        return [_convert(text, kind, least) for text in value]
+        return [_convert(text, kind, minimum) for text in value]
     if not isinstance(value, str):  # a flag or a default
         return value
     if get_origin(kind) is Literal:
@@ -96,16 +94,16 @@ def _convert(value: Any, kind: Any, least: float | None) -> Any:
             raise ValueError(f"{mask_password(value)!r} is not one of {', '.join(map(repr, get_args(kind)))}")
         return value
     if get_args(kind):  # list[X] or X | None
-        return _convert(value, get_args(kind)[0], least)
+        return _convert(value, get_args(kind)[0], minimum)
     if kind is Path and os.access(value, os.F_OK) and not os.access(value, os.R_OK):
         raise ValueError(f"Path {mask_password(value)!r} is not readable")
     value = value.removesuffix(".0") if kind is int else value
     try:
         converted = _BOOLEANS[value.strip().lower()] if kind is bool else kind(value)
     except (KeyError, ValueError):
-        raise ValueError(f"it is {_NOT_OF_KIND[kind]}") from None
-    if least is not None and not converted >= least:  # unlike `<`, this also rejects nan
-        raise ValueError(f"it must be at least {least:g}")
+        raise ValueError(f"it is {_CONVERSION_ERRORS[kind]}") from None
+    if minimum is not None and not converted >= minimum:  # unlike `<`, this also rejects nan
+        raise ValueError(f"it must be at least {minimum:g}")
     return converted
 
 
@@ -132,9 +130,8 @@ class Group(TyperGroup, ConvertingCommand):
         if name == "help":
             name, *_ = ConvertingCommand.parse_args(self, ctx, rest) or ["help"]
             name, rest = "--help" if name in ("help", "version") else name, ["--help"]
-        ctx.invoked_subcommand = (
-            "--version" if name == "version" else mask_password(name)
-        )  # an error repeats it
+        # The name is masked, because an error repeats it.
+        ctx.invoked_subcommand = "--version" if name == "version" else mask_password(name)
         return super().resolve_command(ctx, [ctx.invoked_subcommand, *rest])
 
 
@@ -152,16 +149,16 @@ app = typer.Typer(
 )
 shell = Shell()
 # These commands accept the user's own command after "--".
-WITH_COMMAND = ("run", "roll", "call")
+TAKES_USER_COMMAND = ("run", "roll", "call")
 # A shell's completion script sets this variable to ask for completions. typer chooses the name.
 COMPLETE_VARIABLE = "_CLUSTERBOOT_COMPLETE"
 # The hint for each command that has required arguments.
-_REQUIRED = {
+_ARGUMENT_HINTS = {
     "backup": "give both paths, as in: clusterboot backup topology.yaml backups/monday",
     "restore": "give both paths, as in: clusterboot restore backups/monday topology.yaml",
     "completion": "name the shell: bash, zsh or fish",
 }
-_GLOBAL = (
+_EPILOG = (
     "Global options, before or after the command: {}-q/--quiet, -v/--verbose, --log FILE, --no-color, "
     "--debug.\n\n\b\nExamples:\n{}"
 )
@@ -179,14 +176,14 @@ class Command(ConvertingCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the command's own words, and store the user's command, unchanged, in `ctx.obj`."""
-        cut = args.index("--") if self.name in WITH_COMMAND and "--" in args else len(args)
+        cut = args.index("--") if self.name in TAKES_USER_COMMAND and "--" in args else len(args)
         ctx.obj, ctx.args = args[cut + 1 :], super().parse_args(ctx, args[:cut])
         return []
 
     def invoke(self, ctx: Any) -> NoReturn:
         """Check the number of arguments, run the command, and exit with its status."""
         if missing := [param for param in self.params if param.required and not ctx.params[param.name]]:
-            raise usage_error(f"Missing argument '{missing[0].metavar}'.", _REQUIRED[ctx.info_name])
+            raise usage_error(f"Missing argument '{missing[0].metavar}'.", _ARGUMENT_HINTS[ctx.info_name])
         if ctx.args:
             # Show only the first word. The rest may contain a password, as in CONFIG SET requirepass x.
             ctx.fail(f"unexpected argument: {''.join(mask_password(ctx.args[0]).split()[:1])}.")
@@ -202,7 +199,7 @@ class Command(ConvertingCommand):
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         """Return the parts of the usage line without typer's braces around required arguments."""
         pieces = [piece.replace("{", "").replace("}", "") for piece in super().collect_usage_pieces(ctx)]
-        return [*pieces, "-- COMMAND [ARGS]..."] if self.name in WITH_COMMAND else pieces
+        return [*pieces, "-- COMMAND [ARGS]..."] if self.name in TAKES_USER_COMMAND else pieces
 
 
 def command(*examples: str) -> Callable[[Callable[..., int]], Callable[..., int]]:
@@ -210,14 +207,14 @@ def command(*examples: str) -> Callable[[Callable[..., int]], Callable[..., int]
     shown = "\n".join(f"  {example}" for example in examples)
 
     def register(work: Callable[..., int]) -> Callable[..., int]:
-        epilog = _GLOBAL.format("" if work.__name__ == "run" else "-o/--output text|json, ", shown)
+        epilog = _EPILOG.format("" if work.__name__ == "run" else "-o/--output text|json, ", shown)
         COMMANDS[work.__name__] = own_app = typer.Typer(add_completion=False, rich_markup_mode=None)
         return own_app.command(cls=Command, epilog=epilog)(work)
 
     return register
 
 
-def _version(asked: bool) -> None:
+def _print_version(asked: bool) -> None:
     if asked:
         print(f"clusterboot {__version__}")
         raise typer.Exit
@@ -225,18 +222,18 @@ def _version(asked: bool) -> None:
 
 @app.callback()
 def _globals(
-    output: Literal["text", "json"] = variable("output", "Output format.", "-o", default="text"),
-    quiet: bool = variable("quiet", "Print only errors.", "-q", default=False),
-    verbose: bool = variable(
+    output: Literal["text", "json"] = env_option("output", "Output format.", "-o", default="text"),
+    quiet: bool = env_option("quiet", "Print only errors.", "-q", default=False),
+    verbose: bool = env_option(
         "verbose", "Show every command sent to a node, and its reply.", "-v", default=False
     ),
-    log: Path | None = variable(
+    log: Path | None = env_option(
         "log", "Append every command and its reply to this file, as JSON lines.", default=None, metavar="FILE"
     ),
-    debug: bool = variable("debug", "Show tracebacks.", default=False),
+    debug: bool = env_option("debug", "Show tracebacks.", default=False),
     no_color: bool = flag("--no-color", "Disable color; the same as setting NO_COLOR."),
     version: bool = typer.Option(
-        False, "--version", "-V", callback=_version, is_eager=True, help="Show the version."
+        False, "--version", "-V", callback=_print_version, is_eager=True, help="Show the version."
     ),
 ) -> None:
     """Declare the global options. They are applied later, because more can follow the command."""
@@ -244,15 +241,15 @@ def _globals(
 
 def apply_global_options(context: Any) -> None:
     """Move the global options from the context's parameters to the shell."""
-    given = {name: context.get_parameter_source(name) for name in ("output", "quiet")}
+    sources = {name: source.name for name in context.params if (source := context.get_parameter_source(name))}
     # An environment variable applies to every command, so commands that do not support it ignore it.
-    shell.defaults = frozenset(name for name, how in given.items() if how and how.name == "ENVIRONMENT")
+    shell.defaults = frozenset(name for name in ("output", "quiet") if sources.get(name) == "ENVIRONMENT")
     take = context.params.pop
     shell.json, shell.color = take("output") == "json", not take("no_color")
     shell.quiet, shell.verbose, shell.log, shell.debug = map(take, ("quiet", "verbose", "log", "debug"))
 
 
-def shell_script(name: str) -> int:
+def print_completion_script(name: str) -> int:
     """Print the completion script for the named shell."""
     get_completion_inspect_parameters()
     # typer complains on stderr about bash before 4.4, but its script works in bash 3.2, which macOS ships.

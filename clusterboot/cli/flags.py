@@ -8,23 +8,9 @@ from typing import Annotated, Literal
 
 import typer
 
-from clusterboot.cli.app import app, command, flag, option, shell, shell_script
-from clusterboot.cli.parameters import (
-    ASK_PASS,
-    PROGRESS_TIMEOUT,
-    STRATEGY,
-    TIMEOUT,
-    WAIT,
-    File,
-    FileOrMember,
-    FileOrName,
-    Files,
-    NamedFile,
-    Strategy,
-    any_path,
-    argument,
-    time_limit,
-)
+from clusterboot.cli import parameters
+from clusterboot.cli.app import app, command, flag, option, print_completion_script, shell
+from clusterboot.cli.parameters import any_path, argument, timeout_option
 from clusterboot.commands.connect import ConnectOptions, default_file
 from clusterboot.commands.explain import complete_codes
 from clusterboot.errors import usage_error
@@ -45,10 +31,10 @@ def init(
         "--nodes", "Addresses or ranges, such as 10.0.0.1:7001-7003; can be repeated.", "ADDRESS,..."
     ),
     local: int | None = option(
-        "--local", "Use N nodes on this machine, for 'up --spawn'. Default: 6.", "N", least=1
+        "--local", "Use N nodes on this machine, for 'up --spawn'. Default: 6.", "N", minimum=1
     ),
     replicas: int | None = option(
-        "--replicas", "Replicas per primary. Default: 1, or 0 with fewer than 6 nodes.", "N", least=0
+        "--replicas", "Replicas per primary. Default: 1, or 0 with fewer than 6 nodes.", "N", minimum=0
     ),
     source: str | None = option("--from", "Describe the live cluster this node belongs to.", "HOST:PORT"),
     username: str | None = option("--username", "The ACL user to log in as.", "NAME"),
@@ -62,7 +48,7 @@ def init(
     tls_cert: Path | None = option("--tls-cert", "The client certificate.", "FILE"),
     tls_key: Path | None = option("--tls-key", "The private key for --tls-cert.", "FILE"),
     force: bool = flag("--force", "Overwrite an existing file."),
-    timeout: float | None = TIMEOUT,
+    timeout: float | None = parameters.TIMEOUT,
 ) -> int:
     """Write a topology file, from scratch or from a live cluster."""
     from clusterboot.commands import init
@@ -81,7 +67,7 @@ def init(
 
 
 @command("clusterboot validate topology.yaml")
-def validate(topologies: Files = None) -> int:
+def validate(topologies: parameters.Files = None) -> int:
     """Check topology files. Problems are reported with line and column."""
     from clusterboot.commands import plan
 
@@ -90,13 +76,13 @@ def validate(topologies: Files = None) -> int:
 
 @command("clusterboot plan topology.yaml")
 def plan(
-    topology: File = None,
+    topology: parameters.File = None,
     form: Literal["table", "json", "commands", "mermaid"] | None = option(
         "--format",
         "'commands' prints an equivalent redis-cli shell script. 'mermaid' prints a diagram for Markdown. "
         "Default: table.",
     ),
-    strategy: Strategy | None = STRATEGY,
+    strategy: parameters.Strategy | None = parameters.STRATEGY,
 ) -> int:
     """Print the plan for fresh nodes, without connecting."""
     from clusterboot.commands import plan
@@ -106,14 +92,14 @@ def plan(
 
 @command("clusterboot up topology.yaml --spawn", "clusterboot up topology.yaml --rebalance --dry-run")
 def up(
-    topology: File = None,
+    topology: parameters.File = None,
     dry_run: bool = flag("--dry-run", "Print the steps that the live nodes still need; change nothing."),
     exit_code: bool = flag(
         "--exit-code",
         "With --dry-run: exit with status 6 if changes are needed. "
         "With --rebalance, that includes slot moves.",
     ),
-    strategy: Strategy | None = STRATEGY,
+    strategy: parameters.Strategy | None = parameters.STRATEGY,
     meet_only: bool = flag("--meet-only", "Only join the nodes; assign no slots or replicas."),
     no_boost: bool = flag("--no-boost", "Do not lower the timers on fresh nodes; joining is much slower."),
     spawn: bool = flag("--spawn", "First start a local server for each loopback node that does not answer."),
@@ -125,12 +111,12 @@ def up(
         "With --rebalance: treat this node as permanently lost, and promote its replica; can be repeated.",
         "NODE",
     ),
-    wait: float = WAIT,
-    timeout: float | None = time_limit(
+    wait: float = parameters.WAIT,
+    timeout: float | None = timeout_option(
         "Timeout for the run.",
         more=", plus --wait. With --rebalance, the default timeout restarts whenever there is progress",
     ),
-    ask_pass: bool = ASK_PASS,
+    ask_pass: bool = parameters.ASK_PASS,
 ) -> int:
     """Join the nodes into a cluster, and exit once it is usable. Safe to rerun at any time."""
     from clusterboot.commands import up
@@ -152,20 +138,20 @@ def up(
 
 @command("clusterboot status topology.yaml", "clusterboot status 127.0.0.1:7001")
 def status(
-    topology: FileOrMember = None,
+    topology: parameters.FileOrMember = None,
     watch: bool = flag("--watch", "Keep checking until you press Ctrl-C.", "-w"),
     interval: float | None = option(
-        "--interval", "With --watch: the time between checks. Default: 1.", "SECONDS", least=0.1
+        "--interval", "With --watch: the time between checks. Default: 1.", "SECONDS", minimum=0.1
     ),
-    wait: float = WAIT,
-    timeout: float | None = time_limit(
+    wait: float = parameters.WAIT,
+    timeout: float | None = timeout_option(
         "Timeout for the run or, with --watch, for each check.", more=", plus --wait"
     ),
     username: str | None = option("--username", "With HOST:PORT: the ACL user to log in as.", "NAME"),
     password_env: str | None = option(
         "--password-env", "With HOST:PORT: the environment variable that holds the password.", "NAME"
     ),
-    ask_pass: bool = ASK_PASS,
+    ask_pass: bool = parameters.ASK_PASS,
 ) -> int:
     """Report whether the cluster is Ready and, if not, why. Lists every reason and changes nothing."""
     from clusterboot.commands import status
@@ -178,14 +164,16 @@ def status(
 @command("clusterboot roll topology.yaml --dry-run -- docker restart redis-{port}")
 def roll(
     context: typer.Context,
-    topology: File = None,
+    topology: parameters.File = None,
     nodes: list[str] | None = option("--node", "Restart only this node; can be repeated.", "NAME"),
     since: str | None = option(
         "--since", "Skip nodes that started after this time. The first run prints the value to use.", "TIME"
     ),
     dry_run: bool = flag("--dry-run", "Print the steps; change nothing."),
-    timeout: float | None = time_limit("How long to wait without progress. Your command has no time limit."),
-    ask_pass: bool = ASK_PASS,
+    timeout: float | None = timeout_option(
+        "How long to wait without progress. Your command has no time limit."
+    ),
+    ask_pass: bool = parameters.ASK_PASS,
 ) -> int:
     """Restart or upgrade all nodes, one at a time. The cluster keeps serving clients.
 
@@ -208,12 +196,12 @@ def roll(
 )
 def call(
     context: typer.Context,
-    topology: File = None,
+    topology: parameters.File = None,
     primaries: bool = flag("--primaries", "Send only to the current primaries."),
     replicas: bool = flag("--replicas", "Send only to the current replicas."),
     nodes: list[str] | None = option("--node", "Send only to this node; can be repeated.", "NAME"),
-    timeout: float | None = TIMEOUT,
-    ask_pass: bool = ASK_PASS,
+    timeout: float | None = parameters.TIMEOUT,
+    ask_pass: bool = parameters.ASK_PASS,
 ) -> int:
     """Send one command to every node. Identical replies are shown once."""
     file, connect = topology or default_file(), ConnectOptions(timeout, ask_pass)
@@ -226,15 +214,15 @@ def call(
 
 @command("clusterboot backup topology.yaml backups/monday")
 def backup(
-    topology: NamedFile,
-    folder: Annotated[Path, argument("A new or empty directory.", any_path, "DIR")],
-    timeout: float | None = PROGRESS_TIMEOUT,
-    ask_pass: bool = ASK_PASS,
+    topology: parameters.NamedFile,
+    directory: Annotated[Path, argument("A new or empty directory.", any_path, "DIR")],
+    timeout: float | None = parameters.PROGRESS_TIMEOUT,
+    ask_pass: bool = parameters.ASK_PASS,
 ) -> int:
     """Save all keys to a directory, as one RDB file per shard."""
     from clusterboot.commands import backup
 
-    return backup.backup(shell, topology, folder, ConnectOptions(timeout, ask_pass))
+    return backup.backup(shell, topology, directory, ConnectOptions(timeout, ask_pass))
 
 
 @command(
@@ -250,15 +238,15 @@ def restore(
             "SOURCE",
         ),
     ],
-    topology: NamedFile,
+    topology: parameters.NamedFile,
     existing: Literal["keep", "replace"] | None = option(
         "--existing",
         "Allow a target cluster that has keys. If a key exists in both, keep or replace the target's key.",
     ),
     server: str | None = option("--server", "The server binary that loads the RDB files.", "PATH"),
     dry_run: bool = flag("--dry-run", "Print what would be restored and whether it fits; change nothing."),
-    timeout: float | None = PROGRESS_TIMEOUT,
-    ask_pass: bool = ASK_PASS,
+    timeout: float | None = parameters.PROGRESS_TIMEOUT,
+    ask_pass: bool = parameters.ASK_PASS,
 ) -> int:
     """Copy keys from a backup or a live server into a cluster."""
     from clusterboot.commands import restore
@@ -269,13 +257,13 @@ def restore(
 
 @command("clusterboot down topology.yaml")
 def down(
-    topology: FileOrName = None,
+    topology: parameters.FileOrName = None,
     keep_data: bool = flag("--keep-data", "Save and keep the keys for the next 'up --spawn'."),
     reset: bool = flag("--reset", "Reset live nodes to standalone nodes without slots, after confirmation."),
     yes: bool = flag("--yes", "Confirm --reset without a prompt; required if there is no terminal."),
     flush: bool = flag("--flush", "With --reset: also delete all keys and functions."),
-    timeout: float | None = TIMEOUT,
-    ask_pass: bool = ASK_PASS,
+    timeout: float | None = parameters.TIMEOUT,
+    ask_pass: bool = parameters.ASK_PASS,
 ) -> int:
     """Stop servers started by 'up --spawn', and delete their data.
 
@@ -342,7 +330,7 @@ def completion(
     add the first example below to ~/.bashrc. For zsh, add it to ~/.zshrc after compinit, with 'zsh' in place
     of 'bash'. For fish, run the second example; the directory must already exist.
     """
-    return shell_script(name)
+    return print_completion_script(name)
 
 
 @command("clusterboot run -- pytest -q", "clusterboot run --replicas 0 -- printenv REDIS_URL")
@@ -361,7 +349,7 @@ def run(
     settings: list[str] | None = option("--set", "A setting for all servers; can be repeated.", "K=V"),
     info: Path | None = option("--info", "Write the node list to this file as JSON.", "FILE"),
     keep_logs: Path | None = option("--keep-logs", "Copy the server logs to DIR if the run fails.", "DIR"),
-    timeout: float | None = time_limit("Timeout for forming the cluster."),
+    timeout: float | None = timeout_option("Timeout for forming the cluster."),
 ) -> int:
     """Run a command against a throwaway cluster.
 

@@ -12,14 +12,8 @@ import typer
 from typer.completion import get_completion_inspect_parameters
 from typer.main import get_command
 
-from clusterboot.cli.app import (
-    COMMANDS,
-    COMPLETE_VARIABLE,
-    WITH_COMMAND,
-    ConvertingCommand,
-    apply_global_options,
-    shell,
-)
+from clusterboot.cli import app as cli
+from clusterboot.cli.app import COMMANDS, COMPLETE_VARIABLE, TAKES_USER_COMMAND, ConvertingCommand, shell
 from clusterboot.cli.flags import app
 from clusterboot.commands.process import open_streams, output_error
 from clusterboot.commands.shell import flush_and_exit
@@ -67,8 +61,8 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
         status = 125 if command == "run" else Exit.USAGE
     except (typer.Abort, KeyboardInterrupt):
         flush_and_exit(Exit.SIGINT)
-    except SystemExit as ended:
-        if not isinstance(ended.__context__, BrokenPipeError):
+    except SystemExit as error:
+        if not isinstance(error.__context__, BrokenPipeError):
             raise  # shell completion exits this way
         status = Exit.DONE  # the reader closed the pipe, which is not an error
     except OSError as error:  # from --help and --version; `Shell.guard` handles it for commands
@@ -90,7 +84,7 @@ def _recover_command_and_options(given: list[str]) -> str | None:
             context = COMMANDS[name].make_context(name, [], context, resilient_parsing=True)
             # Keep only its flags, so that `--timeout $UNSET -o json` does not take -o for a value again.
             context.command.params = [param for param in context.command.params if param.default is False]
-    apply_global_options(context)
+    cli.apply_global_options(context)
     return context.command.name if context.parent else None
 
 
@@ -101,7 +95,7 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
     # typer does not export NoSuchOption, which is the only error with `possibilities`.
     option = error.option_name if hasattr(error, "possibilities") else None
     extra = error.ctx.args if error.ctx else []
-    without_dashes = command in WITH_COMMAND and "--" not in given and (option or extra)
+    without_dashes = command in TAKES_USER_COMMAND and "--" not in given and (option or extra)
     if without_dashes and command == "run":
         return usage_error("no command was given.", "put it after '--': clusterboot run -- pytest -q")
     hint = f"run 'clusterboot {command} --help'" if command else "run 'clusterboot --help'"

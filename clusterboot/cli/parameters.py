@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 
 import typer
 
-from clusterboot.cli.app import flag, option, variable
+from clusterboot.cli.app import env_option, flag, option
 from clusterboot.commands.down import complete_files, complete_files_and_clusters
 
 
@@ -24,10 +24,10 @@ def any_path(_: str) -> list[str]:
     return []
 
 
-def time_limit(limit: str, *, more: str = "") -> Any:
+def timeout_option(limit: str, *, more: str = "") -> Any:
     """Return the --timeout option. Its help starts with `limit`, and `more` extends the default's text."""
     text = f"{limit} Default: one second per node, but at least 60 seconds{more}."
-    return variable("timeout", text, default=None, metavar="SECONDS", least=0.1)
+    return env_option("timeout", text, default=None, metavar="SECONDS", minimum=0.1)
 
 
 # The file defaults to topology.yaml, except for `backup` and `restore`, which have two paths and need both.
@@ -51,15 +51,15 @@ FileOrName = Annotated[
 ]
 Strategy = Literal["star", "chain"]
 STRATEGY = option("--strategy", "How nodes are introduced to each other; overrides the topology.")
-TIMEOUT = time_limit("Timeout for the run.")
-PROGRESS_TIMEOUT = time_limit(
+TIMEOUT = timeout_option("Timeout for the run.")
+PROGRESS_TIMEOUT = timeout_option(
     "Timeout for the run.", more=". The default timeout restarts whenever there is progress"
 )
-WAIT = variable(
+WAIT = env_option(
     "wait",
     "Wait for temporary problems to clear, such as nodes that are not answering yet.",
     default=0.0,
     metavar="SECONDS",
-    least=0.0,
+    minimum=0.0,
 )
 ASK_PASS = flag("--ask-pass", "Prompt for a password, for nodes that have none in the topology.")

@@ -9,7 +9,7 @@ from clusterboot.commands.connect import ConnectOptions, limit_only_stalls, open
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import Exit, Interrupted, usage_error
-from clusterboot.operations import backup as saving
+from clusterboot.operations import backup as operation
 from clusterboot.results import BackupResult
 from clusterboot.transfer.new_backup import NewBackup
 from clusterboot.transfer.session import Session
@@ -18,9 +18,8 @@ from clusterboot.transfer.session import Session
 def backup(shell: Shell, file: Path, directory: Path, options: ConnectOptions) -> Exit:
     """Back up a topology's cluster, and print what was written."""
     if str(directory) == "-":
-        raise usage_error(
-            "a backup has several files, so it cannot be written to stdout.", "name a directory"
-        )
+        message = "a backup has several files, so it cannot be written to stdout."
+        raise usage_error(message, "name a directory")
     access = read_access(file, options)
     if options.timeout is None:
         limit_only_stalls(access.deadline)
@@ -30,14 +29,13 @@ def backup(shell: Shell, file: Path, directory: Path, options: ConnectOptions) -
             async with open_fleet(access, None, tap=shell.tap) as fleet:
                 session = Session(access.topology, fleet, report, access.deadline)
                 session.warn(access.warnings)
-                return await saving.backup(session, target)
+                return await operation.backup(session, target)
 
     try:
         with NewBackup(directory) as target:
             result = run_async(work(target))
     except Interrupted as error:
-        raise Interrupted(
-            error.problems[0].with_hint("no backup was written; rerun the same command")
-        ) from None
-    shell.print_result(lambda: render.json.backup(result), lambda page: render.text.backup(page, result))
+        hint = "no backup was written; rerun the same command"
+        raise Interrupted(error.problems[0].with_hint(hint)) from None
+    shell.show(lambda: render.json.backup(result), lambda page: render.text.backup(page, result))
     return Exit.DONE

@@ -15,13 +15,7 @@ from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import Exit, Problem, usage_error, worst_exit
 from clusterboot.observe.look import look_at
-from clusterboot.operations.call import (
-    SHUTDOWN_COMMANDS,
-    UNSUPPORTED_COMMANDS,
-    match_command,
-    nodes_with_role,
-)
-from clusterboot.operations.call import call as send
+from clusterboot.operations import call as operation
 from clusterboot.results import CallResult
 from clusterboot.safety.leaving import retiring_nodes
 from clusterboot.wire.node_commands import command_name
@@ -60,8 +54,8 @@ def call(
             chosen_nodes(nodes, topology._replace(nodes=(*topology.nodes, *leaving.values()), retire=()))
         silent: list[Problem] = []
         if role is not None:
-            names, silent = await nodes_with_role(fleet, names, role)
-        answered = await send(fleet, names, tuple(command), access.deadline.remaining())
+            names, silent = await operation.nodes_with_role(fleet, names, role)
+        answered = await operation.call(fleet, names, tuple(command), access.deadline.remaining())
         return answered._replace(errors=(*silent, *answered.errors))
 
     result = run_async(access.with_fleet(work, tap=shell.tap))
@@ -70,10 +64,10 @@ def call(
     secrets = {password for _, password in access.credentials.values() if password}
     answers = [answer._replace(reply=_mask_secrets(secrets, answer.reply)) for answer in result.answers]
     result = result._replace(answers=tuple(answers))
-    closed = match_command(command, SHUTDOWN_COMMANDS) is not None
+    closed = operation.match_command(command, operation.SHUTDOWN_COMMANDS) is not None
     slow_log = [word.upper() for word in command[:2]] == ["SLOWLOG", "GET"]
     text = partial(render.text.call, result=result, closed=closed, slow_log=slow_log)
-    shell.print_result(lambda: render.json.call(result), text)
+    shell.show(lambda: render.json.call(result), text)
     if result.errors:
         if not shell.json:
             shell.fail("call", result.errors)
@@ -91,7 +85,7 @@ def _check_command(command: Sequence[str]) -> None:
         raise usage_error(message, "omit the quotes: clusterboot call FILE -- CLUSTER INFO")
     if mask_password(command[0]) != command[0]:
         raise usage_error("the command starts with a login.", "put the login under 'auth' in the topology")
-    if name := match_command(command, UNSUPPORTED_COMMANDS):
+    if name := operation.match_command(command, operation.UNSUPPORTED_COMMANDS):
         raise usage_error(f"{name} does not return a single reply.", "use redis-cli for this command")
 
 

@@ -18,6 +18,8 @@ from clusterboot.errors import Problem, usage_error
 from clusterboot.render import words
 
 if TYPE_CHECKING:
+    from clusterboot.control.helper_client import HelperClient
+    from clusterboot.disk.log import LogFile
     from clusterboot.topology import Credential, Node, Strategy, Topology
     from clusterboot.wire.client import Fleet
     from clusterboot.wire.traffic import OnExchange
@@ -35,9 +37,9 @@ DEFAULT_FILE = Path("topology.yaml")
 # linear time.
 _PORT = r"(?:[^/]*[A-Za-z])?[^A-Za-z/:：]*[:：][^A-Za-z/\d]*\d[^A-Za-z/]*"
 _ADDRESS = rf"{_PORT}|(\d+\.){{3}}[^A-Za-z/]+|\w{{2,}}:/.*|[^/]*:\d+@\d+,.*|[^/]*:\d+[\s,?].*"
-# The helper process (`control/helper`) restores node settings if a command is killed. It also steps in this
+# The helper process (`control/helper`) reverts node settings if a command is killed. It also steps in this
 # many seconds after the command's time limit, in case the command is suspended (SIGSTOP).
-HELPER_GRACE_SECONDS = 10.0
+_HELPER_GRACE_SECONDS = 10.0
 # Seconds allowed for connecting if clusterboot's startup used up all the time.
 _MIN_CONNECT_SECONDS = 0.25
 # Connections time out earlier than the run: by `_MARGIN_SHARE` of the run's time, but by no more than
@@ -101,6 +103,13 @@ class Access(NamedTuple):
         names = (member.name for member in self.topology.nodes if member.name in self.credentials)
         return Counter(self.credentials[name] for name in names).most_common(1)[0][0]
 
+    def helper(self, time_limit: float, log: LogFile | None, *, heartbeats: bool = False) -> HelperClient:
+        """Return the client of the helper process for a command with this time limit."""
+        from clusterboot.control.helper_client import HelperClient
+
+        seconds = time_limit + _HELPER_GRACE_SECONDS
+        return HelperClient(self.topology, self.credentials, seconds, heartbeats=heartbeats, on_exchange=log)
+
     async def with_fleet(self, work: Callable[[Fleet], Awaitable[T]], *, tap: OnExchange | None) -> T:
         """Connect, run `work` in the remaining time, and return its result."""
         async with open_fleet(self, self.deadline.remaining(), tap=tap) as fleet:
@@ -163,9 +172,7 @@ def read_with_deadline(file: Path, options: ConnectOptions) -> tuple[Topology, D
 
 
 @contextlib.asynccontextmanager
-async def open_fleet(
-    access: Access, seconds: float | None, *, tap: OnExchange | None
-) -> AsyncIterator[Fleet]:
+async def open_fleet(access: Access, seconds: float | None, tap: OnExchange | None) -> AsyncIterator[Fleet]:
     """Yield a `Fleet` (the connections to all nodes), then close it.
 
     `seconds` limits the time spent on connecting and on waiting for nodes that do not answer.

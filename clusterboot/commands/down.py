@@ -11,7 +11,7 @@ from pathlib import Path
 from clusterboot import render
 from clusterboot.base.wording import inflect, join_words
 from clusterboot.commands import connect
-from clusterboot.commands.connect import HELPER_GRACE_SECONDS, ConnectOptions
+from clusterboot.commands.connect import ConnectOptions
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import ClusterbootError, Exit, Refused, usage_error
@@ -25,7 +25,7 @@ _HEAD_BYTES = 64 * 1024
 _NODES_KEY = re.compile(rb"^nodes:", re.MULTILINE)
 # Shells may execute code that is embedded in a completion, both when they read it from typer and when they
 # insert it. So only names that match this pattern are offered.
-_SAFE_COMPLETION = re.compile(r"[\w./+=:@%-]+", re.ASCII)
+_SAFE_NAME = re.compile(r"[\w./+=:@%-]+", re.ASCII)
 
 
 def down(
@@ -71,7 +71,7 @@ def down(
     untouched = () if topology is None or reset or stopped else tuple(node.name for node in topology.nodes)
     stopped_nodes, exited = stopped or ((), ())
     result = DownResult(stopped_nodes, exited, reset_nodes, untouched, kept=keep_data and stopped is not None)
-    shell.print_result(lambda: render.json.down(result), lambda page: render.text.down(page, result))
+    shell.show(lambda: render.json.down(result), lambda page: render.text.down(page, result))
     return Exit.DONE
 
 
@@ -86,7 +86,6 @@ def _is_missing(file: Path) -> bool:
 
 def _reset(shell: Shell, file: Path, access: connect.Access, *, yes: bool, flush: bool) -> tuple[str, ...]:
     """Reset live nodes and return their names. Without `yes`, ask first, and raise Refused if declined."""
-    from clusterboot.control.helper_client import HelperClient
     from clusterboot.disk import records
     from clusterboot.disk.topology_file import display_name
     from clusterboot.forming.final_result import set_marks
@@ -100,9 +99,7 @@ def _reset(shell: Shell, file: Path, access: connect.Access, *, yes: bool, flush
                 if confirmed and (recorded := records.lowered_settings(topology)):
                     records.forget_lowered_settings(topology, await set_marks(fleet, recorded))
                 seconds = deadline.remaining()
-                helper = HelperClient(
-                    topology, access.credentials, seconds + HELPER_GRACE_SECONDS, on_exchange=shell.log_file
-                )
+                helper = access.helper(seconds, shell.log_file)
                 try:
                     return await reset(
                         topology, fleet, report, helper, flush=flush, timeout=seconds, confirmed=confirmed
@@ -130,9 +127,7 @@ def complete_files(incomplete: str) -> list[str]:
         start = Path(directory or ".")
         files = islice(chain(start.glob("*.y*ml"), start.glob("[!.]*/*.y*ml")), _MAX_FILES)
         names = (f"{directory}{file.relative_to(start)}" for file in files if _has_nodes(file))
-        return sorted(
-            name for name in names if name.startswith(incomplete) and _SAFE_COMPLETION.fullmatch(name)
-        )
+        return sorted(name for name in names if name.startswith(incomplete) and _SAFE_NAME.fullmatch(name))
     return []
 
 
@@ -148,11 +143,11 @@ def complete_files_and_clusters(incomplete: str) -> list[str]:
     """Return the topology files and the names of spawned clusters that begin with `incomplete`."""
     from clusterboot.local.spawned import spawned_clusters
 
-    names: list[str] = []
+    completions = complete_files(incomplete)
     with suppress(ClusterbootError):
-        names += (cluster.name for cluster in spawned_clusters()[0])
-    clusters = (name for name in names if name.startswith(incomplete) and _SAFE_COMPLETION.fullmatch(name))
-    return [*complete_files(incomplete), *clusters]
+        names = (cluster.name for cluster in spawned_clusters()[0])
+        completions += (name for name in names if name.startswith(incomplete) and _SAFE_NAME.fullmatch(name))
+    return completions
 
 
 def ls(shell: Shell) -> Exit:
@@ -167,12 +162,9 @@ def ls(shell: Shell) -> Exit:
             ServerRow(str(node.endpoint), node.pid, node.running, str(node.log)) for node in cluster.nodes
         )
         version = next((node.version for node in cluster.nodes if node.version), None)
-        rows.append(
-            ClusterRow(
-                cluster.name, str(cluster.file), version, servers, cluster.data_kept, cluster.log_pattern
-            )
-        )
+        file, logs = str(cluster.file), cluster.log_pattern
+        rows.append(ClusterRow(cluster.name, file, version, servers, cluster.data_kept, logs))
     result = LsResult(tuple(rows), warnings=problems)
     shell.warn(result.warnings)
-    shell.print_result(lambda: render.json.ls(result), lambda page: render.text.ls(page, result))
+    shell.show(lambda: render.json.ls(result), lambda page: render.text.ls(page, result))
     return Exit.DONE

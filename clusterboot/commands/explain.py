@@ -15,9 +15,7 @@ def explain(shell: Shell, code: str | None) -> Exit:
     shell.ignore_env_default("quiet")
     entries = troubleshooting.read_entries()
     if code is None:
-        shell.print_result(
-            lambda: render.json.explain(entries), lambda to: render.problems.add_codes(to, entries)
-        )
+        shell.show(lambda: render.json.explain(entries), lambda to: render.problems.add_codes(to, entries))
         return Exit.DONE
     code = code.strip("[]").lower()
     by_code = {entry.code: entry for entry in entries}
@@ -27,9 +25,7 @@ def explain(shell: Shell, code: str | None) -> Exit:
         similar = get_close_matches(code, by_code, 1)
         suggestion = f"; did you mean '{similar[0]}'?" if similar else "."
         raise usage_error(f"unknown code '{code}'{suggestion}", "run 'clusterboot explain' to list all codes")
-    shell.print_result(
-        lambda: render.json.explain([entry]), lambda page: render.problems.add_explanation(page, entry)
-    )
+    shell.show(lambda: render.json.explain([entry]), lambda to: render.problems.add_explanation(to, entry))
     return Exit.DONE
 
 

@@ -104,7 +104,7 @@ def init(
     security = login.as_settings(file.parent)
     if source is None:
         option = "--nodes: " if nodes else ""
-        text = _starter_text([*nodes, *addresses], option, local or 6, replicas, security)
+        text = _new_text([*nodes, *addresses], option, local or 6, replicas, security)
         topology = load_generated(text, label, option)
         placement = place_nodes(topology)
         warnings = (*placement.warnings, *topology.warnings)
@@ -125,7 +125,7 @@ def init(
     if stdout and not shell.json:
         write_stdout(text)
     else:
-        shell.print_result(lambda: render.json.init(result), lambda page: render.text.init(page, result))
+        shell.show(lambda: render.json.init(result), lambda page: render.text.init(page, result))
     return Exit.DONE
 
 
@@ -173,9 +173,7 @@ def _one_address_error() -> UsageError:
     return usage_error("--from accepts only one address.", "give one node; 'init' will find the rest")
 
 
-def _starter_text(
-    addresses: list[str], option: str, local: int, replicas: int | None, security: Security
-) -> str:
+def _new_text(addresses: list[str], option: str, local: int, replicas: int | None, security: Security) -> str:
     """Return the text of a starter file. If `addresses` is empty, it lists `local` nodes on this machine."""
     entries = [entry for text in addresses for entry in split_list(text)]
     if not addresses:

@@ -9,14 +9,7 @@ from contextlib import contextmanager, suppress
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint
 from clusterboot.base.passwords import mask_password
 from clusterboot.base.wording import join_words
-from clusterboot.errors import (
-    ClusterbootError,
-    Problem,
-    TopologyError,
-    UsageError,
-    error_from,
-    usage_error,
-)
+from clusterboot.errors import ClusterbootError, Problem, TopologyError, UsageError, error_from, usage_error
 from clusterboot.topology import MAX_NODES, Node, Topology, load
 from clusterboot.topology.address import MAX_PORT, AddressError, client_address, parse
 from clusterboot.topology.writer import starter_yaml

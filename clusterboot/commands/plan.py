@@ -12,7 +12,7 @@ from clusterboot.commands.shell import Shell
 from clusterboot.disk.topology_file import display_name, read, security_warnings
 from clusterboot.errors import Exit, Location, TopologyError, warning, worst_exit
 from clusterboot.plan.placement import place_nodes
-from clusterboot.plan.steps import plan_steps as make_plan
+from clusterboot.plan.steps import plan_steps
 from clusterboot.results import ValidateResult
 from clusterboot.topology import Strategy
 
@@ -27,8 +27,7 @@ def plan(shell: Shell, file: Path, form: str | None, strategy: Strategy | None) 
     shell.warn(result.warnings)
     if form == "commands":
         write_stdout(render.script.script(result.topology, result.plan, display_name(file)))
-        return Exit.DONE
-    if form == "mermaid":
+    elif form == "mermaid":
         diagram = render.github.plan_diagram(result)
         if limits := render.github.required_limits(diagram):
             message = "this diagram exceeds Mermaid's default size limits, so GitHub will not display it."
@@ -36,10 +35,8 @@ def plan(shell: Shell, file: Path, form: str | None, strategy: Strategy | None) 
             hint = f"save it as plan.mmd and {limits} as limits.json, then run '{draw}'"
             shell.warn([warning("diagram-too-large", message, hint=hint)])
         write_stdout(diagram)
-        return Exit.DONE
-    shell.print_result(
-        lambda: render.json.validate(result, "plan"), lambda to: render.plan_text.plan(to, result)
-    )
+    else:
+        shell.show(lambda: render.json.validate(result, "plan"), lambda to: render.plan_text.plan(to, result))
     return Exit.DONE
 
 
@@ -49,7 +46,7 @@ def plan_fresh(file: Path, strategy: Strategy | None = None) -> ValidateResult:
     topology = read(file).with_strategy(strategy)
     placement = place_nodes(topology)
     warnings = (*topology.warnings, *placement.warnings, *security_warnings(topology, file))
-    return ValidateResult(topology, placement, make_plan(topology, placement), warnings)
+    return ValidateResult(topology, placement, plan_steps(topology, placement), warnings)
 
 
 def schema() -> Exit:
@@ -66,9 +63,8 @@ def validate(shell: Shell, files: Sequence[Path]) -> Exit:
         _validate(shell, files[0])
         return Exit.DONE
     if shell.json:
-        document = render.json.validate_files(
-            [(display_name(file), _validation_document(file)) for file in files]
-        )
+        documents = [(display_name(file), _validation_document(file)) for file in files]
+        document = render.json.validate_files(documents)
         shell.print_document(document)
         return Exit(document["exit"])
     exits = []
@@ -85,9 +81,7 @@ def _validate(shell: Shell, file: Path, *, named: bool = False) -> None:
     result, name = plan_fresh(file), display_name(file)
     located = [problem._replace(location=problem.location or Location(name)) for problem in result.warnings]
     shell.warn(located if named else result.warnings)
-    shell.print_result(
-        lambda: render.json.validate(result), lambda to: render.plan_text.validated(to, result, name)
-    )
+    shell.show(lambda: render.json.validate(result), lambda to: render.plan_text.validated(to, result, name))
 
 
 def _validation_document(file: Path) -> render.json.Document:

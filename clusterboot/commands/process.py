@@ -20,8 +20,8 @@ from clusterboot.errors import SIGNALS, Exit, Interrupted, Kind, OutOfTime, Prob
 
 T = TypeVar("T")
 
-# Output is written in chunks of `_CHUNK_BYTES` bytes. The program that reads it gets at least `_MIN_CHUNK_SECONDS` per
-# chunk, even after the deadline.
+# Output is written in chunks of `_CHUNK_BYTES`. The program that reads it gets at least `_MIN_CHUNK_SECONDS`
+# per chunk, even after the deadline.
 _CHUNK_BYTES, _MIN_CHUNK_SECONDS = 64 * 1024, 1.0
 
 _seconds_left: Callable[[], float] | None = None
@@ -41,9 +41,9 @@ def without_option(arguments: Sequence[str], name: str) -> list[str]:
 def limit_output(seconds_left: Callable[[], float] | None, *, results: bool = True) -> None:
     """Make writes to stdout and stderr fail if the output is not read in time.
 
-    `seconds_left` returns the remaining seconds; None removes the limit. Without a limit, a stalled reader or a
-    terminal paused with Ctrl-S would block a command forever. If `results` is false, the limit is lifted when
-    the result is printed, so that a slow reader cannot make a command fail after its work is done.
+    `seconds_left` returns the remaining seconds; None removes the limit. Without a limit, a stalled reader or
+    a terminal paused with Ctrl-S would block a command forever. If `results` is false, the limit is lifted
+    when the result is printed, so that a slow reader cannot make a command fail after its work is done.
     """
     global _seconds_left, _results_unlimited
     _seconds_left, _results_unlimited = seconds_left, not results
@@ -60,9 +60,8 @@ class _TimedOutput(io.FileIO):
         chunk = bytes(data[:_CHUNK_BYTES])
         try:
             if not self._timed_out:
-                return call_with_timeout(
-                    max(_seconds_left(), _MIN_CHUNK_SECONDS), lambda: os.write(self.fileno(), chunk)
-                )
+                seconds = max(_seconds_left(), _MIN_CHUNK_SECONDS)
+                return call_with_timeout(seconds, lambda: os.write(self.fileno(), chunk))
         except TimeoutError:
             self._timed_out = True
         raise TimeoutError(errno.ETIMEDOUT, "it was not read before the timeout")

@@ -19,7 +19,7 @@ from clusterboot.commands.sources import check_arguments, is_live, live_sources
 from clusterboot.errors import RESUME_HINT, Cause, ClusterbootError, Exit, OutOfTime, Problem, warning
 from clusterboot.local.binary import find_server, installed_servers
 from clusterboot.local.spawned import read_cluster, record_key
-from clusterboot.operations import restore as restoring
+from clusterboot.operations import restore as operation
 from clusterboot.render import words
 from clusterboot.results import OnExisting, RestoreResult
 from clusterboot.topology import Topology
@@ -48,11 +48,8 @@ def restore(shell: Shell, arguments: RestoreArguments, options: ConnectOptions) 
     try:
         result = _run(shell, arguments, options, resume)
     except ClusterbootError as error:
-        outcome = (
-            error.partial_result
-            if isinstance(error.partial_result, RestoreResult)
-            else RestoreResult(dry_run=dry_run)
-        )
+        partial = error.partial_result
+        outcome = partial if isinstance(partial, RestoreResult) else RestoreResult(dry_run=dry_run)
         # Drop --timeout: the next run starts at the first key again, so it would time out too.
         if isinstance(error, OutOfTime):
             resume = _resume_command(without_option(sys.argv[1:], "--timeout"), existing)
@@ -60,9 +57,7 @@ def restore(shell: Shell, arguments: RestoreArguments, options: ConnectOptions) 
         if outcome.keys and shell.changed and not shell.json:
             shell.note(f"at least {words.large_count(outcome.keys, 'key')} restored so far")
         return shell.fail("restore", problems, render.json.restore(outcome, names, problems))
-    shell.print_result(
-        lambda: render.json.restore(result, names), lambda page: render.text.restore(page, result)
-    )
+    shell.show(lambda: render.json.restore(result, names), lambda to: render.text.restore(to, result))
     return Exit.DONE
 
 
@@ -74,9 +69,8 @@ def _run(shell: Shell, arguments: RestoreArguments, options: ConnectOptions, res
         limit_only_stalls(access.deadline)
     topology, files = access.topology, rdb_files([source for source in sources if not is_live(source)])
     # The server binary is looked up lazily in both cases, because a live source needs none.
-    binaries = (
-        map(find_server, [server]) if server else installed_servers(topology.servers.command, "--server PATH")
-    )
+    installed = installed_servers(topology.servers.command, "--server PATH")
+    binaries = map(find_server, [server]) if server else installed
     console = shell.console(stderr=True)
     # Each `Fleet` raises the open-file limit only enough for its own connections, and a live source adds one.
     if live:
@@ -98,14 +92,13 @@ def _run(shell: Shell, arguments: RestoreArguments, options: ConnectOptions, res
                 sessions = []
                 for name, login, has_file in live:
                     source_fleet = await stack.enter_async_context(open_fleet(login, None, tap=shell.tap))
-                    sessions.append(
-                        LiveSession(session, name, login.topology, source_fleet, has_file=has_file)
-                    )
-                    sessions[-1].warn(login.warnings)
-                request = restoring.RestoreRequest(
+                    source = LiveSession(session, name, login.topology, source_fleet, has_file=has_file)
+                    source.warn(login.warnings)
+                    sessions.append(source)
+                request = operation.RestoreRequest(
                     sessions, files, binaries, existing, dry_run, on_first_write, shell.tap
                 )
-                return await restoring.restore(session, request)
+                return await operation.restore(session, request)
 
     return run_async(work())
 

@@ -16,16 +16,15 @@ from pathlib import Path
 from clusterboot import render
 from clusterboot.base.passwords import mask_password
 from clusterboot.base.wording import count_of
-from clusterboot.commands.connect import HELPER_GRACE_SECONDS, ConnectOptions, open_fleet, read_access
+from clusterboot.commands.connect import ConnectOptions, open_fleet, read_access
 from clusterboot.commands.node_arguments import chosen_nodes
 from clusterboot.commands.process import limit_output, run_async, without_option
 from clusterboot.commands.shell import Shell
-from clusterboot.control.helper_client import HelperClient
 from clusterboot.disk.added_keys import record_added_keys
 from clusterboot.disk.kept_values import KeptValues
 from clusterboot.errors import RESUME_HINT, ClusterbootError, Exit, Interrupted, Kind, usage_error
 from clusterboot.local import guardian_client
-from clusterboot.operations import roll as rolling
+from clusterboot.operations import roll as operation
 from clusterboot.results import RollResult
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import poll_while
@@ -57,25 +56,20 @@ def roll(
         example = "clusterboot roll FILE -- ssh {host} sudo systemctl restart redis"
         raise usage_error("no command was given.", f"put it after '--': {example}")
     since_seconds = None if since is None else _parse_time(since)
-    commands: dict[str, str] = {}
-    access = read_access(
-        file, options, check=lambda read: commands.update(_restart_commands(command, nodes, read))
-    )
+    access = read_access(file, options, check=lambda topology: _restart_commands(command, nodes, topology))
+    commands = _restart_commands(command, nodes, access.topology)
     topology, deadline = access.topology, access.deadline
     # The limit applies to each wait without progress. The user's command has no limit.
     limit_output(lambda: deadline.seconds, results=False)
     restarter = _Restarter(shell, command, time.time() if since_seconds is None else since_seconds)
 
     async def work() -> RollResult:
-        seconds = deadline.seconds + HELPER_GRACE_SECONDS
-        helper = HelperClient(
-            topology, access.credentials, seconds, heartbeats=True, on_exchange=shell.log_file
-        )
+        helper = access.helper(deadline.seconds, shell.log_file, heartbeats=True)
         # Never use a live screen, because the command's output appears between the progress lines.
         console = render.page.console(stderr=True, no_color=not shell.color, append_only=True)
         with render.live.reporter(console, quiet=shell.quiet, groups=True) as report:
             async with open_fleet(access, None, tap=shell.tap) as fleet:
-                request = rolling.RollRequest(
+                request = operation.RollRequest(
                     topology,
                     fleet,
                     report,
@@ -89,7 +83,7 @@ def roll(
                     save_value=KeptValues().save,
                     list_added=record_added_keys,
                 )
-                return await rolling.roll(request)
+                return await operation.roll(request)
 
     try:
         result = run_async(work())
@@ -97,9 +91,7 @@ def roll(
         return _fail(shell, error, restarter)
     # Warnings about keys were printed when they were found.
     shell.warn([problem for problem in result.warnings if problem.kind is not Kind.KEYS_AT_RISK])
-    shell.print_result(
-        lambda: render.json.roll(result), lambda page: render.text.roll(page, result, commands)
-    )
+    shell.show(lambda: render.json.roll(result), lambda to: render.text.roll(to, result, commands))
     return Exit.DONE
 
 
@@ -127,13 +119,15 @@ def _fail(shell: Shell, error: ClusterbootError, restarter: _Restarter) -> Exit:
 
 
 class _Restarter:
-    """Runs the user's command for one node at a time. `resume_command` is the command line that resumes the run."""
+    """Runs the user's command for one node at a time. `resume_command` resumes the run."""
 
     def __init__(self, shell: Shell, command: Sequence[str], since: float) -> None:
         self._shell = shell
         self._command = command
         self.begun = False
-        self.resume_command = _resume_command(command, since)
+        arguments = without_option([*takewhile(lambda word: word != "--", sys.argv[1:])], "--since")
+        arguments += ["--since", _format_time(since), "--", *command]
+        self.resume_command = shlex.join(["clusterboot", *arguments])
 
     async def restart(self, node: Node, descriptors: Sequence[int]) -> int:
         """Run the command for a node, with these descriptors open, and return its exit status."""
@@ -181,20 +175,12 @@ def _fill_placeholders(command: Sequence[str], node: Node) -> list[str]:
     return argv
 
 
-def _resume_command(command: Sequence[str], since: float) -> str:
-    """Return the command line that resumes this run: the same one, with a new --since."""
-    argv = without_option([*takewhile(lambda word: word != "--", sys.argv[1:])], "--since")
-    return shlex.join(["clusterboot", *argv, "--since", _format_time(since), "--", *command])
-
-
 def _parse_time(text: str) -> float:
     try:
         return datetime.fromisoformat(text).timestamp()
     except ValueError:
-        example = _format_time(time.time())
-        raise usage_error(
-            f"--since {mask_password(text)} is not a valid time.", f"use this format: --since {example}"
-        ) from None
+        hint = f"use this format: --since {_format_time(time.time())}"
+        raise usage_error(f"--since {mask_password(text)} is not a valid time.", hint) from None
 
 
 def _format_time(seconds: float) -> str:

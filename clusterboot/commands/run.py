@@ -18,8 +18,8 @@ from clusterboot.commands.shell import Shell
 from clusterboot.errors import Interrupted, OutOfTime, usage_error
 from clusterboot.local import guardian_client
 from clusterboot.local.binary import find_server
+from clusterboot.local.guardian_client import EXIT_FAILED, CommandNotStarted
 from clusterboot.throwaway.cluster import ThrowawayCluster, new_topology, server_settings
-from clusterboot.topology import Topology
 
 if TYPE_CHECKING:
     from clusterboot.results import UpResult
@@ -49,22 +49,28 @@ def run(
         shell.json = False
         refused = usage_error("'run' has no JSON output because your command uses stdout.", "use --info FILE")
         shell.fail("run", refused.problems)
-        return guardian_client.EXIT_FAILED
+        return EXIT_FAILED
     # Read this before clusterboot installs its own handlers.
     ignored = guardian_client.ignored_signals()
 
     def work() -> int:
         if not command:
-            message = "no command was given."
-            raise usage_error(message, "put it after '--': clusterboot run -- pytest -q")
+            raise usage_error("no command was given.", "put it after '--': clusterboot run -- pytest -q")
         guardian_client.find_command(command[0])
-        topology = _choose_topology(file, primaries, replicas, timeout)
+        if file is None:
+            shape = 3 if primaries is None else primaries, 1 if replicas is None else replicas
+            topology = new_topology(*shape)
+        elif primaries is None and replicas is None:
+            topology, _ = read_with_deadline(file, ConnectOptions(timeout))
+        else:
+            message = "the topology file determines the number of nodes."
+            raise usage_error(message, "omit --primaries and --replicas")
         server_config = server_settings(topology, settings)
         binary = find_server(server or topology.servers.command, option="--server PATH")
         seconds = timeout or max(60.0, len(topology.nodes))
         limit_output(Deadline(seconds).remaining)
         with ThrowawayCluster(topology, binary, server_config, runs_command=True) as cluster:
-            status = guardian_client.EXIT_FAILED
+            status = EXIT_FAILED
             try:
                 result = _form(cluster, seconds, shell.tap)
                 limit_output(None)
@@ -78,33 +84,20 @@ def run(
                     _keep_logs(cluster, keep_logs)
             return status
 
-    return shell.guard(
-        "run", lambda: _report_start_failure(shell, work), error_status=guardian_client.EXIT_FAILED
-    )
+    return shell.guard("run", lambda: _report_start_failure(shell, work), error_status=EXIT_FAILED)
 
 
 def _report_start_failure(shell: Shell, work: Callable[[], int]) -> int:
     """Run `work`. If the user's command never starts, give that failure its own status or message."""
     try:
         return work()
-    except guardian_client.CommandNotStarted as error:
+    except CommandNotStarted as error:
         shell.fail("run", error.problems)
         return error.status
     except Interrupted as stopped:
         first = stopped.problems[0]
         message = f"stopped by {first.exit.name} before the command started; all servers have been stopped."
         raise Interrupted(first._replace(message=message).with_hint(None)) from stopped
-
-
-def _choose_topology(
-    file: Path | None, primaries: int | None, replicas: int | None, timeout: float | None
-) -> Topology:
-    if file is None:
-        return new_topology(3 if primaries is None else primaries, 1 if replicas is None else replicas)
-    if primaries is not None or replicas is not None:
-        message = "the topology file determines the number of nodes."
-        raise usage_error(message, "omit --primaries and --replicas")
-    return read_with_deadline(file, ConnectOptions(timeout))[0]
 
 
 def _form(cluster: ThrowawayCluster, timeout: float, tap: OnExchange | None) -> UpResult:

@@ -13,17 +13,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, NoReturn
+from typing import TYPE_CHECKING, Literal, NoReturn, TextIO
 
 from clusterboot import render
-from clusterboot.commands.process import (
-    catch_signals,
-    guard_stderr,
-    guard_stdout,
-    limit_output,
-    output_error,
-    write_stdout,
-)
+from clusterboot.commands import process
 from clusterboot.errors import SIGNALS, ClusterbootError, Exit, Interrupted, Problem, worst_exit
 from clusterboot.render import words
 
@@ -67,38 +60,35 @@ class Shell:
         # --verbose lines and a live screen would overwrite each other.
         return render.page.console(stderr=stderr, no_color=not self.color, append_only=self.verbose)
 
-    def print_result(self, document: Callable[[], Document], text: Callable[[Page], None]) -> None:
+    def show(self, document: Callable[[], Document], text: Callable[[Page], None]) -> None:
         """Print a result as JSON or, unless quiet, as text. Raises UsageError if writing to stdout fails."""
         if self.json:
             self.print_document(document())
         elif not self.quiet:
-            with guard_stdout():
+            with process.guard_stdout():
                 page = render.page.Page(self.console())
                 text(page)
                 page.print()
 
     def print_document(self, document: Document) -> None:
         """Print the single JSON document. On failure, also print one line to stderr, even if quiet."""
-        write_stdout(render.json.dumps(document, one_line=self.json_line) + "\n")
+        process.write_stdout(render.json.dumps(document, one_line=self.json_line) + "\n")
         # Ansible, systemd and CI jobs show a failed command's stderr, and few people read the JSON on stdout.
         if not document["ok"] and (problems := document["errors"] or document.get("reasons")):
-            with guard_stderr():
+            with process.guard_stderr():
                 # Avoid a console, which would wrap the line. JSON output also does not need rich.
-                print(
-                    _error_line(problems),
-                    file=words.CiSafeStream(sys.stderr) if words.under_ci_runner() else sys.stderr,
-                )
+                print(_error_line(problems), file=_safe_stderr())
 
     def note(self, text: str) -> None:
         """Print one line to stderr, unless quiet."""
         if not self.quiet:
-            with guard_stderr():
+            with process.guard_stderr():
                 self.console(stderr=True).print(text, markup=False, soft_wrap=True)
 
     def warn(self, problems: Sequence[Problem]) -> None:
         """Print warnings to stderr, unless quiet; with `-o json` they are in the document instead."""
         if problems and not self.json and not self.quiet:
-            with guard_stderr():
+            with process.guard_stderr():
                 render.problems.print_warnings(self.console(stderr=True), problems)
 
     @staticmethod
@@ -123,7 +113,7 @@ class Shell:
         if self.log_file is not None:
             self.log_file.log_failure(problems)
         if words.on_github():
-            with guard_stderr():
+            with process.guard_stderr():
                 for line in render.github.error_lines(problems):
                     print(line, file=sys.stderr)
         if self.json:
@@ -139,7 +129,7 @@ class Shell:
         return worst_exit(problem.exit for problem in problems)
 
     def _print_errors(self, problems: Sequence[Problem]) -> None:
-        with guard_stderr():
+        with process.guard_stderr():
             render.problems.print_errors(self.console(stderr=True), problems, quiet=self.quiet)
 
     def guard(self, command: str, work: Callable[[], int], *, error_status: int | None = None) -> int:
@@ -147,7 +137,7 @@ class Shell:
 
         If `error_status` is given, it is the exit status for every error except a signal.
         """
-        catch_signals()
+        process.catch_signals()
         try:
             if command in _CONNECTING_COMMANDS and (self.verbose or self.log):
                 self._start_tracing(command)
@@ -159,11 +149,10 @@ class Shell:
                 import traceback
 
                 # Avoid a console, which is not available if rich is missing from the installation.
-                traceback.print_exc(
-                    file=words.CiSafeStream(sys.stderr) if words.under_ci_runner() else sys.stderr
-                )
+                traceback.print_exc(file=_safe_stderr())
             if isinstance(error, Interrupted):
-                limit_output(lambda: 0.0)  # after an interrupt, do not wait for a slow reader of the output
+                # After an interrupt, do not wait for a slow reader of the output.
+                process.limit_output(lambda: 0.0)
             status = self.fail(command, _problems_of(error))
             status = status if error_status is None or status in SIGNALS else error_status
         if self.log_file is not None:
@@ -175,9 +164,7 @@ class Shell:
 
     def _start_tracing(self, command: str) -> None:
         """Set up --verbose and --log. Raises UsageError if the log cannot be written."""
-        taps: list[OnExchange] = (
-            [render.reporter.exchange_printer(self.console(stderr=True))] if self.verbose else []
-        )
+        taps = [render.reporter.exchange_printer(self.console(stderr=True))] if self.verbose else []
         if self.log is not None:
             from clusterboot.disk.log import LogFile
 
@@ -191,6 +178,10 @@ class Shell:
                 tap(exchange)
 
         self.tap = call_taps
+
+
+def _safe_stderr() -> TextIO | words.CiSafeStream:
+    return words.CiSafeStream(sys.stderr) if words.under_ci_runner() else sys.stderr
 
 
 def _error_line(problems: Sequence[Document]) -> str:
@@ -232,6 +223,6 @@ def flush_and_exit(status: int) -> NoReturn:
     except OSError as error:
         # A failed command has already reported its error.
         if status == Exit.DONE:
-            status = Shell().fail("", output_error(error).problems)
+            status = Shell().fail("", process.output_error(error).problems)
     # Avoid sys.exit, because threads that are waiting for DNS must not delay the exit.
     os._exit(status)

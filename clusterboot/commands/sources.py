@@ -63,9 +63,8 @@ def live_sources(sources: Sequence[Path], options: ConnectOptions) -> Iterator[S
                 yield SourceAccess(name, Access(topology, {name: (None, None)}, Deadline()), has_file=False)
         else:
             # A password entered at the prompt is for the target, and must not be sent anywhere else.
-            yield SourceAccess(
-                str(source), read_access(source, options._replace(ask_pass=False)), has_file=True
-            )
+            access = read_access(source, options._replace(ask_pass=False))
+            yield SourceAccess(str(source), access, has_file=True)
 
 
 def _parse_addresses(source: Path) -> list[Endpoint]:

@@ -11,11 +11,11 @@ from clusterboot.commands.connect import Access
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import Refused, usage_error
-from clusterboot.local import clusters
+from clusterboot.local.clusters import SpawnResult, spawn
 from clusterboot.local.server import Server
 
 
-def start_servers(shell: Shell, file: Path, access: Access) -> clusters.SpawnResult:
+def start_servers(shell: Shell, file: Path, access: Access) -> SpawnResult:
     """Start a server for each loopback node that lacks one, and print how many were started."""
     topology, credentials, deadline, _ = access
     if not any(is_loopback(node.host) for node in topology.nodes):
@@ -35,9 +35,7 @@ def start_servers(shell: Shell, file: Path, access: Access) -> clusters.SpawnRes
                 raise Refused(*problems)
 
     passwords = {name: password for name, (_, password) in credentials.items() if password is not None}
-    result = clusters.spawn(
-        topology, file=file, timeout=deadline.remaining(), passwords=passwords, check=check
-    )
+    result = spawn(topology, file=file, timeout=deadline.remaining(), passwords=passwords, check=check)
     if result.names:
         keys = " with the saved keys" if result.keys_loaded else ""
         shell.note(f"started {count_of(len(result.names), 'local server')}{keys}: {result.server}")

@@ -17,27 +17,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from clusterboot import render
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.wording import inflect, join_words
-from clusterboot.commands.connect import (
-    Access,
-    ConnectOptions,
-    is_node_address,
-    open_fleet,
-    read_access,
-    read_node_access,
-)
+from clusterboot.commands import connect, process
+from clusterboot.commands.connect import Access, ConnectOptions, read_access
 from clusterboot.commands.node_arguments import load_generated, parse_nodes, reword_for_options
-from clusterboot.commands.process import (
-    guard_stdout,
-    is_reader_gone,
-    limit_output,
-    run_async,
-    write_unguarded,
-)
 from clusterboot.commands.shell import Shell
 from clusterboot.disk import records
 from clusterboot.errors import Cause, Exit, Interrupted, NodeFailed, UsageError, usage_error
 from clusterboot.observe.discovery import discover
-from clusterboot.operations.status import status as examine
+from clusterboot.operations.status import status as read_status
 from clusterboot.render import words
 from clusterboot.results import StandaloneResult, StatusResult
 from clusterboot.topology import Auth, Topology
@@ -88,22 +75,20 @@ def status(
         if shell.quiet and not shell.json:
             raise usage_error("--watch with --quiet would show nothing.", "omit --watch or --quiet")
         options = options._replace(wait=0.0)  # --watch keeps polling anyway
-    by_address = is_node_address(file)
+    by_address = connect.is_node_address(file)
     _check_login(login, options, by_address=by_address)
     address = str(file).replace(":/", "://")  # Path keeps only one of a URL's two slashes
-    access = _discover_cluster(shell, address, options, login) if by_address else read_access(file, options)
+    access = _discover(shell, address, options, login) if by_address else read_access(file, options)
     if not isinstance(access, Access):
-        shell.print_result(
-            lambda: render.json.standalone(access), lambda to: render.text.standalone(to, access)
-        )
+        shell.show(lambda: render.json.standalone(access), lambda to: render.text.standalone(to, access))
         shell.print_reasons(access.reasons)
         return Exit.NODE
     poller = _Poller(shell, access, options)
     if watch:
         return _watch(shell, poller.look_forever(), WATCH_INTERVAL if interval is None else interval)
-    result = run_async(poller.look_once(access.deadline.remaining(), options.wait))
+    result = process.run_async(poller.look_once(access.deadline.remaining(), options.wait))
     shell.warn(result.warnings)
-    shell.print_result(lambda: render.json.status(result), lambda page: render.text.status(page, result))
+    shell.show(lambda: render.json.status(result), lambda page: render.text.status(page, result))
     shell.print_reasons(result.verdict.reasons)
     if by_address and words.placeholder_was_shown():
         flags = login.flags() + (" --ask-pass" if options.ask_pass else "")
@@ -123,7 +108,7 @@ class _Poller:
         quiet = self._shell.quiet or not wait
         with render.live.reporter(self._shell.console(stderr=True), quiet=quiet, groups=True) as report:
             try:
-                async with open_fleet(self._access, seconds, tap=self._shell.tap) as fleet:
+                async with connect.open_fleet(self._access, seconds, tap=self._shell.tap) as fleet:
                     return await self._look(fleet, seconds, wait=wait, report=report)
             except asyncio.CancelledError:
                 stopped = Interrupted()
@@ -136,19 +121,19 @@ class _Poller:
             # A `Fleet` has one deadline for everything it does, so each poll needs a new one.
             while True:
                 yield await self.look_once(self._options.timeout)
-        async with open_fleet(self._access, None, tap=self._shell.tap) as fleet:
+        async with connect.open_fleet(self._access, None, tap=self._shell.tap) as fleet:
             while True:
                 yield await self._look(fleet, self._options.time_limit(self._access.topology))
 
     async def _look(self, fleet: Fleet, seconds: float, **waiting: Any) -> StatusResult:
         topology = self._access.topology
-        result = await examine(topology, fleet, seconds, recorded=self._recorded, timed=True, **waiting)
+        result = await read_status(topology, fleet, seconds, recorded=self._recorded, timed=True, **waiting)
         return result._replace(warnings=(*result.warnings, *self._access.warnings))
 
 
 def _print_json_line(result: StatusResult) -> None:
     """Print a result as one line of JSON."""
-    write_unguarded(render.json.dumps(render.json.status(result), one_line=True) + "\n")
+    process.write_unguarded(render.json.dumps(render.json.status(result), one_line=True) + "\n")
 
 
 def _watch(shell: Shell, results: AsyncGenerator[StatusResult, None], interval: float) -> Exit:
@@ -157,15 +142,15 @@ def _watch(shell: Shell, results: AsyncGenerator[StatusResult, None], interval: 
     async def show_all() -> None:
         screen = nullcontext(_print_json_line) if shell.json else render.live.watch(shell.console(), interval)
         async with aclosing(results):
-            with guard_stdout(), screen as show:
+            with process.guard_stdout(), screen as show:
                 async for result in results:
                     show(result)
                     if await _reader_leaves_within(interval):
                         return
 
-    limit_output(None)
+    process.limit_output(None)
     try:
-        run_async(show_all())
+        process.run_async(show_all())
     except Interrupted as stopped:
         return stopped.exit  # the normal way to stop watching
     return Exit.DONE
@@ -176,7 +161,7 @@ async def _reader_leaves_within(seconds: float) -> bool:
     while seconds > 0:
         await asyncio.sleep(min(seconds, WATCH_INTERVAL))
         seconds -= WATCH_INTERVAL
-        if is_reader_gone():
+        if process.is_reader_gone():
             return True
     return False
 
@@ -200,9 +185,7 @@ def _check_login(login: Login, options: ConnectOptions, *, by_address: bool) -> 
         raise UsageError.of("topology-invalid-value", message, hint=hint)
 
 
-def _discover_cluster(
-    shell: Shell, source: str, options: ConnectOptions, login: Login
-) -> Access | StandaloneResult:
+def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) -> Access | StandaloneResult:
     """Discover a whole cluster from one member, or return a report if the server is not a cluster node."""
     from clusterboot.goal.describe import Answers, describe_cluster
     from clusterboot.observe.standalone_server import examine_server
@@ -219,15 +202,15 @@ def _discover_cluster(
 
     try:
         with reword_for_options(_HINTS):
-            member = read_node_access(seed_topology, login.username, options)
-            answers = run_async(member.with_fleet(look, tap=shell.tap))
+            member = connect.read_node_access(seed_topology, login.username, options)
+            answers = process.run_async(member.with_fleet(look, tap=shell.tap))
     except NodeFailed as error:
         if error.problems[0].cause is not Cause.CLUSTER_DISABLED:
             raise
         # A topology file without a password cannot have a username either.
         flags = login.flags() if login.password_env else ""
         examine_seed = partial(examine_server, seed_topology, login=flags, ask_pass=options.ask_pass)
-        return run_async(member.with_fleet(examine_seed, tap=shell.tap))
+        return process.run_async(member.with_fleet(examine_seed, tap=shell.tap))
     # Build the topology that 'init --from' would write, so that the usual topology rules apply and hints can
     # name the password variable.
     in_file = auth and auth._replace(username=login.username)

@@ -13,14 +13,7 @@ from typing import TYPE_CHECKING
 
 from clusterboot import render
 from clusterboot.base.command_lines import DOWN
-from clusterboot.commands.connect import (
-    HELPER_GRACE_SECONDS,
-    Access,
-    ConnectOptions,
-    limit_only_stalls,
-    open_fleet,
-    read_access,
-)
+from clusterboot.commands.connect import Access, ConnectOptions, limit_only_stalls, open_fleet, read_access
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import ClusterbootError, Exit, error_from, usage_error
@@ -55,11 +48,11 @@ def up(
     """Make a topology's nodes into a Ready cluster."""
     if exit_code and not dry_run:
         raise usage_error("--exit-code needs --dry-run.", "add --dry-run, or omit --exit-code")
-    _check_options(
-        spawn=spawn, dry_run=dry_run, rebalance=rebalance, mesh_only=mesh_only, take_over=bool(take_over)
-    )
+    _check_conflicts(spawn=spawn, dry_run=dry_run, rebalance=rebalance, mesh_only=mesh_only)
+    if take_over and not rebalance:
+        raise usage_error("--take-over needs --rebalance.", "add --rebalance, or omit --take-over")
     access = read_access(file, options, strategy, _check_slots if rebalance else lambda topology: None)
-    warnings, spawned, keep, added = access.warnings, None, None, None
+    warnings, spawned, save_value, list_added = access.warnings, None, None, None
     if rebalance and options.timeout is None:
         limit_only_stalls(access.deadline)
     if spawn:
@@ -73,7 +66,7 @@ def up(
         from clusterboot.disk.kept_values import KeptValues
 
         values = KeptValues()
-        keep, added = values.save, record_added_keys
+        save_value, list_added = values.save, record_added_keys
         warnings += values.old_file_warnings()
         if not take_over:
             # On a machine with few cores, moving slots would otherwise slow down local clients and servers.
@@ -88,8 +81,8 @@ def up(
         rebalance=rebalance,
         take_over=tuple(map(client_address, take_over)),
         warnings=warnings,
-        save_value=keep,
-        list_added=added,
+        save_value=save_value,
+        list_added=list_added,
     )
     # Print nothing until the screen is cleared and the event loop has stopped.
     try:
@@ -102,18 +95,15 @@ def up(
     return status
 
 
-def _check_options(*, spawn: bool, dry_run: bool, rebalance: bool, mesh_only: bool, take_over: bool) -> None:
-    """Raise UsageError for options that conflict or that need another option."""
+def _check_conflicts(*, spawn: bool, dry_run: bool, rebalance: bool, mesh_only: bool) -> None:
+    """Raise UsageError for options that conflict."""
     if spawn and dry_run:
         message = "--dry-run changes nothing, so it cannot be combined with --spawn, which starts servers."
         raise usage_error(message, "use only one of them; 'clusterboot plan' needs no servers")
     if rebalance and mesh_only:
-        message = (
-            "--rebalance moves slots, so it cannot be combined with --meet-only, which only joins nodes."
-        )
+        message = "--rebalance moves slots, so it cannot be combined with --meet-only, "
+        message += "which only joins nodes."
         raise usage_error(message, "use only one of them")
-    if take_over and not rebalance:
-        raise usage_error("--take-over needs --rebalance.", "add --rebalance, or omit --take-over")
 
 
 def _check_slots(topology: Topology) -> None:
@@ -127,7 +117,6 @@ async def _connect_and_run(
     shell: Shell, access: Access, request: Callable[..., UpRequest], *, dry_run: bool
 ) -> UpResult:
     """Connect, and run the request built for these connections. Raises if the cluster is not Ready."""
-    from clusterboot.control.helper_client import HelperClient
     from clusterboot.disk import records
     from clusterboot.wire.ask import FIRST_QUERIES
 
@@ -135,12 +124,10 @@ async def _connect_and_run(
         return render.live.reporter(shell.console(stderr=True), quiet=shell.quiet, groups=True, clock=clock)
 
     topology, deadline = access.topology, access.deadline
-    # The helper process restores node settings if this run dies or hangs. A run without an overall time limit
+    # The helper process reverts node settings if this run dies or hangs. A run without an overall time limit
     # sends it heartbeats to show that it is still working.
-    heartbeats, seconds = not deadline.bounded, deadline.seconds + HELPER_GRACE_SECONDS
-    helper = HelperClient(
-        topology, access.credentials, seconds, heartbeats=heartbeats, on_exchange=shell.log_file
-    )
+    heartbeats = not deadline.bounded
+    helper = access.helper(deadline.seconds, shell.log_file, heartbeats=heartbeats)
     if not dry_run:
         helper.launch()
     try:
@@ -148,7 +135,7 @@ async def _connect_and_run(
             await fleet.prefetch(*FIRST_QUERIES)
             # These imports take as long as all earlier ones together, so do them while the nodes answer.
             from clusterboot.forming.final_result import set_marks
-            from clusterboot.operations import up as bootstrap
+            from clusterboot.operations import up as operation
             from clusterboot.render.deferred import deferred_reporter
 
             # With --verbose, open the screen immediately, so that steps and commands are printed in order.
@@ -159,7 +146,7 @@ async def _connect_and_run(
                 if recorded and not dry_run:
                     records.forget_lowered_settings(topology, await set_marks(fleet, recorded))
                     recorded = {}  # any node that still has no mark has rejected it
-                work = bootstrap.dry_run if dry_run else bootstrap.up
+                work = operation.dry_run if dry_run else operation.up
                 result = await work(request(fleet, report, helper=helper, recorded_settings=recorded))
     finally:
         # Stop the helper if the run never needed it, for example because the cluster was already Ready.
@@ -174,9 +161,9 @@ async def _connect_and_run(
 def _print_result(shell: Shell, result: UpResult, access: Access, status: Exit) -> None:
     # All other warnings were printed when they were found.
     shell.warn([problem for problem in result.warnings if words.is_routine(problem)])
-    shell.add_job_summary(lambda room: render.github.job_summary(result, max_bytes=room))
+    shell.add_job_summary(lambda size: render.github.job_summary(result, max_bytes=size))
     connect = _connect_hint(result, access.credentials)
-    shell.print_result(
+    shell.show(
         lambda: render.json.up(result, status=status),
         lambda page: render.text.up(page, result, verbose=shell.verbose, connect=connect),
     )
@@ -207,7 +194,7 @@ def _fail(shell: Shell, error: ClusterbootError, spawned: SpawnResult | None) ->
     problems, outcome = error.problems, error.partial_result
     if not isinstance(outcome, UpResult):
         return shell.fail("up", problems, render.json.failure("up", problems, error.warnings))
-    shell.add_job_summary(lambda room: render.github.job_summary(outcome, problems, room))
+    shell.add_job_summary(lambda size: render.github.job_summary(outcome, problems, size))
     if not shell.json:
         for line in words.rebalance_lines(outcome):
             shell.note(line)

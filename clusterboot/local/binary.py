@@ -107,9 +107,8 @@ def _not_found_error(command: str) -> UsageError:
     except PermissionError:
         return _binary_error(f"the server {command} is in a directory that you cannot read.")
     except (OSError, ValueError):
-        return _binary_error(
-            f"the server {shown} does not exist.", "give the server's path, or its name on PATH"
-        )
+        hint = "give the server's path, or its name on PATH"
+        return _binary_error(f"the server {shown} does not exist.", hint)
     if is_directory:
         return _binary_error(f"the server {command} is a directory.", "give the path to the server binary")
     return _binary_error(f"the server {command} is not executable.", f"run 'chmod +x {command}'")

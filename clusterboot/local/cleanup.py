@@ -54,13 +54,13 @@ class ProcessTree:
     """The descendants of this process, and the members of the process group `group`."""
 
     def __init__(
-        self, is_subreaper: bool, excluded: Callable[[], Collection[int]] = tuple, group: int = 0
+        self, subreaper: bool, excluded: Callable[[], Collection[int]] = tuple, group: int = 0
     ) -> None:
-        """`is_subreaper` is the result of `adopt_orphans`. `excluded` returns PIDs to skip, with descendants."""
-        self._is_subreaper = is_subreaper
+        """`subreaper` is the result of `adopt_orphans`. `excluded` returns PIDs to skip, with descendants."""
+        self._is_subreaper = subreaper
         self._excluded = excluded
         # If orphans are adopted, `descendants` already finds all members of the group.
-        self._group = 0 if is_subreaper else group
+        self._group = 0 if subreaper else group
         self._known: set[int] = set()
 
     def running_pids(self) -> set[int]:
@@ -70,9 +70,8 @@ class ProcessTree:
             return below
         # Orphans are no longer descendants, so remember the processes that were seen earlier.
         self._known = {pid for pid in self._known | below if try_on_process(os.kill, pid, 0)}
-        return self._known | (
-            {self._group} if self._group and try_on_process(os.killpg, self._group, 0) else set()
-        )
+        group_exists = self._group and try_on_process(os.killpg, self._group, 0)
+        return self._known | ({self._group} if group_exists else set())
 
     def wait(self, deadline: float) -> bool:
         """Wait for all of them to exit, up to `deadline` on the monotonic clock. Return whether they did."""
@@ -100,8 +99,9 @@ class ProcessTree:
         if self._group:
             try_on_process(os.killpg, self._group, signum)
         for pid in pids:
-            if not self._group or _process_group(pid) != self._group:
-                try_on_process(os.kill, pid, signum)
+            with suppress(OSError):  # it may have exited
+                if not self._group or os.getpgid(pid) != self._group:
+                    os.kill(pid, signum)
 
 
 def descendants(pid: int, excluded: Collection[int] = ()) -> set[int]:
@@ -132,12 +132,6 @@ def _pids_with_parents() -> Iterator[tuple[int, int]]:
                 proc_state, ppid, *_ = file.read().rpartition(b")")[2].split()
                 if proc_state not in (b"Z", b"X"):
                     yield int(name), int(ppid)
-
-
-def _process_group(pid: int) -> int:
-    with suppress(OSError):
-        return os.getpgid(pid)
-    return 0
 
 
 def try_on_process(syscall: Callable[[int, int], None], pid: int, argument: int) -> bool:
@@ -172,8 +166,8 @@ def make_directory(directory: str) -> int:
 def lock_directory(directory: str) -> int:
     """Take a shared lock on a directory, and return the descriptor that holds it."""
     lock = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-    # Some network file systems have no locks. That is safe, because `remove_abandoned` removes a directory only
-    # after it has locked it.
+    # Some network file systems have no locks. That is safe, because `remove_abandoned` removes a directory
+    # only after it has locked it.
     with suppress(OSError):
         fcntl.flock(lock, fcntl.LOCK_SH)
     return lock

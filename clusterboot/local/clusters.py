@@ -16,7 +16,7 @@ from clusterboot.base.command_lines import DOWN
 from clusterboot.disk import records
 from clusterboot.disk.records import Record
 from clusterboot.disk.topology_file import STDIN
-from clusterboot.errors import NodeFailed, Problem, node_problem
+from clusterboot.errors import Problem, node_problem, raise_problems
 from clusterboot.local import process, shutdown, spawn_plan, spawned
 from clusterboot.local.binary import Binary, find_server
 from clusterboot.local.launch import start
@@ -30,9 +30,9 @@ class SpawnResult(NamedTuple):
     """The result of `spawn`.
 
     `names` are the nodes that it started, and `server` is their version, such as "Valkey 9.1.2". Both are
-    empty if all servers were already running. `keys_loaded` means that all local servers were restarted with their
-    saved keys. `data_kept` means that the keys stay on disk until 'down' runs without --keep-data. `warnings` are
-    about running servers that differ from the topology.
+    empty if all servers were already running. `keys_loaded` means that all local servers were restarted with
+    their saved keys. `data_kept` means that the keys stay on disk until 'down' runs without --keep-data.
+    `warnings` are about running servers that differ from the topology.
     """
 
     names: tuple[str, ...] = ()
@@ -62,7 +62,7 @@ def spawn(
 
     Raises UsageError if a node cannot be spawned or there is no server binary. Raises NodeFailed if a port is
     taken, a server dies, or a previously spawned server does not answer. Raises OutOfTime after `timeout`
-    seconds. Raises Refused for another machine's servers, and if `records.lock_record` cannot lock the record.
+    seconds. Raises Refused for another machine's servers, and if the record cannot be locked.
     """
     deadline = time.monotonic() + timeout
     spawned.remove_stale_clusters()
@@ -130,8 +130,7 @@ def _checked_plan(servers: Sequence[Server], recorded: SpawnedCluster) -> dict[S
             hint = f"if it is suspended, resume it with 'kill -CONT {node.pid}'; or run '{DOWN}', "
             hint += "which stops all servers in the cluster and deletes their keys"
             problems.append(shutdown.stuck_problem(node, hint))
-    if problems:
-        raise NodeFailed(*problems)
+    raise_problems(problems)
     spawn_plan.check_aof_enabled(server for server in servers if plan[server] not in ("running", "saved"))
     return {server: mode for server, mode in plan.items() if mode != "running"}
 
@@ -181,8 +180,8 @@ def stop(
 ) -> tuple[tuple[str, ...], tuple[str, ...]] | None:
     """Stop the spawned cluster with this key, and remove its data directories and its record.
 
-    If `save_timeout` is set, the servers get that many seconds to write their keys to disk and exit. In that case
-    nothing is removed, and a later `spawn` restarts the servers with those keys.
+    If `save_timeout` is set, the servers get that many seconds to write their keys to disk and exit. In that
+    case nothing is removed, and a later `spawn` restarts the servers with those keys.
 
     Returns the names of the nodes that it stopped and of those that had already exited, or None if there is
     no such cluster. Waits up to `wait` seconds if another clusterboot process is using the cluster. Raises
@@ -203,7 +202,7 @@ def stop(
             spawned.remove_data(key)
             record.delete()
         else:
-            _stop_and_save(record, cluster, running, time.monotonic() + save_timeout)
+            _save(record, cluster, running, time.monotonic() + save_timeout)
     exited = tuple(node.name for node in cluster.nodes if node not in running)
     return tuple(node.name for node in running), exited
 
@@ -216,13 +215,10 @@ def _terminate(running: Sequence[SpawnedNode]) -> None:
         message = f"{name}: the server (process {survivor.pid}) did not stop."
         hint = f"kill it manually, then run '{DOWN}' again"
         problems.append(node_problem("server-not-stopped", message, name, hint=hint))
-    if problems:
-        raise NodeFailed(*problems)
+    raise_problems(problems)
 
 
-def _stop_and_save(
-    record: Record, cluster: SpawnedCluster, running: Sequence[SpawnedNode], deadline: float
-) -> None:
+def _save(record: Record, cluster: SpawnedCluster, running: Sequence[SpawnedNode], deadline: float) -> None:
     """Stop the servers and save their keys. Even if this fails, a later `spawn` never deletes those keys."""
     groups = shutdown.stop_order(running, others_died=len(running) < len(cluster.nodes))
     record.write(spawned.encode(cluster._replace(data_kept=True)))

@@ -11,7 +11,7 @@ part of the cluster can start before it does.
 It reads these lines from the socket:
     start PORT          start a server in the subdirectory PORT
     stop PORT           kill that server
-    command LENGTH      run the user's command, described by the next LENGTH bytes (see `GuardianClient.start_command`)
+    command LENGTH      run the user's command, described by the next LENGTH bytes (see `guardian_client`)
     signal NUMBER       send that signal to the command
 
 It writes these lines back, each with two numbers. A negative STATUS is the signal that killed the process.
@@ -81,7 +81,7 @@ class Guardian:
     """Starts and stops the servers, which it identifies by port, and the user's command."""
 
     def __init__(self, directory: str, server: str, control: int, command_fds: Sequence[int]) -> None:
-        """`command_fds` has the command's standard streams, then its other descriptors. `main` has the rest."""
+        """`command_fds` has the command's standard streams, then its other descriptors. See also `main`."""
         self._directory = directory
         self._binary = server
         self._control = control
@@ -110,9 +110,8 @@ class Guardian:
                     self._start_command(number)
                 elif verb == "signal" and self._command_pid:
                     # Signal the whole process group only if the command leads it.
-                    cleanup.try_on_process(
-                        os.killpg if self._leads_group else os.kill, self._command_pid, number
-                    )
+                    kill = os.killpg if self._leads_group else os.kill
+                    cleanup.try_on_process(kill, self._command_pid, number)
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
         finally:
             # This also runs if a fork fails. clusterboot then notices the closed socket.
@@ -121,9 +120,7 @@ class Guardian:
 
     def _shut_down(self) -> None:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
-        if self._tree is not None and (
-            self._command_pid or not self._tree.wait(self._exited_at + LINGER_SECONDS)
-        ):
+        if self._tree and (self._command_pid or not self._tree.wait(self._exited_at + LINGER_SECONDS)):
             self._tree.terminate(GRACE_SECONDS)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         for pid in self._server_pids.values():
@@ -223,9 +220,7 @@ class Guardian:
             self._send(f"failed {reason.decode()} 0")
             return
         self._command_pid, self._leads_group = pid, group == 0
-        self._tree = cleanup.ProcessTree(
-            self._is_subreaper, self._server_pids.values, pid if self._leads_group else 0
-        )
+        self._tree = cleanup.ProcessTree(self._is_subreaper, self._server_pids.values, 0 if group else pid)
         self._send(f"began {pid} {group}")
         os.chdir("/")
 

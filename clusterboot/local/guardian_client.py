@@ -28,16 +28,9 @@ from clusterboot.local import cleanup
 
 # The same exit statuses as env(1) and timeout(1). See "Exit Status" in the POSIX page for env.
 EXIT_FAILED, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 125, 126, 127
-_FORWARDED_SIGNALS = (
-    signal.SIGINT,
-    signal.SIGTERM,
-    signal.SIGHUP,
-    signal.SIGQUIT,
-    signal.SIGUSR1,
-    signal.SIGUSR2,
-)
-_TERMINAL_SIGNALS = {signal.SIGINT, signal.SIGQUIT}
-# How long `GuardianClient.close` waits for the guardian. This covers `guardian.GRACE_SECONDS` even on a busy machine.
+_TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
+_FORWARDED_SIGNALS = (*_TERMINAL_SIGNALS, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+# How long to wait for the guardian to exit. This covers `guardian.GRACE_SECONDS` even on a busy machine.
 _CLOSE_SECONDS = 10.0
 
 
@@ -57,14 +50,14 @@ class CommandNotFound(CommandNotStarted):
 class GuardianClient:
     """Owns a throwaway cluster's directory and its guardian, which stops everything when this process exits.
 
-    `pids` maps the port of each running server to its PID. `server_exits` maps the port of each server that has
-    exited to its exit status, which is negative for a signal. `command_pid` is the PID of the user's command once
-    it has started, `exit_status` is its exit status, and `exec_errno` is the error number if it could not be
-    executed.
+    `pids` maps the port of each running server to its PID. `server_exits` maps the port of each server that
+    has exited to its exit status, which is negative for a signal. `command_pid` is the PID of the user's
+    command once it has started, `exit_status` is its exit status, and `exec_errno` is the error number if it
+    could not be executed.
     """
 
     def __init__(self, server: str, *, runs_command: bool = False) -> None:
-        """Start a guardian for the binary `server`. With `runs_command`, it can also run the user's command."""
+        """Start a guardian for the binary `server`. With `runs_command`, it also runs the user's command."""
         # The name is random, so that no other user can create the directory first. That matters because the
         # guardian starts before the directory exists.
         name = f"{cleanup.DIRECTORY_PREFIX}{os.urandom(8).hex()}"
@@ -211,19 +204,19 @@ def _guardian_killed_error() -> ClusterbootError:
 
 def find_command(name: str) -> str:
     """Return the path of a command. Raises NotStarted if it does not exist or cannot be executed."""
-    candidates = [name] if os.sep in name else [os.path.join(folder, name) for folder in os.get_exec_path()]  # noqa: PTH118
+    candidates = [name] if os.sep in name else [os.path.join(entry, name) for entry in os.get_exec_path()]  # noqa: PTH118
     reason = ""
     for path in candidates:
         try:
-            folder = stat.S_ISDIR(os.stat(path).st_mode)  # noqa: PTH116
+            is_directory = stat.S_ISDIR(os.stat(path).st_mode)  # noqa: PTH116
         except (OSError, ValueError) as error:
             # Like a shell, skip unreadable directories on PATH.
             if isinstance(error, PermissionError) and os.sep in name:
                 reason = "permission denied"
             continue
-        if not folder and os.access(path, os.X_OK):
+        if not is_directory and os.access(path, os.X_OK):
             return path
-        reason = reason or ("it is a directory" if folder else "permission denied")
+        reason = reason or ("it is a directory" if is_directory else "permission denied")
     if name and reason:
         raise _not_executable_error(name, reason)
     hint = "check its name; the command after -- is run without a shell"

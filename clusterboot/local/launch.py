@@ -18,16 +18,7 @@ from clusterboot.base.wording import os_error_text, truncate_with_note
 from clusterboot.errors import Exit, NodeFailed, OutOfTime, Problem
 from clusterboot.local import process
 from clusterboot.local.binary import Binary
-from clusterboot.local.server import (
-    CONFIG,
-    LOG,
-    Server,
-    check_ports,
-    check_supported,
-    is_answering,
-    port_in_use_problem,
-    write_config,
-)
+from clusterboot.local.server import CONFIG, LOG, Server, check_ports, check_supported, is_answering
 
 _POLL_SECONDS = 0.01
 # Python warns about a running child process if nothing holds a reference to it.
@@ -42,7 +33,7 @@ _MIN_FREE_BYTES = 1 << 20
 _LOG_LINE = re.compile(r"(?:\d+:\w \d+ \w+ \d{4} [\d:.]+ (\S) )?\s*(.*)")
 # Lines that never explain an exit: log levels below warning, advice on tuning the system, and a heading.
 _LOW_LEVELS = ("*", "-", ".")
-_NOISE_PREFIXES = ("WARNING", "***")
+_NOISE = ("WARNING", "***")
 # 6.2: "Could not create server TCP listening socket 127.0.0.1:7001: bind: Address already in use"
 # 7.0 and later: the same text after "Warning:", and also for the bus port
 _PORT_IN_USE = re.compile(r":(\d+): bind: Address already in use")
@@ -59,7 +50,7 @@ def exited_problem(server: Server, status: int, offset: int = 0) -> Problem:
     """
     log = read_log(server, offset)
     if (taken := _PORT_IN_USE.search(log)) is not None:
-        return port_in_use_problem(server, int(taken[1]))
+        return server.port_in_use_problem(int(taken[1]))
     how = f"exit status {status}" if status >= 0 else f"killed by signal {-status}"
     lines = last_lines(log)
     output = f": {lines}" if lines else " with no output"
@@ -71,7 +62,7 @@ def exited_problem(server: Server, status: int, offset: int = 0) -> Problem:
 
 
 def with_unprotected_bus(server: Server, offset: int = 0) -> Server | None:
-    """If `server` exited because it needs the `BUS_PROTECTED_MODE` setting, return it with that setting, or else None.
+    """If `server` exited for lack of `BUS_PROTECTED_MODE`, return it with that setting, or else None.
 
     Redis 8.12 does not start without TLS on its bus, unless this setting allows it
     (clusterBusPortProtectionUnmet in config.c). Other versions do not start if the setting is present, so it
@@ -109,9 +100,7 @@ def last_lines(log: str) -> str:
     If the log has errors, only those are returned, because the other lines are progress or tuning advice.
     """
     lines = [line.groups() for line in map(_LOG_LINE.fullmatch, log.splitlines()) if line and line[2]]
-    errors = [
-        text for level, text in lines if level not in _LOW_LEVELS and not text.startswith(_NOISE_PREFIXES)
-    ]
+    errors = [text for level, text in lines if level not in _LOW_LEVELS and not text.startswith(_NOISE)]
     last = (errors or [text for _, text in lines])[-_MAX_LINES:]
     text = " / ".join(truncate_with_note(line.rstrip(), _MAX_CHARACTERS) for line in last)
     return "".join(letter if letter.isprintable() else "�" for letter in text).rstrip(".")
@@ -147,7 +136,7 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
 
     def launch(batch: Sequence[Server]) -> None:
         for server in batch:
-            write_config(server)
+            server.write_config()
         with process.defer_signals():
             for server in batch:
                 started[server.endpoint] = _launch(binary, server)

@@ -17,7 +17,7 @@ from pathlib import Path
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint
 from clusterboot.base.passwords import mask_password, may_be_secret
 from clusterboot.base.wording import os_error_text
-from clusterboot.errors import Exit, Kind, NodeFailed, Problem, UsageError, node_problem
+from clusterboot.errors import Exit, Kind, NodeFailed, Problem, node_problem, raise_problems
 from clusterboot.local.binary import Binary
 
 CONFIG = "server.conf"
@@ -96,22 +96,33 @@ class Server:
             lines |= dict.fromkeys(("requirepass", "masterauth"), _quote(self.password))
         return lines
 
+    def write_config(self) -> None:
+        """Create its data directory and its config file."""
+        self.directory.mkdir(mode=0o700, exist_ok=True)
+        # Recreate the file, so that its mode is 0600 before the password is written to it.
+        (self.directory / CONFIG).unlink(missing_ok=True)
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
+        with os.fdopen(os.open(self.directory / CONFIG, flags, 0o600), "w") as file:
+            # Values are not quoted: save "60 1" is two arguments.
+            file.writelines(f"{name} {value or _quote('')}\n" for name, value in self.configuration.items())
+
+    def port_in_use_problem(self, port: int) -> Problem:
+        """Return the problem for a client port or bus port that it cannot bind."""
+        port_kind = "bus port" if port == self.ports[1] else "port"
+        message = f"its {port_kind} {port} is in use on {self.host}."
+        hint = "stop the process that is listening on it, or choose another port"
+        if not _is_listening(self.host, port):
+            # An outgoing connection has the port, or a socket in TIME-WAIT that had no SO_REUSEADDR.
+            message = f"nothing is listening on its {port_kind} {port} on {self.host}, but the system is "
+            message += "still holding the port for a recent or outgoing connection."
+            hint = "retry in a minute, or choose another port"
+        return self.problem("port-in-use", message, hint=hint)._replace(kind=Kind.PORT_TAKEN)
+
 
 def _quote(value: str) -> str:
     """Quote `value` as one argument, escaping everything except ASCII letters and digits as \\xHH."""
     letters = (chr(b) if chr(b).isalnum() and b < 128 else f"\\x{b:02x}" for b in value.encode())
     return f'"{"".join(letters)}"'
-
-
-def write_config(server: Server) -> None:
-    """Create a server's data directory and its config file."""
-    server.directory.mkdir(mode=0o700, exist_ok=True)
-    # Recreate the file, so that its mode is 0600 before the password is written to it.
-    (server.directory / CONFIG).unlink(missing_ok=True)
-    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
-    with os.fdopen(os.open(server.directory / CONFIG, flags, 0o600), "w") as file:
-        # Values are not quoted: save "60 1" is two arguments.
-        file.writelines(f"{name} {value or _quote('')}\n" for name, value in server.configuration.items())
 
 
 def directory_name(host: str, port: int) -> str:
@@ -136,8 +147,7 @@ def check_supported(binary: Binary, servers: Sequence[Server]) -> None:
             instead = "remove bus_port" if usable else f"use a port up to {_MAX_PORT - BUS_OFFSET}"
             hint = f"{instead}, or use a newer server"
             problems.append(server.problem("bus-port-unsupported", message, hint=hint, exit=Exit.USAGE))
-    if problems:
-        raise UsageError(*problems)
+    raise_problems(problems)
 
 
 def check_ports(servers: Sequence[Server]) -> None:
@@ -148,15 +158,13 @@ def check_ports(servers: Sequence[Server]) -> None:
         for port, port_kind in zip(server.ports, ("port", "bus port"), strict=True):
             own = f"the {port_kind} of {server.name}"
             if (owner := owners.setdefault((server.host, port), own)) != own:
-                message, hint = (
-                    f"its {port_kind} {port} is also {owner}.",
-                    "give one of the nodes different ports",
-                )
+                message = f"its {port_kind} {port} is also {owner}."
+                hint = "give one of the nodes different ports"
                 problem = server.problem("port-twice", message, hint=hint, exit=Exit.USAGE)
             elif (error := bind_error(server.host, port)) is None:
                 continue
             elif error.errno == errno.EADDRINUSE:
-                problem = port_in_use_problem(server, port)
+                problem = server.port_in_use_problem(port)
             else:
                 message = f"its {port_kind} {port} cannot be used on {server.host}: {os_error_text(error)}."
                 problem = server.problem("port-unusable", message, hint="choose another host or port")
@@ -175,19 +183,6 @@ def bind_error(host: str, port: int) -> OSError | None:
         except OSError as error:
             return error
     return None
-
-
-def port_in_use_problem(server: Server, port: int) -> Problem:
-    """Return the problem for a client port or bus port that `server` cannot bind."""
-    port_kind = "bus port" if port == server.ports[1] else "port"
-    message = f"its {port_kind} {port} is in use on {server.host}."
-    hint = "stop the process that is listening on it, or choose another port"
-    if not _is_listening(server.host, port):
-        # The port is held by a socket in TIME-WAIT that had no SO_REUSEADDR, or by an outgoing connection.
-        message = f"nothing is listening on its {port_kind} {port} on {server.host}, but the system is still "
-        message += "holding the port for a recent or outgoing connection."
-        hint = "retry in a minute, or choose another port"
-    return server.problem("port-in-use", message, hint=hint)._replace(kind=Kind.PORT_TAKEN)
 
 
 def unsaved_problem(name: str, reason: str, hint: str) -> Problem:
@@ -211,7 +206,7 @@ def is_answering(server: Server) -> bool:
         reply = read_reply(send(server.endpoint, server.directory, "INFO server", 1.0))
     if not reply or reply.startswith("-") or is_info_from(server.directory, reply):
         return bool(reply)
-    raise NodeFailed(port_in_use_problem(server, server.port))
+    raise NodeFailed(server.port_in_use_problem(server.port))
 
 
 def is_info_from(directory: Path, info: str) -> bool:

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from clusterboot.base.command_lines import STATUS, UP
 from clusterboot.errors import Exit, Problem, node_problem, raise_problems
-from clusterboot.local.server import LOG, PIDFILE, is_info_from, read_reply, send, unsaved_problem
+from clusterboot.local.server import PIDFILE, is_info_from, read_reply, send, unsaved_problem
 from clusterboot.local.spawned import SpawnedNode
 
 # Seconds that each server gets to answer INFO. This check runs before any server is stopped.
@@ -31,8 +31,9 @@ def stop_order(
     Replicas stop first, so that none can be elected and no primary waits for a replica. Raises NodeFailed or
     Refused with every reason not to stop the servers.
 
-    `others_died` means that other servers in the cluster have died. In that case, a replica whose link is down must
-    keep running. It may have the only copy of the keys, because its dead primary would come back empty.
+    `others_died` means that other servers in the cluster have died. In that case, a replica whose link is
+    down must keep running. It may have the only copy of the keys, because its dead primary would come back
+    empty.
     """
     replicas: list[SpawnedNode] = []
     primaries: list[SpawnedNode] = []
@@ -77,9 +78,8 @@ def save_and_stop(nodes: Sequence[SpawnedNode], deadline: float) -> None:
     asked: list[tuple[SpawnedNode, socket.socket]] = []
     for node in nodes:
         try:
-            asked.append(
-                (node, send(node.endpoint, node.directory, "SHUTDOWN SAVE", _seconds_left(deadline)))
-            )
+            connection = send(node.endpoint, node.directory, "SHUTDOWN SAVE", _seconds_left(deadline))
+            asked.append((node, connection))
         except OSError:
             problems.append(stuck_problem(node, retry_hint))
     for node, connection in asked:
@@ -87,13 +87,10 @@ def save_and_stop(nodes: Sequence[SpawnedNode], deadline: float) -> None:
         error = read_reply(connection)[1:]
         while not error and node.running and _seconds_left(deadline) > _POLL_SECONDS:
             time.sleep(_POLL_SECONDS)
-        log = f"for details, see {node.directory / LOG}"
+        log = f"for details, see {node.log}"
         if error:
-            problems.append(
-                unsaved_problem(
-                    node.name, error, f"free up space if its disk is full, then {retry_hint}; {log}"
-                )
-            )
+            hint = f"free up space if its disk is full, then {retry_hint}; {log}"
+            problems.append(unsaved_problem(node.name, error, hint))
         elif node.running:
             hint = "it exits once it has finished; increase --timeout to wait longer"
             problems.append(unsaved_problem(node.name, "it is still writing them", hint))

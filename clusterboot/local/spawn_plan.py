@@ -12,7 +12,7 @@ from typing import Literal
 from clusterboot.base.addresses import BUS_PROTECTED_MODE, Endpoint
 from clusterboot.base.command_lines import DOWN, UP
 from clusterboot.base.wording import count_of, inflect, join_some
-from clusterboot.errors import Exit, NodeFailed, Problem, UsageError, warning
+from clusterboot.errors import Exit, Problem, UsageError, raise_problems, warning
 from clusterboot.local.binary import Binary, locate
 from clusterboot.local.server import CONFIG, Server, directory_name, unsaved_problem
 from clusterboot.local.spawned import SpawnedCluster, SpawnedNode
@@ -52,8 +52,7 @@ def check_spawnable(topology: Topology, nodes: Sequence[Node], passwords: Mappin
         if node.auth is not None and node.auth.username not in (None, "default"):
             message = f"{node.name}: a server with the user {node.auth.username} cannot be spawned yet."
             refuse(message, "use the default user, or start the server yourself", node.name)
-    if problems:
-        raise UsageError(*problems)
+    raise_problems(problems)
 
 
 def server_for(
@@ -70,8 +69,8 @@ def server_for(
         # CI runners find a job's leftover processes by their environment, which the process title would
         # overwrite (spt_init in setproctitle.c).
         "set-proc-title": "no",
-        # `launch.with_unprotected_bus` adds this only if a server needs it. It is listed here so that `difference_warnings`
-        # does not report it as a change.
+        # `launch.with_unprotected_bus` adds this only if a server needs it. It is listed here so that
+        # `difference_warnings` does not report it as a change.
         BUS_PROTECTED_MODE: "no",
     }
     settings = {name: value for name, value in defaults.items() if name in optional}
@@ -81,10 +80,8 @@ def server_for(
     if announce := node.announce:
         announced = {"ip": announce.host, "port": announce.port, "bus-port": announce.bus_port}
         settings |= {f"cluster-announce-{key}": str(value) for key, value in announced.items() if value}
-    directory = root / directory_name(node.host, node.port)
-    return Server(
-        node.name, node.host, node.port, directory, node.bus_port, tuple(settings.items()), password
-    )
+    data_dir = root / directory_name(node.host, node.port)
+    return Server(node.name, node.host, node.port, data_dir, node.bus_port, tuple(settings.items()), password)
 
 
 def plan_starts(
@@ -129,18 +126,15 @@ def difference_warnings(
             names_by_difference[f"{server.binary}, but servers.command is now {command}"].append(node.name)
         with suppress(OSError):
             old = _read_settings(server.directory)
-            new = _wanted_settings(
-                server_for(topology, node, server.directory.parent, passwords.get(node.name), old)
-            )
-            if settings := sorted({name for name, _ in old.items() ^ new.items()}):
+            wanted = server_for(topology, node, server.directory.parent, passwords.get(node.name), old)
+            if settings := sorted({name for name, _ in old.items() ^ _wanted_settings(wanted).items()}):
                 what = f"with settings that differ from the topology ({join_some(settings)})"
                 names_by_difference[what].append(node.name)
     hint = f"run '{DOWN} --keep-data', then '{UP} --spawn' to restart without losing keys"
     warnings = []
     for what, names in names_by_difference.items():
-        message = (
-            f"{count_of(len(names), 'spawned server')} {inflect('runs', names)} {what}: {join_some(names)}."
-        )
+        servers = count_of(len(names), "spawned server")
+        message = f"{servers} {inflect('runs', names)} {what}: {join_some(names)}."
         node_name = names[0] if len(names) == 1 else None
         warnings.append(warning("spawned-otherwise", message, node_name, hint=hint))
     return tuple(warnings)
@@ -168,8 +162,7 @@ def check_aof_enabled(servers: Iterable[Server]) -> None:
             if old.get("appendonly") == "yes" != _wanted_settings(server)["appendonly"]:
                 reason = "it was killed, and they exist only in its append-only file"
                 problems.append(unsaved_problem(server.name, reason, hint))
-    if problems:
-        raise NodeFailed(*problems)
+    raise_problems(problems)
 
 
 def link_saved_keys(binary: Binary, server: Server, *, killed: bool) -> None:

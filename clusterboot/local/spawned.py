@@ -151,10 +151,8 @@ def _has_moved(cluster: SpawnedCluster, nodes: Iterable[Node]) -> bool:
     """Return whether `nodes` lists all of the cluster's servers, and its recorded file lists none of them."""
     with suppress(ClusterbootError):
         if len(_listed_servers(nodes, cluster)) == len(cluster.nodes):
-            return not (
-                cluster.file.exists()
-                and _listed_servers(read(cluster.file, _READ_SECONDS).all_nodes, cluster)
-            )
+            in_file = read(cluster.file, _READ_SECONDS).all_nodes if cluster.file.exists() else ()
+            return not _listed_servers(in_file, cluster)
     return False
 
 
@@ -176,7 +174,8 @@ def check_machine(key: str, cluster: SpawnedCluster | None) -> None:
     if cluster is None or cluster.boot == process.boot_id() or cluster.machine == machine_name():
         return
     message = f"the servers of {cluster.file} were spawned on another machine, {cluster.machine}."
-    hint = f"run this command on that machine; if {cluster.machine} no longer exists, remove {records.record_path(key)}"
+    path = records.record_path(key)
+    hint = f"run this command on that machine; if {cluster.machine} no longer exists, remove {path}"
     raise Refused.of("spawned-elsewhere", message, hint=hint)
 
 
@@ -233,12 +232,10 @@ def decode(key: str, data: dict[str, Any]) -> SpawnedCluster:
             directory = root / directory_name(fields["host"], fields["port"])
             server = None
             if node["pid"] is not None:
-                server = process.Process(
-                    _typed_field(node, "pid", int), _typed_field(node, "started", str), boot, directory
-                )
-            if not (server and process.is_running(server)) and (
-                restarted := _from_pidfile(directory, node["pid"])
-            ):
+                pid, start_time = _typed_field(node, "pid", int), _typed_field(node, "started", str)
+                server = process.Process(pid, start_time, boot, directory)
+            running = server and process.is_running(server)
+            if not running and (restarted := _from_pidfile(directory, node["pid"])):
                 # It may have been restarted with a different version.
                 fields |= {"binary": "", "version": ""} if server else {}
                 server = restarted
@@ -261,8 +258,8 @@ def _from_pidfile(directory: Path, exited_pid: int | None) -> process.Process | 
     """Find a running server through its PID file, in case its PID is not on record.
 
     That happens if the server was restarted manually, or if an early version of clusterboot was killed.
-    `exited_pid` is the recorded PID of the server that has exited. It is ignored, because any other process may
-    have reused it.
+    `exited_pid` is the recorded PID of the server that has exited. It is ignored, because any other process
+    may have reused it.
     """
     try:
         pid = int((directory / PIDFILE).read_text())

@@ -16,15 +16,15 @@ from clusterboot.events import Event, Looked, Reporter
 if TYPE_CHECKING:
     from clusterboot.render.reporter import Clock, RunReporter
 
-# The screen opens after at most `_MAX_DELAY_SECONDS` seconds, when a user may start to wonder if the run is stuck.
-# Usually the first poll of the nodes finishes sooner. The screen then opens `_AFTER_LOOK_SECONDS` seconds after that
+# The screen opens after at most `_MAX_DELAY_SECONDS`, when a user may start to wonder if the run is stuck.
+# Usually the first poll of the nodes finishes sooner. The screen then opens `_AFTER_LOOK_SECONDS` after that
 # poll, while the next steps are being sent.
 _MAX_DELAY_SECONDS, _AFTER_LOOK_SECONDS = 1.0, 0.01
 
 
 @contextmanager
 def deferred_reporter(open_screen: Callable[[Clock], RunReporter]) -> Iterator[Reporter]:
-    """Yield a reporter that buffers events with their times, until it calls `open_screen` to create the screen."""
+    """Yield a reporter that buffers events with their times, until it calls `open_screen`."""
     events: deque[tuple[float, Event]] = deque()
     screen: RunReporter | None = None
     loop = asyncio.get_running_loop()

@@ -7,11 +7,12 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
+from clusterboot.base.wording import count_of
 from clusterboot.errors import Problem
 from clusterboot.nodes.views import group_pairs
 from clusterboot.plan.steps import Meet
 from clusterboot.render import words
-from clusterboot.render.words import MAX_MESSAGE, clean
+from clusterboot.render.words import MAX_MESSAGE, clean, format_seconds
 from clusterboot.results import PlannedMove, UpResult, ValidateResult
 
 # Mermaid's default limits. A diagram cannot raise them; only the page that embeds it can (see `secure` in
@@ -78,19 +79,15 @@ def _flowchart(
 ) -> str:
     """Return a diagram of nodes and their slots, with one box per zone."""
     ids = {name: f"n{number}" for number, name in enumerate(slots)}
+    labels = {name: _escape_label(name) + (ranges and f"<br/>{ranges}") for name, ranges in slots.items()}
     lines = ["flowchart LR"]
-    for number, (zone, inside) in enumerate((zones or {None: list(slots)}).items()):
-        shown = [
-            f'{ids[name]}["{_escape_label(name)}{slots[name] and f"<br/>{slots[name]}"}"]' for name in inside
-        ]
+    for index, (zone, inside) in enumerate((zones or {None: list(slots)}).items()):
+        boxes = [f'  {ids[name]}["{labels[name]}"]' for name in inside]
         if zone is None:
-            lines += [f"  {line}" for line in shown]
+            lines += boxes
         else:
-            lines += [
-                f'  subgraph z{number}["{_escape_label(zone)}"]',
-                *(f"    {line}" for line in shown),
-                "  end",
-            ]
+            lines.append(f'  subgraph z{index}["{_escape_label(zone)}"]')
+            lines += [*(f"  {box}" for box in boxes), "  end"]
     lines += [f"  {ids[start]} {arrow} {ids[end]}" for start, arrow, end in arrows]
     return "\n".join(lines) + "\n"
 
@@ -102,26 +99,19 @@ def _escape_label(text: str) -> str:
 
 
 def job_summary(result: UpResult, errors: Sequence[Problem] = (), max_bytes: int = MAX_SUMMARY_BYTES) -> str:
-    """Return the Markdown job summary. To fit into `max_bytes` bytes, it drops the diagrams first, then rows."""
-    diagrams = _diagrams(result)
-    for max_rows, shown in (
-        (MAX_ROWS, diagrams),
-        (MAX_ROWS, _NO_DIAGRAMS),
-        (20, _NO_DIAGRAMS),
-        (0, _NO_DIAGRAMS),
-    ):
-        markdown = _summary_markdown(result, errors, max_rows, shown)
+    """Return the Markdown job summary. To fit into `max_bytes`, it drops the diagrams first, then rows."""
+    shorter = [(max_rows, _NO_DIAGRAMS) for max_rows in (MAX_ROWS, 20, 0)]
+    for max_rows, diagrams in [(MAX_ROWS, _diagrams(result)), *shorter]:
+        markdown = _markdown(result, errors, max_rows, diagrams)
         if len(markdown.encode()) <= max_bytes:
             return markdown
     return ""
 
 
-def _summary_markdown(
-    result: UpResult, errors: Sequence[Problem], max_rows: int, diagrams: Sequence[str]
-) -> str:
+def _markdown(result: UpResult, errors: Sequence[Problem], max_rows: int, diagrams: Sequence[str]) -> str:
     name = f" {_escape_cell(result.topology.name)}" if result.topology.name else ""
     shape = words.cluster_shape(result.topology, result.target, meet_only=result.mesh_only)
-    how = "nothing was changed" if result.dry_run else f"after {words.format_seconds(result.seconds)}"
+    how = "nothing was changed" if result.dry_run else f"after {format_seconds(result.seconds)}"
     state = "Ready" if result.ready else "a full mesh" if result.verdict.ready else "not Ready"
     icon = "✅" if result.verdict.ready else "❌"
     lines = [f"### {icon} Cluster{name}: {state}", "", f"{shape}; {how}.", ""]
@@ -162,7 +152,7 @@ def _diagrams(result: UpResult) -> Sequence[str]:
 
 
 def _omitted_note(rows: Sequence[object], shown: int, noun: str) -> list[str]:
-    return [f"\n… and {words.count_of(len(rows) - shown, f'more {noun}')}."] if len(rows) > shown else []
+    return [f"\n… and {count_of(len(rows) - shown, f'more {noun}')}."] if len(rows) > shown else []
 
 
 def _moves_table(moves: Sequence[PlannedMove], max_rows: int) -> list[str]:

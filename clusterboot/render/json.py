@@ -70,7 +70,7 @@ _EMPTY_RESULT: Mapping[str, Document] = {
 
 
 def dumps(doc: Document, *, one_line: bool = False) -> str:
-    """Return a document as UTF-8 text, or as one `one_line`, with nothing that terminals or CI runners act on."""
+    """Return a document as UTF-8 text with nothing that terminals or CI runners act on."""
     text = json.dumps(doc, ensure_ascii=False, indent=None if one_line else 2, allow_nan=False)
     return escape_ci_commands(_UNSAFE_CHARACTERS.sub(lambda match: json.dumps(match[0])[1:-1], text))
 
@@ -175,9 +175,8 @@ def backup(result: results.BackupResult) -> Document:
 
 def restore(result: results.RestoreResult, source: Sequence[str], errors: Sequence[Problem] = ()) -> Document:
     """Return the document of `restore`, with the `errors` that stopped it."""
-    fields = _EMPTY_RESULT["restore"] | _fields(
-        result, "keys", "expired", "outdated", "kept", "replaced", "libraries"
-    )
+    counts = _fields(result, "keys", "expired", "outdated", "kept", "replaced", "libraries")
+    fields = _EMPTY_RESULT["restore"] | counts
     fields |= {"memory": result.memory} if result.dry_run and not errors else {}
     fields |= {"source": [*source], "bytes": result.size, "seconds": round(result.seconds, 3)}
     fields |= {"dry_run": result.dry_run, "changed": bool(result.keys or result.libraries)}
@@ -237,9 +236,8 @@ def _nodes_with_activity(result: results.StatusResult | results.StandaloneResult
     documents = nodes(result.nodes, result.topology)
     for document, row in zip(documents, result.nodes, strict=True):
         document["ops_per_second"] = row.ops_per_second
-        document["response_ms"] = (
-            None if row.response_seconds is None else round(1000 * row.response_seconds, 2)
-        )
+        seconds = row.response_seconds
+        document["response_ms"] = None if seconds is None else round(1000 * seconds, 2)
     return documents
 
 

@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, Self
 
 from rich.console import Console
 
+from clusterboot.base.wording import duration
 from clusterboot.errors import ClusterbootError
 from clusterboot.events import Event, MoveProgress, Warned
 from clusterboot.render import text, words
 from clusterboot.render.page import BAD, DIM, GOOD, HEADING, OPTIONAL, WARN, Column, Page, Part
 from clusterboot.render.reporter import CLOSED_STREAM_ERRORS, Clock, LogReporter, RunReporter, warn
-from clusterboot.render.words import clean
+from clusterboot.render.words import clean, join_names
 from clusterboot.results import StatusResult
 
 if TYPE_CHECKING:
@@ -28,8 +29,6 @@ FRAMES_PER_SECOND = 10  # per second
 MAX_ROWS = 16  # up to this many nodes get a line each; beyond that, only nodes that are not ready are named
 _MAX_NAMES = 5
 _STATE_STYLES = {"ready": GOOD, "away": BAD}
-# rich's default pink looks like an error, and on a light terminal its dark track looks like a full bar.
-_BAR_STYLE, _TRACK_STYLE = "cyan", "grey50"
 
 
 def reporter(
@@ -87,18 +86,17 @@ class LiveReporter(RunReporter):
     def _frame_renderer(self) -> Callable[[], Page]:
         """Return a function that draws the current frame. rich calls it from its own thread."""
         from rich.progress import BarColumn, MofNCompleteColumn, Progress, SpinnerColumn, TextColumn
-        from rich.table import Column as Wrapped
+        from rich.table import Column as RichColumn
 
         console = self._console
         spinner = SpinnerColumn("line" if console.options.ascii_only else "dots")
-        name = TextColumn("{task.description}", HEADING, markup=False, table_column=Wrapped())
+        name = TextColumn("{task.description}", HEADING, markup=False, table_column=RichColumn())
         elapsed = TextColumn(" {task.elapsed:.1f} s", DIM)
         title = Progress(spinner, name, elapsed, console=console, get_time=self.clock)
         phase = title.add_task("", total=None)
         label, share = TextColumn("  {task.description}"), MofNCompleteColumn(" of ")
-        filled = BarColumn(
-            style=_TRACK_STYLE, complete_style=_BAR_STYLE, finished_style=GOOD, pulse_style=_BAR_STYLE
-        )
+        # rich's default pink looks like an error, and on a light terminal its dark track looks full.
+        filled = BarColumn(style="grey50", complete_style="cyan", finished_style=GOOD, pulse_style="cyan")
         bars = Progress(label, filled, share, console=console, get_time=self.clock)
         links, nodes = bars.add_task("links"), bars.add_task("nodes")
         moved = TextColumn("{task.completed:,} of {task.total:,}")
@@ -138,7 +136,7 @@ def _add_nodes(page: Page, run: RunReporter) -> None:
     target, verdict = run.target, run.verdict
     if target is None or verdict is None:
         if run.away:
-            page.line((f"  not answering: {words.join_names(run.away, _MAX_NAMES)}", WARN), hang=4)
+            page.line((f"  not answering: {join_names(run.away, _MAX_NAMES)}", WARN), hang=4)
         return
     healths = {name: None if name in run.away else verdict.nodes.get(name) for name in target.places}
     states = words.node_states(healths)
@@ -159,9 +157,7 @@ def _add_nodes(page: Page, run: RunReporter) -> None:
     for state in dict.fromkeys(states.values()):
         if state != "ready":
             names = [name for name in states if states[name] == state]
-            page.line(
-                (f"  {state}: ", _STATE_STYLES.get(state, WARN)), words.join_names(names, _MAX_NAMES), hang=4
-            )
+            page.line((f"  {state}: ", _STATE_STYLES.get(state, WARN)), join_names(names, _MAX_NAMES), hang=4)
 
 
 @contextmanager
@@ -182,10 +178,10 @@ def watch(
     def draw() -> Page:
         page = Page(console)
         seconds = int(clock() - look_time)
-        since = words.duration(seconds)
+        since = duration(seconds)
         look = f"last check {look_label}" if look_label else f"first check running for {since}"
         age = f", {since} ago" if look_label and seconds > interval + 1 else ""
-        page.line((f"every {words.duration(interval)}, {look}{age}", DIM))
+        page.line((f"every {duration(interval)}, {look}{age}", DIM))
         page.parts += shown.parts
         return page
 

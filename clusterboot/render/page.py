@@ -23,17 +23,15 @@ Part = str | tuple[str, str]  # text, or text and its style
 
 GOOD, BAD, WARN, DIM, HEADING = "green", "bold red", "yellow", "dim", "bold"
 
-OPTIONAL = (
-    10  # if a table is too wide, columns of this `drop_rank` and above are dropped before others shrink
-)
+OPTIONAL = 10  # in a table that is too wide, columns from this `drop_rank` up go before others shrink
 _UNLIMITED_WIDTH = 10**9
-# Quoted text is meant to be typed, so it must not wrap. `_NO_BREAK_SPACE` stands in for its spaces during wrapping.
+# Quoted text is meant to be typed, so it must not wrap. Its spaces are replaced during wrapping.
 _QUOTED_TEXT, _NO_BREAK_SPACE = re.compile(r"(?<!\w)'[^']+'(?!\w)"), "\ue000"
 _TO_ASCII = str.maketrans(dict(zip("→▶─├└●○✗✓·–×’…", ">>-+`*oxv.-x'~", strict=True)))
 
 
 def console(*, stderr: bool = False, no_color: bool = False, append_only: bool = False) -> Console:
-    """Return a console for stdout or stderr. With `append_only`, it only appends lines and never redraws them.
+    """Return a console for stdout or stderr. With `append_only`, it never redraws lines.
 
     `no_color` and NO_COLOR (https://no-color.org) also turn off bold. The words alone carry the meaning.
     """
@@ -71,7 +69,7 @@ def confirm(console: Console, question: str) -> bool:
 class Column(NamedTuple):
     """A table column. If the table is too wide, columns with a `drop_rank` are dropped, highest rank first.
 
-    If `min_width` is set, the column may shrink to that width, and its cells are then shortened in the middle.
+    If `min_width` is set, the column may shrink to that width, and its cells are shortened in the middle.
     """
 
     title: str
@@ -98,7 +96,7 @@ class Page:
         self.parts.append(_Paragraph(self.text(*parts), hang))
 
     def start_details(self) -> None:
-        """Start the details section with an empty line. Everything added before it is called the verdict."""
+        """Start the details section with an empty line. Everything added before it is called the summary."""
         self.has_headline, self._details_start = True, len(self.parts)
         self.line()
 
@@ -135,8 +133,8 @@ class Page:
     def print(self) -> None:
         """Write the whole page in one call.
 
-        If a `has_headline` page is taller than the terminal, the verdict moves below the details so that it stays
-        visible. If the verdict alone is too tall, its first line is repeated at the end.
+        If a page with a headline is taller than the terminal, the summary moves below the details so that it
+        stays visible. If the summary alone is too tall, its first line is repeated at the end.
         """
         end = self._details_start or len(self.parts)
         summary, details = self.parts[:end], self.parts[end:]
@@ -217,9 +215,7 @@ class _Table(NamedTuple):
         shown = list(self.columns)
 
         def total_width(*, shrunk: bool) -> int:
-            widths = [
-                min(width, column.min_width or width) if shrunk else width for column, _, width in shown
-            ]
+            widths = [min(full, column.min_width or full) if shrunk else full for column, _, full in shown]
             return sum(widths) + 2 * (len(widths) - 1) + self.indent
 
         for entry in sorted(self.columns, key=lambda entry: -entry[0].drop_rank):

@@ -10,13 +10,13 @@ from rich.cells import cell_len
 
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.command_lines import UP
-from clusterboot.base.wording import inflect
+from clusterboot.base.wording import count_of, duration, inflect
 from clusterboot.nodes.views import group_pairs
 from clusterboot.plan import steps as kinds
 from clusterboot.plan.steps import Forget, Meet, MoveSlots, Plan, Step
 from clusterboot.render import tables, words
 from clusterboot.render.page import DIM, GOOD, HEADING, OPTIONAL, Column, Page, Part
-from clusterboot.render.words import clean
+from clusterboot.render.words import clean, format_size, join_names, large_count
 from clusterboot.results import PlannedMove, ValidateResult
 
 MAX_STEPS = 6  # steps shown per kind in a large cluster's plan
@@ -38,7 +38,7 @@ def plan(page: Page, result: ValidateResult) -> None:
     else:
         tables.add_placement(page, topology, target)
     if topology.retire:
-        names = words.join_names([words.node_label(entry.name) for entry in topology.retire], _MAX_LEAVING)
+        names = join_names([words.node_label(entry.name) for entry in topology.retire], _MAX_LEAVING)
         page.line(f"  {names} {inflect('is', topology.retire)} removed by 'up --rebalance'", hang=4)
     page.start_details()
     add_steps(page, result.plan, big=big)
@@ -65,21 +65,21 @@ def validated(page: Page, result: ValidateResult, file: str) -> None:
 def plan_summary(result: ValidateResult) -> str:
     """Return a summary of a cluster and how it forms: "6 nodes, 3 primaries, 3 replicas, star of 5 MEETs"."""
     meets = len(result.plan.meets)
-    how = f"{result.topology.strategy} of {words.count_of(meets, 'MEET')}" if meets else "no MEET"
+    how = f"{result.topology.strategy} of {count_of(meets, 'MEET')}" if meets else "no MEET"
     return f"{words.cluster_shape(result.topology, result.placement)}, {how}"
 
 
-def add_steps(page: Page, planned: Plan, estimates: Sequence[PlannedMove] = (), *, big: bool) -> None:
+def add_steps(page: Page, planned: Plan, moves: Sequence[PlannedMove] = (), *, big: bool) -> None:
     """Add the steps by kind, in the order they are sent. A `big` plan shows only a few of each kind."""
-    limit = MAX_STEPS if big else len(planned.steps) + len(estimates)
+    limit = MAX_STEPS if big else len(planned.steps) + len(moves)
     page.line(("Steps, in order", HEADING))
     for kind, group in groupby(planned.steps, key=lambda step: step.kind):
         steps: list[Any] = [*group]
         if kind == "slots-move":
-            _add_moves(page, steps, estimates, limit)
+            _add_moves(page, steps, moves, limit)
         else:
             meaning = [(_EPOCH_NOTE, DIM)] if kind == "epoch" else []
-            page.line(f"  {words.count_of(len(steps), words.STEP_NAMES[kind])}", *meaning, hang=4)
+            page.line(f"  {count_of(len(steps), words.STEP_NAMES[kind])}", *meaning, hang=4)
             add = _add_meets if kind == "meet" else _add_forgets if kind == "forget" else _add_rows
             add(page, steps, limit)
 
@@ -125,9 +125,9 @@ def _step_detail(step: Step) -> str:
         case kinds.Detach():
             return f"drops its copy of {clean(step.peer)}'s data ({step.by})"
         case kinds.TakeOver():
-            since = "since it started" if step.silence is None else f"for {words.duration(step.silence)}"
+            since = "since it started" if step.silence is None else f"for {duration(step.silence)}"
             how = "by vote" if step.votes else "by TAKEOVER"
-            keys = words.large_count(step.keys, "key")
+            keys = large_count(step.keys, "key")
             return f"in place of {clean(step.peer)}, {how}: {keys}, no contact {since}"
         case _:
             return "HARD"  # a RESET; the remaining kinds are drawn elsewhere
@@ -163,32 +163,29 @@ def _format_peer(meet: Meet) -> str:
     return f"{clean(meet.peer)}{bus if address == meet.peer else f' ({clean(address + bus)})'}"
 
 
-def _add_moves(
-    page: Page, planned: Sequence[MoveSlots], estimates: Sequence[PlannedMove], limit: int
-) -> None:
-    """Add the first `limit` moves. They come from `estimates` if given; `planned` has no key counts."""
-    steps = [move_estimate.step for move_estimate in estimates] or planned
-    keys = f" with {words.large_count(sum(move.keys for move in estimates), 'key')}" if estimates else ""
-    if sizes := [move.size for move in estimates if move.size is not None]:
-        keys += f", about {words.format_size(sum(sizes))}"
-    slots = words.large_count(sum(len(step.slots) for step in steps), "slot")
-    page.line(f"  {words.count_of(len(steps), words.STEP_NAMES['slots-move'])}: {slots}{keys}", hang=4)
+def _add_moves(page: Page, planned: Sequence[MoveSlots], moves: Sequence[PlannedMove], limit: int) -> None:
+    """Add the first `limit` moves. They come from `moves` if given; `planned` has no key counts."""
+    steps = [move.step for move in moves] or planned
+    keys = f" with {large_count(sum(move.keys for move in moves), 'key')}" if moves else ""
+    if sizes := [move.size for move in moves if move.size is not None]:
+        keys += f", about {format_size(sum(sizes))}"
+    slots = large_count(sum(len(step.slots) for step in steps), "slot")
+    page.line(f"  {count_of(len(steps), words.STEP_NAMES['slots-move'])}: {slots}{keys}", hang=4)
     rows = [[clean(step.node), clean(step.peer), f"{len(step.slots):,}"] for step in steps[:limit]]
-    for row, move in zip(rows, estimates, strict=False):
+    for row, move in zip(rows, moves, strict=False):
         row += [f"{move.keys:,}", move.method]
     columns = list(zip(("from", "to", "slots", "keys", "by"), *rows, strict=False))
     if _fits(page, columns):
         table = [Column(title, cells, right=title in ("slots", "keys")) for title, *cells in columns]
-        page.table(
-            *table, Column("", [(step.slots.summary, DIM) for step in steps[:limit]], OPTIONAL), indent=4
-        )
+        ranges = Column("", [(step.slots.summary, DIM) for step in steps[:limit]], OPTIONAL)
+        page.table(*table, ranges, indent=4)
     else:
         for node, peer, slot_count, *measured in rows:
             page.line(f"    {node}", (" → ", DIM), peer, hang=6)
             more = f" with {measured[0]} keys: {measured[1]}" if measured else ""
             page.line((f"      {slot_count} slots{more}", DIM), hang=6)
     _add_omitted_count(page, len(steps), limit)
-    for reason in dict.fromkeys(move.why_copied for move in estimates if move.why_copied):
+    for reason in dict.fromkeys(move.why_copied for move in moves if move.why_copied):
         page.line((f"    keys must be copied: {clean(reason)}", DIM), hang=6)
 
 
@@ -196,10 +193,6 @@ def _add_forgets(page: Page, steps: Sequence[Forget], limit: int) -> None:
     """Add a line for each forgotten node, with the names or the number of the nodes that forget it."""
     forgotten_by = group_pairs((step.peer, step.node) for step in steps)
     for peer, nodes in list(forgotten_by.items())[:limit]:
-        on_nodes = (
-            words.join_names(nodes, _MAX_NAMED)
-            if len(nodes) <= _MAX_NAMED
-            else words.count_of(len(nodes), "node")
-        )
+        on_nodes = join_names(nodes, _MAX_NAMED) if len(nodes) <= _MAX_NAMED else count_of(len(nodes), "node")
         page.line(f"    {clean(words.node_label(peer))} on {on_nodes}", hang=6)
     _add_omitted_count(page, len(forgotten_by), limit)

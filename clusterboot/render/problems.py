@@ -23,6 +23,7 @@ MAX_PER_CODE = 10  # problems shown per code; a network failure produces hundred
 _MAX_LINES = 30  # per message
 # `explain` wraps at the width of a man page, because a pager would break longer lines in mid-word.
 _EXPLAIN_WIDTH = 80
+_EXPLAINED_EXITS = (Exit.REFUSED, Exit.NOT_READY, Exit.NODE)
 # For these codes, `explain` adds nothing to the message.
 _SELF_EXPLANATORY = ("out-of-time", "call-refused", "other-databases")
 _NUMBERED_STEP = re.compile(r"\d\. ")
@@ -72,9 +73,8 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
         for line in other_lines:
             page.line((f"    {line}", DIM), hang=4)
         if omitted:
-            page.line(
-                label, (f" and {omitted} more like these; -o json lists them all", DIM), hang=len(margin)
-            )
+            more = f" and {omitted} more like these; -o json lists them all"
+            page.line(label, (more, DIM), hang=len(margin))
         if hint and hint != format_advice(following):
             # Hints are never truncated, because a command with a node missing is useless.
             text, *commands = hint.split("\n")
@@ -91,10 +91,7 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
 def _add_explain_hint(page: Page, problems: Sequence[Problem]) -> None:
     """Add the command that explains the first problem. Usage errors and warnings do not need it."""
     for problem in problems:
-        if (
-            problem.exit in (Exit.REFUSED, Exit.NOT_READY, Exit.NODE)
-            and problem.code not in _SELF_EXPLANATORY
-        ):
+        if problem.exit in _EXPLAINED_EXITS and problem.code not in _SELF_EXPLANATORY:
             page.line((f"  more: clusterboot explain {problem.code}", DIM))
             return
 

@@ -15,25 +15,15 @@ from rich.cells import cell_len, set_cell_size
 from rich.color import ColorSystem
 from rich.console import Console
 
-from clusterboot.base.wording import truncate_with_note
+from clusterboot import events
+from clusterboot.base.wording import count_of, truncate_with_note
 from clusterboot.diagnosis.verdict import Verdict
 from clusterboot.errors import Problem
-from clusterboot.events import (
-    CopyProgress,
-    Event,
-    Looked,
-    MoveProgress,
-    Note,
-    Phase,
-    PhaseName,
-    Planned,
-    StepDone,
-    Warned,
-)
+from clusterboot.events import CopyProgress, Event, MoveProgress, Phase, PhaseName
 from clusterboot.plan.placement import Placement
 from clusterboot.render import problems, words
 from clusterboot.render.page import DIM, WARN, Page
-from clusterboot.render.words import clean
+from clusterboot.render.words import clean, format_seconds, format_size, join_names
 
 if TYPE_CHECKING:
     from clusterboot.wire.traffic import Exchange
@@ -47,7 +37,7 @@ _MIN_RATE_SECONDS = 0.5
 class Speed(NamedTuple):
     """How fast slots move or keys are copied.
 
-    `events` holds the events of the last `_RATE_WINDOW_SECONDS` seconds, and the last event before that period.
+    `events` holds the events of the last `_RATE_WINDOW_SECONDS`, and the last event before that period.
     """
 
     events: tuple[MoveProgress | CopyProgress, ...] = ()
@@ -86,11 +76,9 @@ class Speed(NamedTuple):
     def completion(self) -> tuple[int, int, str]:
         """The number done, the total, and their unit: "slots" or "keys"."""
         last = self.events[-1]
-        return (
-            (last.slots, last.total_slots, "slots")
-            if isinstance(last, MoveProgress)
-            else (last.keys, last.total_keys, "keys")
-        )
+        if isinstance(last, MoveProgress):
+            return last.slots, last.total_slots, "slots"
+        return last.keys, last.total_keys, "keys"
 
     def progress_parts(self) -> Iterator[str]:
         """Yield the parts of a progress line: the `completion`, keys or bytes, the rate and the time left."""
@@ -102,7 +90,7 @@ class Speed(NamedTuple):
         done = completed >= total
         if isinstance(last, CopyProgress):
             rate = self.rate("size")
-            yield words.format_size(last.size) + (f" ({words.format_size(int(rate))}/s)" if rate else "")
+            yield format_size(last.size) + (f" ({format_size(int(rate))}/s)" if rate else "")
         elif last.keys or last.total_keys:
             about = "" if done else f" of about {max(last.keys, last.total_keys):,}"
             yield f"{last.keys:,}{about} keys"
@@ -138,7 +126,7 @@ _PHASE_LABELS: dict[PhaseName, str] = {
 _STAGED_PHASES = frozenset({"move", "retire", "roll", "check"})
 
 # The exceptions that a closed pipe or stream raises. rich turns a broken pipe into SystemExit, which must not
-# stop a run that still has timers to restore.
+# stop a run that still has timers to revert.
 CLOSED_STREAM_ERRORS = (OSError, ValueError, SystemExit)
 
 
@@ -155,9 +143,7 @@ class RunReporter:
         self.phase: Phase | None = None
         self.target: Placement | None = None
         self.verdict: Verdict | None = None
-        self.ready_count = self.peak_ready_count = (
-            0  # how many nodes are ready, and the highest number so far
-        )
+        self.ready_count = self.peak_ready_count = 0  # of nodes
         self.away: tuple[str, ...] = ()
         self.note = ""
         self.clock = clock
@@ -165,7 +151,7 @@ class RunReporter:
         self._phase_seconds: dict[PhaseName, float] = {}
         self._looked = False
         self.speed = Speed()
-        self._done: list[StepDone] = []
+        self._done: list[events.StepDone] = []
 
     def __enter__(self) -> Self:
         return self
@@ -182,19 +168,19 @@ class RunReporter:
                     self._done, self._looked = [], False
                     self.note, self.speed = "", Speed()
                 self.phase = event
-            case Planned():
+            case events.Planned():
                 self.target = event.target
-            case StepDone():
+            case events.StepDone():
                 self._done.append(event)
-            case Looked():
+            case events.Looked():
                 self.verdict, self.away, self._looked = event.verdict, event.away, True
                 self.ready_count = [*words.node_states(event.verdict.nodes).values()].count("ready")
                 self.peak_ready_count = max(self.peak_ready_count, self.ready_count)
             case MoveProgress() | CopyProgress():
                 self.speed = self.speed.with_event(event)
-            case Note():
+            case events.Note():
                 self.note = clean(event.text, 400)
-            case Warned():
+            case events.Warned():
                 self.warnings.append(event.problem)
 
     def is_new_phase(self, event: Event) -> bool:
@@ -222,9 +208,9 @@ class RunReporter:
         parts = [*self.speed.progress_parts(), *words.count_done(self._done)]
         if self._looked and self.verdict is not None:
             parts.append(f"{self.verdict.links} of {self.verdict.total_links} links")
-            parts.append(f"{self.ready_count} of {words.count_of(self.node_count, 'node')} ready")
+            parts.append(f"{self.ready_count} of {count_of(self.node_count, 'node')} ready")
         if self.away:
-            parts.append(f"not answering: {words.join_names(self.away, 5)}")
+            parts.append(f"not answering: {join_names(self.away, 5)}")
         return ", ".join(parts)
 
     @property
@@ -236,15 +222,16 @@ class RunReporter:
 
     def phase_timings(self) -> str:
         """Return the duration of each phase that took measurable time: "poll 0.1s · mesh 0.4s"."""
-        return " · ".join(
-            f"{_PHASE_LABELS.get(name, name).removeprefix('wait for ')} {words.format_seconds(took).replace(' ', '')}"
-            for name, took in self._phase_seconds.items()
-            if took >= _MIN_SHOWN_SECONDS
-        )
+        timings = []
+        for name, took in self._phase_seconds.items():
+            if took >= _MIN_SHOWN_SECONDS:
+                label = _PHASE_LABELS.get(name, name).removeprefix("wait for ")
+                timings.append(f"{label} {format_seconds(took).replace(' ', '')}")
+        return " · ".join(timings)
 
 
 class LogReporter(RunReporter):
-    """Prints plain log lines: each phase, its outcome, and its progress every `PROGRESS_SECONDS` seconds.
+    """Prints plain log lines: each phase, its outcome, and its progress every `PROGRESS_SECONDS`.
 
     With `groups`, each phase is a collapsible group in the GitHub Actions log.
     """
@@ -270,14 +257,14 @@ class LogReporter(RunReporter):
         if new_phase:
             self._write_command("group", self.title())
             self._write_line(self.title())
-        elif isinstance(event, Warned) and self._groups:
+        elif isinstance(event, events.Warned) and self._groups:
             if not words.is_routine(event.problem):
                 self._write_command("warning", event.problem.message, title=event.problem.code)
-        elif isinstance(event, Warned):
+        elif isinstance(event, events.Warned):
             warn(self._console, event.problem)
-        elif isinstance(event, Planned):
+        elif isinstance(event, events.Planned):
             self._write_line(f"plan: {words.count_steps(event.plan.steps) or 'nothing is missing'}")
-        elif isinstance(event, Note):
+        elif isinstance(event, events.Note):
             # A run repeats its notes in every round, but a log needs each one only once.
             if self.note and self.note not in self._notes:
                 self._notes.add(self.note)
@@ -310,7 +297,7 @@ class LogReporter(RunReporter):
     def _write_line(self, text: str) -> None:
         self._written_at = self.clock()
         page = Page(self._console)
-        page.line(f"{words.format_seconds(self._written_at - self.started):>8}  {text}", hang=12)
+        page.line(f"{format_seconds(self._written_at - self.started):>8}  {text}", hang=12)
         with suppress(*CLOSED_STREAM_ERRORS):
             page.print()
 

@@ -12,6 +12,7 @@ from shlex import quote
 from textwrap import wrap
 
 from clusterboot.base.addresses import is_ip_address
+from clusterboot.base.wording import count_of
 from clusterboot.plan.steps import AddSlots, Meet, Plan, Replicate, SetEpoch, Step
 from clusterboot.render import words
 from clusterboot.render.words import clean
@@ -22,10 +23,9 @@ Passwords = dict[Auth, tuple[str, str]]
 
 _VARIABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*", re.ASCII)
 
-_NODES_COMMENT = (
-    "# The nodes. $REDIS_CLI selects another client, such as valkey-cli. $CLUSTER_TIMEOUT is in seconds."
-)
 
+_NODES_COMMENT = "# The nodes. $REDIS_CLI selects another client, such as valkey-cli. "
+_NODES_COMMENT += "$CLUSTER_TIMEOUT is in seconds."
 _COMMON_FUNCTIONS = r"""give_up() { # REASON
     printf 'error: %s\n' "$1" >&2
     exit 1
@@ -92,7 +92,7 @@ def script(topology: Topology, plan: Plan, file: str | None = None) -> str:
 def _blocks(topology: Topology, plan: Plan, file: str | None) -> Iterator[str]:
     functions = {node.name: f"node_{number}" for number, node in enumerate(topology.nodes, 1)}
     all_nodes, total = list(functions.values()), len(functions)
-    nodes = words.count_of(total, "node")
+    nodes = count_of(total, "node")
     has_slots = any(isinstance(step, AddSlots) for step in plan.steps)
     replicas = [functions[step.node] for step in plan.steps if isinstance(step, Replicate)]
     passwords = _password_variables(topology)
@@ -105,9 +105,8 @@ set -eu"""
     yield "\n".join(lines for _, lines in passwords.values())
     calls = [_node_function(node, functions[node.name], topology.tls, passwords) for node in topology.nodes]
     yield "\n".join((_NODES_COMMENT, *calls))
-    names = [
-        f"    {function}) printf %s {quote(_comment_text(name))} ;;" for name, function in functions.items()
-    ]
+    quoted = {name: quote(_comment_text(name)) for name in functions}
+    names = [f"    {function}) printf %s {quoted[name]} ;;" for name, function in functions.items()]
     yield "\n".join(('name() { # NODE: its name in the topology\n    case "$1" in', *names, "    esac\n}"))
     yield _COMMON_FUNCTIONS.replace("TIMEOUT:-TIMEOUT", f"TIMEOUT:-{max(60, total)}")
     yield "" if all(is_ip_address(step.host) for step in plan.meets) else _RESOLVE_FUNCTION
@@ -120,9 +119,8 @@ set -eu"""
             yield "\n".join((f"# {heading}", *steps))
         if steps and kind == "meet":
             sees = f'seen=$(sees "$node"); [ "$seen" -eq {total} ]'
-            reason = (
-                f'$(name "$node") sees $seen of {total} nodes; can the nodes reach each other\'s bus ports?'
-            )
+            reason = f'$(name "$node") sees $seen of {total} nodes; '
+            reason += "can the nodes reach each other's bus ports?"
             gossip = "# Gossip does the rest. Wait until every node sees every other node."
             yield f"{gossip}\ndeadline\n{_wait_loop(all_nodes, sees, reason)}"
     if has_slots:
@@ -130,9 +128,8 @@ set -eu"""
         waits = [_wait_loop(all_nodes, serves, '$(name "$node") still reports cluster_state:fail')]
         if replicas:
             knows = f'known=$(replicas "$node"); [ "$known" -eq {len(replicas)} ]'
-            waits.append(
-                _wait_loop(all_nodes, knows, f'$(name "$node") knows $known of {len(replicas)} replicas')
-            )
+            reason = f'$(name "$node") knows $known of {len(replicas)} replicas'
+            waits.append(_wait_loop(all_nodes, knows, reason))
             in_sync = '"$node" INFO replication 2>/dev/null | grep -q "^master_link_status:up"'
             waits.append(_wait_loop(replicas, in_sync, '$(name "$node") is not in sync with its primary'))
         also = " and knows every replica" if replicas else ""
@@ -175,8 +172,9 @@ def connect_command(program: str, node: Node, tls: Tls | None, *, password: bool
     """Return the command that a user runs to connect to the cluster. `program` prompts for the password."""
     user = node.auth.username if node.auth and password else None
     host = None if node.host == "127.0.0.1" else node.host  # redis-cli's default host needs no -h
-    askpass = "" if password else None
-    return f"{program} -c {_cli_options({'-h': host, '-p': node.port, '--user': user, '--askpass': askpass}, tls)}"
+    options: dict[str, object] = {"-h": host, "-p": node.port, "--user": user}
+    options["--askpass"] = "" if password else None
+    return f"{program} -c {_cli_options(options, tls)}"
 
 
 def _cli_options(options: dict[str, object], tls: Tls | None) -> str:

@@ -6,8 +6,9 @@ from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence, Set
 from datetime import UTC, datetime
 from heapq import nlargest
+from operator import attrgetter
 
-from clusterboot.base.wording import milliseconds
+from clusterboot.base.wording import count_of, milliseconds
 from clusterboot.nodes.memory import NEARLY_FULL_PERCENT, percent_full
 from clusterboot.nodes.views import group_pairs
 from clusterboot.plan.contents import BalanceTotals
@@ -15,7 +16,7 @@ from clusterboot.plan.placement import Placement
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.render import words
 from clusterboot.render.page import BAD, DIM, GOOD, HEADING, OPTIONAL, WARN, Column, Page, Part
-from clusterboot.render.words import clean
+from clusterboot.render.words import clean, format_size, join_names
 from clusterboot.results import NodeRow
 from clusterboot.topology import Topology
 from clusterboot.topology.model import Balance
@@ -23,6 +24,7 @@ from clusterboot.topology.model import Balance
 MAX_NODES = 32  # the most nodes that get a row each; more would not fit on a screen
 _MAX_UNSEEN_NODES = 20
 _TOP_NODES = 3  # busiest and slowest nodes
+_OPS, _RESPONSE_TIME = attrgetter("ops_per_second"), attrgetter("response_seconds")
 _NAME_WIDTH = 16  # the minimum width of a name column
 
 
@@ -83,17 +85,13 @@ def add_nodes(page: Page, topology: Topology, rows: Sequence[NodeRow], slow: Set
 
 def add_busiest_and_slowest(page: Page, rows: Sequence[NodeRow], slow: Set[str]) -> None:
     """Add the nodes with the most operations and the longest response times, side by side."""
-    busiest = nlargest(_TOP_NODES, rows, key=lambda row: row.ops_per_second or 0)
-    slowest = nlargest(_TOP_NODES, rows, key=lambda row: row.response_seconds or 0)
+    busiest = nlargest(_TOP_NODES, filter(_OPS, rows), key=_OPS)
+    slowest = nlargest(_TOP_NODES, filter(_RESPONSE_TIME, rows), key=_RESPONSE_TIME)
     page.table(
-        Column("busiest", [clean(row.name) for row in busiest if row.ops_per_second], min_width=_NAME_WIDTH),
-        Column("ops/s", [_ops_cell(row) for row in busiest if row.ops_per_second], right=True),
-        Column(
-            "slowest", [clean(row.name) for row in slowest if row.response_seconds], min_width=_NAME_WIDTH
-        ),
-        Column(
-            "response", [_response_cell(row, slow) for row in slowest if row.response_seconds], right=True
-        ),
+        Column("busiest", [clean(row.name) for row in busiest], min_width=_NAME_WIDTH),
+        Column("ops/s", [_ops_cell(row) for row in busiest], right=True),
+        Column("slowest", [clean(row.name) for row in slowest], min_width=_NAME_WIDTH),
+        Column("response", [_response_cell(row, slow) for row in slowest], right=True),
     )
 
 
@@ -103,11 +101,8 @@ def _ops_cell(row: NodeRow) -> str:
 
 
 def _response_cell(row: NodeRow, slow: Container[str]) -> Part:
-    return (
-        ""
-        if row.response_seconds is None
-        else (milliseconds(row.response_seconds), WARN if row.name in slow else "")
-    )
+    seconds = row.response_seconds
+    return "" if seconds is None else (milliseconds(seconds), WARN if row.name in slow else "")
 
 
 def _address_cell(row: NodeRow) -> str:
@@ -129,9 +124,9 @@ def _memory_cell(row: NodeRow) -> Part:
     if row.memory is None:
         return ""
     if row.maxmemory is None:
-        return words.format_size(row.memory)
+        return format_size(row.memory)
     used = percent_full(row.memory, row.maxmemory)
-    return (f"{words.format_size(row.memory)} ({used}%)", WARN if used >= NEARLY_FULL_PERCENT else "")
+    return (f"{format_size(row.memory)} ({used}%)", WARN if used >= NEARLY_FULL_PERCENT else "")
 
 
 def _sees_cell(row: NodeRow, others: int, isolated: Set[str]) -> Part:
@@ -176,9 +171,8 @@ def add_placement(
     shares = [f"{size:,} ({words.slot_percent(size)}%)" if size > 0 else "" for size in sizes]
     title, now = "share after" if moves else "share", []
     if balanced is not None:
-        now, shares = (
-            [_share_cell(balanced.by, amounts, name) for name, _ in order] for amounts in balanced[1:]
-        )
+        now = [_share_cell(balanced.by, balanced.before, name) for name, _ in order]
+        shares = [_share_cell(balanced.by, balanced.after, name) for name, _ in order]
         title = "after"
         if balanced.before == balanced.after:
             title, now = balanced.by, []
@@ -200,7 +194,7 @@ def _share_cell(by: Balance, amounts: Mapping[str, int], name: str) -> str:
     share = f"{100 * amounts[name] / max(1, sum(amounts.values())):.0f}%"
     if by == "load":
         return share
-    return f"{words.format_size(amounts[name]) if by == 'memory' else format(amounts[name], ',')} ({share})"
+    return f"{format_size(amounts[name]) if by == 'memory' else format(amounts[name], ',')} ({share})"
 
 
 def add_distribution(page: Page, topology: Topology, target: Placement) -> None:
@@ -217,7 +211,7 @@ def add_distribution(page: Page, topology: Topology, target: Placement) -> None:
         Column("replicas", [str(roles.count("replica")) for _, roles in shown], right=True),
     )
     if omitted > 1:
-        page.line((f"  and {words.count_of(omitted, f'more {kind}')}", DIM))
+        page.line((f"  and {count_of(omitted, f'more {kind}')}", DIM))
 
 
 def add_slow_log(page: Page, reply: object) -> bool:
@@ -293,17 +287,8 @@ def _add_unseen_nodes(page: Page, rows: Sequence[NodeRow], answering: Set[str]) 
     missed = [row for row in rows if row.name in answering and row.unseen_by]
     missed.sort(key=lambda row: -len(row.unseen_by))
     for row in missed[:_MAX_UNSEEN_NODES]:
-        unseen_by = row.unseen_by
-        others = (
-            f"all {len(unseen_by)} others"
-            if len(unseen_by) >= len(answering) - 1 > 1
-            else words.join_names(unseen_by, 4)
-        )
+        by_all = len(row.unseen_by) >= len(answering) - 1 > 1
+        others = f"all {len(row.unseen_by)} others" if by_all else join_names(row.unseen_by, 4)
         page.line(f"  {clean(row.name)} is not seen by {others}", hang=4)
-    if len(missed) > _MAX_UNSEEN_NODES:
-        page.line(
-            (
-                f"  and {words.count_of(len(missed) - _MAX_UNSEEN_NODES, 'more node')}; -o json lists them all",
-                DIM,
-            )
-        )
+    if omitted := missed[_MAX_UNSEEN_NODES:]:
+        page.line((f"  and {count_of(len(omitted), 'more node')}; -o json lists them all", DIM))

@@ -8,15 +8,16 @@ from collections.abc import Iterator, Mapping
 
 from clusterboot import results
 from clusterboot.base.command_lines import DOWN, UP
-from clusterboot.base.wording import inflect
+from clusterboot.base.wording import count_of, inflect
 from clusterboot.diagnosis.verdict import served_suffix
 from clusterboot.errors import Kind
 from clusterboot.plan.restart_order import Restart, describe_step
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.render import plan_text, problems, tables, words
 from clusterboot.render.page import BAD, DIM, GOOD, HEADING, WARN, Page, Part
-from clusterboot.render.words import MAX_MESSAGE, clean
+from clusterboot.render.words import MAX_MESSAGE, clean, format_seconds, format_size, join_names, large_count
 
+_SUCCESS = f"bold {GOOD}"
 _MAX_NAMES = 10
 _LINES_ABOVE_TABLE = 8  # lines above the first node in `status --watch`, including one warning
 _FEW_NODES = 6  # up to this many nodes, a list of the busiest and slowest would be as long as the full table
@@ -34,7 +35,7 @@ def _headline(*, ready: bool, mesh_only: bool, already: bool = False) -> Part:
     goal = "a full mesh" if mesh_only else "Ready"
     if not ready:
         return (f"✗ Not {goal}", BAD)
-    return (f"● Already {goal}" if already else f"● {goal[0].upper()}{goal[1:]}", f"bold {GOOD}")
+    return (f"● Already {goal}" if already else f"● {goal[0].upper()}{goal[1:]}", _SUCCESS)
 
 
 def up(page: Page, result: results.UpResult, *, verbose: bool = False, connect: str | None = None) -> None:
@@ -53,7 +54,7 @@ def _add_outcome(page: Page, result: results.UpResult, *, verbose: bool) -> None
     mesh_only = result.mesh_only or result.topology.slots == "none"
     unchanged = not result.changed
     head = _headline(ready=result.verdict.ready, mesh_only=mesh_only, already=unchanged)
-    took = words.format_seconds(result.seconds)
+    took = format_seconds(result.seconds)
     shape += tables.version_suffix(result.nodes)
     page.line(head, f": {shape}; nothing to do" if unchanged else f" in {took}: {shape}")
     sent = words.count_done([done for done in result.steps if not isinstance(done.step, MoveSlots)])
@@ -62,12 +63,8 @@ def _add_outcome(page: Page, result: results.UpResult, *, verbose: bool) -> None
     for line in words.rebalance_lines(result):
         page.line(f"  {line}", hang=4)
     if result.boost is not None:
-        _add_boost(
-            page,
-            result.boost,
-            verbose=verbose,
-            slow=result.seconds - result.moved.seconds >= _SLOW_RUN_SECONDS,
-        )
+        slow = result.seconds - result.moved.seconds >= _SLOW_RUN_SECONDS
+        _add_boost(page, result.boost, verbose=verbose, slow=slow)
     if len(result.nodes) <= tables.MAX_NODES:
         page.start_details()
         tables.add_nodes(page, result.topology, result.nodes)
@@ -79,8 +76,8 @@ def _add_boost(page: Page, boost: results.BoostReport, *, verbose: bool, slow: b
         if reason and (verbose or slow):
             page.line((f"  timers not lowered (no boost): {reason}", DIM), hang=4)
         return
-    lowered = words.count_of(len(boost.settings), "setting")
-    text = f"  boost: {lowered} lowered on {words.count_of(boost.nodes, 'node')}, restored on "
+    lowered = count_of(len(boost.settings), "setting")
+    text = f"  boost: {lowered} lowered on {count_of(boost.nodes, 'node')}, restored on "
     if boost.restored < boost.nodes:
         page.line((f"{text}only {boost.restored}{reason and f': {reason}'}", WARN), hang=4)
     elif verbose:
@@ -91,9 +88,9 @@ def _add_dry_run(page: Page, result: results.UpResult) -> None:
     shape = words.cluster_shape(result.topology, result.target, meet_only=result.mesh_only)
     groups = result.plan.groups
     missing = result.plan.steps
-    finished = f"{words.large_count(result.open_slots, 'open slot')} would be finished"
+    finished = f"{large_count(result.open_slots, 'open slot')} would be finished"
     if missing:
-        steps = words.count_of(len(missing), "step")
+        steps = count_of(len(missing), "step")
         page.line((f"{steps} to do", HEADING), f", nothing was changed. Target: {shape}")
         if 1 < groups < len(result.topology.nodes):
             page.line(f"  the nodes currently form {groups} groups that do not know each other", hang=4)
@@ -129,23 +126,21 @@ def status(page: Page, result: results.StatusResult, *, watched: bool = False) -
     With `watched`, also add each node's load and response time.
     """
     verdict = result.verdict
-    total = words.count_of(len(result.topology.nodes), "node")
+    total = count_of(len(result.topology.nodes), "node")
     version = tables.version_suffix(result.nodes)
     mesh_only = result.topology.slots == "none"
     head = _headline(ready=verdict.ready, mesh_only=mesh_only)
     if verdict.ready:
         parts, roles = [total], Counter(row.role for row in result.nodes)
         if not mesh_only:
-            parts.append(words.count_of(roles["primary"], "primary", "primaries"))
-            parts += [words.count_of(roles["replica"], "replica")] if roles["replica"] else []
-            parts.append(words.count_of(len(verdict.covered), "slot"))
+            parts.append(count_of(roles["primary"], "primary", "primaries"))
+            parts += [count_of(roles["replica"], "replica")] if roles["replica"] else []
+            parts.append(count_of(len(verdict.covered), "slot"))
         page.line(head, f": {', '.join(parts)}{version}")
     else:
         links = "" if verdict.mesh else f"; {verdict.links} of {verdict.total_links} links"
         clients = "" if mesh_only else served_suffix(verdict.served)
-        page.line(
-            head, f"{clients}: {total}{version}, {words.count_of(len(verdict.reasons), 'reason')}{links}"
-        )
+        page.line(head, f"{clients}: {total}{version}, {count_of(len(verdict.reasons), 'reason')}{links}")
         problems.add(page, verdict.reasons, problems.REASON)
     if watched:
         _add_activity(page, result)
@@ -163,11 +158,10 @@ def _add_activity(page: Page, result: results.StatusResult) -> None:
     # The screen does not scroll, so more warnings would push the table off it.
     problems.add(page, warnings[:1], problems.WARNING)
     if slow[1:]:
-        page.line(f"  also slow: {words.join_names(slow[1:], 3)}", hang=4)
+        page.line(f"  also slow: {join_names(slow[1:], 3)}", hang=4)
     page.line()  # `page.details()` would move the verdict below the table on a short terminal
-    cropped = page.console.is_terminal and len(result.nodes) > max(
-        page.console.height - _LINES_ABOVE_TABLE, _FEW_NODES
-    )
+    visible_rows = max(page.console.height - _LINES_ABOVE_TABLE, _FEW_NODES)
+    cropped = page.console.is_terminal and len(result.nodes) > visible_rows
     if cropped or len(result.nodes) > tables.MAX_NODES:
         tables.add_busiest_and_slowest(page, result.nodes, {*slow})
         page.line()
@@ -178,7 +172,7 @@ def standalone(page: Page, result: results.StandaloneResult) -> None:
     """Add what will stop working in cluster mode, then the steps to convert the standalone server."""
     head, *obstacles = result.reasons
     [row] = result.nodes
-    server = f"{row.version}, {words.large_count(row.keys or 0, 'key')}"
+    server = f"{row.version}, {large_count(row.keys or 0, 'key')}"
     page.line(("✗ ", BAD), (head.message.removesuffix("."), BAD), f" ({server})")
     problems.add(page, obstacles, problems.REASON)
     first, *others = (clean(step, MAX_MESSAGE) for step in head.advice.split("\n"))
@@ -199,17 +193,14 @@ def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) ->
     """Add which nodes were restarted or, for a dry run, the steps with each node's entry in `commands`."""
     version = tables.version_suffix(result.nodes)
     if not result.steps:
-        page.line(("● Nothing to restart", f"bold {GOOD}"), f": all nodes are done{version}")
+        page.line(("● Nothing to restart", _SUCCESS), f": all nodes are done{version}")
     elif result.dry_run:
-        page.line((f"{words.count_of(len(result.steps), 'step')}", HEADING), ", nothing was changed")
+        page.line((f"{count_of(len(result.steps), 'step')}", HEADING), ", nothing was changed")
     else:
-        restarted = words.count_of(sum(isinstance(step, Restart) for step in result.steps), "node")
-        page.line(
-            (f"● {restarted} restarted", f"bold {GOOD}"),
-            f" in {words.format_seconds(result.seconds)}{version}",
-        )
+        restarted = count_of(sum(isinstance(step, Restart) for step in result.steps), "node")
+        page.line((f"● {restarted} restarted", _SUCCESS), f" in {format_seconds(result.seconds)}{version}")
     if result.left and result.steps:
-        page.line(f"  skipped: {words.join_names(result.left, _MAX_NAMES)}", hang=4)
+        page.line(f"  skipped: {join_names(result.left, _MAX_NAMES)}", hang=4)
     page.start_details()
     if result.dry_run:
         for position, step in enumerate(result.steps, 1):
@@ -223,32 +214,30 @@ def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) ->
 def backup(page: Page, result: results.BackupResult) -> None:
     """Add what a backup contains, where it is, and how to restore it."""
     keys, size = (sum(getattr(shard, field) for shard in result.shards) for field in ("keys", "bytes"))
-    what = f"{words.large_count(keys, 'key')} from {words.count_of(len(result.shards), 'shard')}, {words.format_size(size)}"
-    page.line(("● Backed up", f"bold {GOOD}"), f" in {words.format_seconds(result.seconds)}: {what}")
+    what = f"{large_count(keys, 'key')} from {count_of(len(result.shards), 'shard')}, {format_size(size)}"
+    page.line(("● Backed up", _SUCCESS), f" in {format_seconds(result.seconds)}: {what}")
     restore_it = f"clusterboot restore {clean(shlex.quote(result.directory), MAX_MESSAGE)} TOPOLOGY"
     page.line(("  → ", DIM), f"to restore it into a cluster: {restore_it}", hang=4)
 
 
 def restore(page: Page, result: results.RestoreResult) -> None:
     """Add how many keys were restored and why others were not. A dry run also says whether they fit."""
-    what = f"{words.large_count(result.keys, 'key')} from {words.count_of(result.shards, 'shard')}"
+    what = f"{large_count(result.keys, 'key')} from {count_of(result.shards, 'shard')}"
     what += f" into {result.primaries}"
     if result.libraries:
-        what += f", and {words.count_of(result.libraries, 'function library', 'function libraries')}"
+        what += f", and {count_of(result.libraries, 'function library', 'function libraries')}"
     if result.dry_run:
         page.line(("Would restore", HEADING), f" {what}; nothing was changed")
     else:
-        page.line(("● Restored", f"bold {GOOD}"), f" in {words.format_seconds(result.seconds)}: {what}")
+        page.line(("● Restored", _SUCCESS), f" in {format_seconds(result.seconds)}: {what}")
 
     def verb_for(number: int) -> str:
         return "would be" if result.dry_run else "was" if number == 1 else "were"
 
+    wrong_shard = "in a shard that did not own the slot"
     others = (
         (result.expired, "had expired or been deleted" if result.live else "had expired since the backup"),
-        (
-            result.outdated,
-            f"{verb_for(result.outdated)} skipped as outdated (in a shard that did not own the slot)",
-        ),
+        (result.outdated, f"{verb_for(result.outdated)} skipped as outdated ({wrong_shard})"),
         (result.kept, f"already existed and {verb_for(result.kept)} kept"),
         (result.replaced, f"already existed and {verb_for(result.replaced)} replaced"),
     )
@@ -257,7 +246,7 @@ def restore(page: Page, result: results.RestoreResult) -> None:
     if result.dry_run:
         fits = f"they fit: the fullest primary would use {result.fullest_percent}% of its maxmemory"
         fits = "no primary has maxmemory set" if result.fullest_percent is None else fits
-        memory = f"{words.format_size(result.memory)} {'more' if result.replaced else 'of'} memory"
+        memory = f"{format_size(result.memory)} {'more' if result.replaced else 'of'} memory"
         page.line(f"  the keys need about {memory}; {fits}", hang=4)
     elif result.live:
         page.line("  writes made to the source after the copy began may be missing", hang=4)
@@ -272,8 +261,8 @@ def call(page: Page, result: results.CallResult, *, closed: bool = False, slow_l
     unanimous = len(result.answers) == 1 and not result.errors
     for nodes, reply in result.answers:
         if not (unanimous and len(nodes) == 1):
-            names = "" if unanimous else f": {words.join_names(nodes, _MAX_NAMES)}"
-            page.line((f"{words.count_of(len(nodes), 'node')}{names}", HEADING))
+            names = "" if unanimous else f": {join_names(nodes, _MAX_NAMES)}"
+            page.line((f"{count_of(len(nodes), 'node')}{names}", HEADING))
         if slow_log and tables.add_slow_log(page, reply):
             continue
         for line in _reply_lines(reply or "(closed the connection)" if closed else reply):
@@ -300,9 +289,7 @@ def down(page: Page, result: results.DownResult) -> None:
         (result.reset, "node", "reset to standalone, without slots"),
     ):
         if names:
-            page.line(
-                f"{words.count_of(len(names), noun)} {what}: ", (words.join_names(names, _MAX_NAMES), DIM)
-            )
+            page.line(f"{count_of(len(names), noun)} {what}: ", (join_names(names, _MAX_NAMES), DIM))
     if not page.parts:
         page.line("Nothing to stop: 'up --spawn' has no servers running for this file")
     if result.kept:
@@ -329,20 +316,15 @@ def ls(page: Page, result: results.LsResult) -> None:
         if not running:
             page.line(("○ ", DIM), name, (": stopped, saved keys kept" if cluster.kept else ": exited", DIM))
         elif exited:
-            page.line(
-                ("✗ ", BAD), name, (f": {len(running)} of {len(cluster.servers)} servers running", WARN)
-            )
+            state = f": {len(running)} of {len(cluster.servers)} servers running"
+            page.line(("✗ ", BAD), name, (state, WARN))
         else:
-            page.line(("● ", GOOD), name, f": {words.count_of(len(running), 'server')} running")
+            page.line(("● ", GOOD), name, f": {count_of(len(running), 'server')} running")
         for label, value, style in (
             ("file", clean(cluster.file or "", MAX_MESSAGE), ""),
             ("server", clean(words.server_label(cluster.version) or ""), ""),
-            ("running", words.join_names(running, tables.MAX_NODES), ""),
-            (
-                "exited",
-                words.join_names(exited, tables.MAX_NODES),
-                DIM if cluster.kept and not running else BAD,
-            ),
+            ("running", join_names(running, tables.MAX_NODES), ""),
+            ("exited", join_names(exited, tables.MAX_NODES), DIM if cluster.kept and not running else BAD),
         ):
             if value:
                 page.line((f"  {label.ljust(7)} ", DIM), (value, style), hang=10)

@@ -17,9 +17,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import TYPE_CHECKING, TextIO
 
 from clusterboot.base.slots import ALL_SLOTS
-from clusterboot.base.wording import count_of as count_of
-from clusterboot.base.wording import duration as duration
-from clusterboot.base.wording import join_words
+from clusterboot.base.wording import count_of, join_words
 
 if TYPE_CHECKING:
     from clusterboot.diagnosis.verdict import NodeHealth

@@ -1,8 +1,8 @@
 """A throwaway cluster: servers on free ports, under a guardian that stops them when this process exits.
 
-    with Throwaway(topology, binary, settings) as cluster:    # the servers are starting
-        cluster.wait(timeout=60)                              # they answer
-        await cluster.form(timeout=60)                        # they form a cluster that is Ready
+    with ThrowawayCluster(topology, binary, settings) as cluster:  # the servers are starting
+        cluster.wait(timeout=60)                                   # they answer
+        await cluster.form(timeout=60)                             # they form a cluster that is Ready
         print(cluster.url)
 
 The servers are started before the slow Python imports, which saves time. A node reports cluster_state:fail
@@ -26,18 +26,10 @@ from clusterboot.base.addresses import BUS_OFFSET
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.passwords import LOGIN_SETTINGS, mask_password
 from clusterboot.base.wording import count_of
-from clusterboot.errors import Kind, NodeFailed, Problem, UsageError, usage_error
+from clusterboot.errors import Kind, NodeFailed, Problem, raise_problems, usage_error
 from clusterboot.local.guardian_client import GuardianClient
 from clusterboot.local.launch import exited_problem, read_log, wait_for_servers, with_unprotected_bus
-from clusterboot.local.server import (
-    LOG,
-    Server,
-    bind_error,
-    check_supported,
-    directory_name,
-    is_answering,
-    write_config,
-)
+from clusterboot.local.server import LOG, Server, bind_error, check_supported, directory_name, is_answering
 from clusterboot.topology import MAX_NODES, RESERVED_SETTINGS, Node, Topology
 
 if TYPE_CHECKING:
@@ -107,7 +99,7 @@ def free_ports(count: int, taken: Collection[int] = ()) -> list[int]:
 
 
 def server_settings(topology: Topology, overrides: Sequence[str]) -> tuple[tuple[str, str], ...]:
-    """Return the topology's settings, overridden by "name=value" in `overrides`. Raises UsageError if invalid."""
+    """Return the topology's settings with the "name=value" `overrides`. Raises UsageError if invalid."""
     settings = dict(topology.servers.config)
     problems: list[Problem] = []
 
@@ -127,8 +119,7 @@ def server_settings(topology: Topology, overrides: Sequence[str]) -> tuple[tuple
             refuse(f"{name} is set by clusterboot, because {RESERVED_SETTINGS[name]}.")
         elif name in _AUTH_SETTINGS:
             refuse(f"{name} cannot be set, because the servers in a throwaway cluster have no password.")
-    if problems:
-        raise UsageError(*problems)
+    raise_problems(problems)
     return tuple(settings.items())
 
 
@@ -211,7 +202,7 @@ class ThrowawayCluster:
         wait_for_servers(self._servers, check, self._deadline)
 
     def _is_answering(self, index: int) -> bool:
-        """Return whether a server answers. If it exited because it needs `BUS_PROTECTED_MODE`, restart it with that."""
+        """Return whether a server answers. Restart it if it exited for lack of `BUS_PROTECTED_MODE`."""
         server = self._servers[index]
         if server.port not in self.guardian.server_exits:
             return is_answering(server)
@@ -232,7 +223,7 @@ class ThrowawayCluster:
         topology = topology_on_ports(self.topology, [server.port for server in self._servers])
         fleet = Fleet(topology, lambda node: (None, None), on_exchange=tap)
         try:
-            # `up` needs no helper process to restore lowered settings. If this process is killed, the
+            # `up` needs no helper process to revert lowered settings. If this process is killed, the
             # guardian stops the servers anyway.
             self._deadline.seconds = timeout
             request = UpRequest(topology, fleet, lambda _: None, self._deadline, boost=topology.boost)
@@ -252,13 +243,12 @@ class ThrowawayCluster:
                 (directory / f"{name}.log").write_text(read_log(server, 0), encoding="utf-8")
 
     def _new_server(self, port: int) -> Server:
-        return Server(
-            f"{HOST}:{port}", HOST, port, self.guardian.directory / str(port), settings=self.settings
-        )
+        directory = self.guardian.directory / str(port)
+        return Server(f"{HOST}:{port}", HOST, port, directory, settings=self.settings)
 
     def _start(self, index: int, server: Server) -> None:
         self._servers[index] = server
-        write_config(server)
+        server.write_config()
         self.guardian.send("start", server.port)
 
     def _start_on_another_port(self, index: int) -> None:

@@ -28,8 +28,8 @@ if TYPE_CHECKING:
     from clusterboot.topology import Credential, Tls, Topology
 
 T = TypeVar("T")
-# The addresses of all nodes, the URL of one primary, extra options for a redis-py client, and the `FixtureLock` for
-# a running cluster.
+# The addresses of all nodes, the URL of one primary, extra options for a redis-py client, and the
+# `FixtureLock` for a running cluster.
 ClusterAddress = tuple[tuple[str, ...], str, Mapping[str, Any], "FixtureLock | None"]
 
 _LOOK_SECONDS = 20.0
@@ -56,9 +56,7 @@ def ready_cluster(
     from clusterboot.local.binary import find_server
     from clusterboot.throwaway.cluster import ThrowawayCluster, new_topology
 
-    shape = new_topology(
-        _parse_count("primaries", primaries or "3"), _parse_count("replicas", replicas or "1")
-    )
+    shape = new_topology(_parse_int("primaries", primaries or "3"), _parse_int("replicas", replicas or "1"))
     with ThrowawayCluster(shape, find_server(server, option="--redis-cluster-server PATH")) as throwaway:
         timeout = max(60.0, len(shape.nodes))
         throwaway.wait(timeout)
@@ -130,7 +128,7 @@ def _run_in_thread(work: Coroutine[Any, Any, T]) -> T:
     return call_with_timeout(inf, partial(asyncio.run, work))
 
 
-def _parse_count(name: str, text: str) -> int:
+def _parse_int(name: str, text: str) -> int:
     try:
         return int(text)
     except ValueError:

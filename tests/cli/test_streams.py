@@ -142,7 +142,7 @@ def test_without_a_limit_a_result_waits_for_its_reader(
         connect.read_access(tmp_path / "topology.yaml", connect.ConnectOptions())
         late = threading.Timer(1.5, lambda: result.read(4096))
         late.start()
-        Shell(json=True).print_result(lambda: {"ok": True, "long": "x" * 5_000}, lambda _: None)
+        Shell(json=True).show(lambda: {"ok": True, "long": "x" * 5_000}, lambda _: None)
         late.join()
 
 

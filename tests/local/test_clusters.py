@@ -26,7 +26,7 @@ from clusterboot.errors import NodeFailed, Refused, UsageError
 from clusterboot.local import clusters, process, shutdown
 from clusterboot.local.binary import Binary, find_server
 from clusterboot.local.process import Process
-from clusterboot.local.server import Server, write_config
+from clusterboot.local.server import Server
 from clusterboot.local.spawn_plan import link_saved_keys, plan_starts, server_for
 from clusterboot.local.spawned import (
     SpawnedCluster,
@@ -176,7 +176,7 @@ def test_saved_keys_are_loaded_whatever_the_files_are_called_now(
 ) -> None:
     """Otherwise a server would start empty and overwrite the saved keys when it stops."""
     server = Server("a", "127.0.0.1", 1, tmp_path, settings=tuple((old or {}).items()))
-    write_config(server)
+    server.write_config()
     if old is None:
         (tmp_path / "server.conf").write_text("")
     saved = tmp_path / (old or {}).get("dbfilename", "dump.rdb")
@@ -197,7 +197,7 @@ def test_saved_keys_are_loaded_whatever_the_files_are_called_now(
 def test_the_append_only_file_of_a_killed_server_stays(tmp_path: Path) -> None:
     """The append-only file may have been enabled with CONFIG SET."""
     server = Server("a", "127.0.0.1", 1, tmp_path)
-    write_config(server)
+    server.write_config()
     (tmp_path / "dump.rdb").write_text("saved")
     (log := tmp_path / "appendonly.aof").write_text("newer")
     server = replace(server, settings=(("appendonly", "yes"),))

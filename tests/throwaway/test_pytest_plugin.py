@@ -150,10 +150,10 @@ def test_a_test_that_waits_to_be_alone_comes_before_later_ones(
     monkeypatch.setattr("clusterboot.throwaway.fixture._NOTICE_SECONDS", 0)
     order = []
 
-    def use(turns: FixtureLock, name: str, tell: Callable[[str], None] | None = None) -> None:
-        turns.acquire(exclusive=name == "alone", notify=tell)
+    def use(lock: FixtureLock, name: str, notify: Callable[[str], None] | None = None) -> None:
+        lock.acquire(exclusive=name == "alone", notify=notify)
         order.append(name)
-        turns.release()
+        lock.release()
 
     with (
         FixtureLock("x") as first,
