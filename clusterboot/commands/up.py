@@ -6,7 +6,7 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sized
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -48,9 +48,7 @@ def up(
     """Make a topology's nodes into a Ready cluster."""
     if exit_code and not dry_run:
         raise usage_error("--exit-code needs --dry-run.", "add --dry-run, or omit --exit-code")
-    _check_conflicts(spawn=spawn, dry_run=dry_run, rebalance=rebalance, mesh_only=mesh_only)
-    if take_over and not rebalance:
-        raise usage_error("--take-over needs --rebalance.", "add --rebalance, or omit --take-over")
+    _check_options(take_over, spawn=spawn, dry_run=dry_run, rebalance=rebalance, mesh_only=mesh_only)
     access = read_access(file, options, strategy, _check_slots if rebalance else lambda topology: None)
     warnings, spawned, save_value, list_added = access.warnings, None, None, None
     if rebalance and options.timeout is None:
@@ -95,8 +93,8 @@ def up(
     return status
 
 
-def _check_conflicts(*, spawn: bool, dry_run: bool, rebalance: bool, mesh_only: bool) -> None:
-    """Raise UsageError for options that conflict."""
+def _check_options(take_over: Sized, *, spawn: bool, dry_run: bool, rebalance: bool, mesh_only: bool) -> None:
+    """Raise UsageError for options that conflict or that need another option."""
     if spawn and dry_run:
         message = "--dry-run changes nothing, so it cannot be combined with --spawn, which starts servers."
         raise usage_error(message, "use only one of them; 'clusterboot plan' needs no servers")
@@ -104,6 +102,8 @@ def _check_conflicts(*, spawn: bool, dry_run: bool, rebalance: bool, mesh_only: 
         message = "--rebalance moves slots, so it cannot be combined with --meet-only, "
         message += "which only joins nodes."
         raise usage_error(message, "use only one of them")
+    if take_over and not rebalance:
+        raise usage_error("--take-over needs --rebalance.", "add --rebalance, or omit --take-over")
 
 
 def _check_slots(topology: Topology) -> None:

@@ -104,7 +104,7 @@ def test_the_default_of_timeout_bounds_a_rebalance_only_while_nothing_moves(
     assert (request.rebalance, request.deadline.seconds) == (rebalance, timeout or 60.0)
     assert request.deadline.bounded == bounded
     assert (request.fleet._deadline is not None) == bounded
-    assert request.helper._beats != bounded
+    assert request.helper._heartbeats != bounded
     assert bool(lowered_priority) == rebalance
 
 

@@ -604,7 +604,7 @@ def sleeper(tmp_path: Path) -> Iterator[Process]:
         child.kill()
 
 
-@pytest.mark.parametrize("forged", [{"started": "1"}, {}], ids=["pid", "pid and start"])
+@pytest.mark.parametrize("forged", [{"start_time": "1"}, {}], ids=["pid", "pid and start"])
 def test_a_process_with_its_pid_is_left_alone(
     forged: dict[str, str], file: Path, sleeper: Process, monkeypatch: pytest.MonkeyPatch
 ) -> None:

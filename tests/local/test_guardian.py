@@ -174,12 +174,12 @@ def test_where_orphans_go_to_init_the_group_of_the_command_is_ended(tmp_path: Pa
     """As on macOS, this covers a process that was known before and one that is found only by its group."""
     code = f"""
 import os, subprocess, time
-from clusterboot.local.cleanup import Family
+from clusterboot.local.cleanup import ProcessTree
 script = "sleep 600 & echo $! >{tmp_path}/orphan; trap : TERM; sleep 0.2"
 shell = subprocess.Popen(["sh", "-c", script], process_group=0)
-family = Family(False, group=shell.pid)
+tree = ProcessTree(False, group=shell.pid)
 shell.wait()
-family.end(5.0)
+tree.terminate(5.0)
 """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=20)
     orphan = pid_in(tmp_path / "orphan")
@@ -198,7 +198,7 @@ def test_the_guardian_starts_without_site_packages_and_without_what_is_slow() ->
     loaded = set(done.stdout.split())
     assert not slow & loaded
     own_modules = {name for name in loaded if name.startswith("clusterboot.")}
-    assert own_modules == {f"clusterboot.local{name}" for name in ("", ".remains", ".guardian")}
+    assert own_modules == {f"clusterboot.local{name}" for name in ("", ".cleanup", ".guardian")}
 
 
 def test_a_child_that_ends_just_before_the_guardian_waits_is_noticed() -> None:

@@ -121,7 +121,7 @@ with live.reporter(err, clock=lambda: now[0]) as reporter:
     for seconds, event in story():
         now[0] += seconds
         reporter(event)
-problems.errors(err, [Problem("x", "größer → kaputt.")])
+problems.print_errors(err, [Problem("x", "größer → kaputt.")])
 """
 
 

@@ -100,7 +100,7 @@ def test_processes_of_xdist_take_turns_at_a_running_cluster(pytester: pytest.Pyt
 
         def pytest_runtest_protocol(item):
             wanted = fcntl.LOCK_EX if item.originalname == "test_alone" else fcntl.LOCK_SH
-            assert pytest_plugin._turns(item.config)._lock == wanted
+            assert pytest_plugin._session_lock(item.config)._mode == wanted
         """
     )
     pytester.makepyfile(
