@@ -92,9 +92,8 @@ class Actor:
             for start in range(0, len(planned), _MAX_PIPELINED):
                 batch = planned[start : start + _MAX_PIPELINED]
                 try:
-                    replies = await self._fleet.ask(
-                        node, *(command_for(step, views) for step in batch), *then
-                    )
+                    commands = [command_for(step, views) for step in batch]
+                    replies = await self._fleet.ask(node, *commands, *then)
                 except NodeFailed as error:
                     self.failures[node] = error.problems[0]
                     return

@@ -1,8 +1,8 @@
-"""Changes ("borrows") node settings for the duration of a run, and restores them at the end.
+"""Changes ("borrows") node settings for the duration of a run, and reverts them at the end.
 
-The boost lowers timers while a cluster forms. In a live cluster, a run holds (overrides) settings on single
+The boost lowers timers while a cluster forms. In a live cluster, a run overrides settings on single
 nodes instead, for example to turn off elections (`nodes.borrowed`). Each node keeps its original values in a
-number, the mark, so any later run can `restore` them. A helper process does so if this process is killed.
+number, the mark, so any later run can `revert` them. A helper process does so if this process is killed.
 """
 
 from __future__ import annotations
@@ -19,50 +19,42 @@ from clusterboot.base.wording import count_of, join_some
 from clusterboot.control.revert import Configurator, Reverter
 from clusterboot.errors import Kind, NodeFailed, Problem, node_problem, warning
 from clusterboot.nodes import borrowed, timeouts
-from clusterboot.nodes.borrowed import (
-    BARRIER,
-    DISKLESS_LOAD,
-    JOB_LOG,
-    NODE_TIMEOUT,
-    SYNC_DELAY,
-    Settings,
-    decode_mark,
-)
+from clusterboot.nodes.borrowed import BARRIER, DISKLESS_LOAD, JOB_LOG, NODE_TIMEOUT, Settings, decode_mark
 from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.results import BoostReport
 from clusterboot.wire.ask import CLUSTER_INFO, FAST_POLL_SECONDS, Asker, as_text, now, poll_while
 
-# Max seconds for restoring settings that an interrupted run left lowered in a live cluster.
+# Max seconds for reverting settings that an interrupted run left lowered in a live cluster.
 _EARLY_REVERT_SECONDS = 5.0
-# Max seconds for one more change to a node's timeout, and (_REJOINS) for a new primary to keep its low one.
+# Max seconds for one more change to a node's timeout, and for a new primary to keep its low one.
 _SET_TIMEOUT_SECONDS, _REJOIN_WAIT_SECONDS = 5.0, 0.3
 
 
 class Helper(Protocol):
-    """A process that restores settings if this process dies first (`helper_client.HelperClient`)."""
+    """A process that reverts settings if this process dies first (`helper_client.HelperClient`)."""
 
     async def start(self) -> None:
         """Start the helper if necessary, and wait until it is ready. Raises OSError if it cannot start."""
 
     def stop(self) -> None:
-        """Stop the helper, because nothing is left to restore."""
+        """Stop the helper, because nothing is left to revert."""
 
 
 class Boost:
-    """Changes settings on nodes, and tracks the changes until they are restored.
+    """Changes settings on nodes, and tracks the changes until they are reverted.
 
-    `warnings` report settings that were restored on behalf of another run, or could not be held or restored.
-    `revert_problem` is the problem for settings that could not be restored.
+    `warnings` report settings that were reverted on behalf of another run, or could not be borrowed or
+    reverted. `revert_problem` is the problem for settings that could not be reverted.
     """
 
     def __init__(self, fleet: Asker, names: Iterable[str], helper: Helper | None = None) -> None:
-        """Without a `helper`, settings that a killed run leaves lowered are restored by the next run."""
+        """Without a `helper`, settings that a killed run leaves lowered are reverted by the next run."""
         self._fleet = fleet
         self._names = tuple(names)
         self._helper = helper
         self._config = Configurator(fleet)
-        # Original values by node. `_lowered` has the nodes with lowered timers, `_borrowed` the live nodes with
-        # overridden settings, and `_once_lowered` the nodes that were lowered and have been restored.
+        # Original values by node. `_lowered` has the nodes with lowered timers, `_borrowed` the live nodes
+        # with overridden settings, and `_once_lowered` the nodes that were lowered and have been reverted.
         self._lowered: dict[str, Settings] = {}
         self._borrowed: dict[str, Settings] = {}
         self._once_lowered: dict[str, Settings] = {}
@@ -70,9 +62,7 @@ class Boost:
         self._left_lowered: dict[str, bool] = {}
         self._reverted: set[str] = set()
         self._low_values: dict[str, str] = {}  # the values of the lowered timers
-        self.high_timeout_ms = (
-            0  # the timeout in ms for large or busy clusters, even if a node's original is lower
-        )
+        self.high_timeout_ms = 0  # for large or busy clusters, even if a node's original timeout is lower
         self._too_low: set[str] = set()  # nodes whose timeout may be below `high_timeout_ms`
         self._last_timeout: dict[str, str] = {}  # the timeout last set on each node
         self._reason: str | None = None  # why a node was not lowered
@@ -80,12 +70,12 @@ class Boost:
         self.revert_problem: Problem | None = None
 
     def adopt_lowered(self, views: Views) -> None:
-        """Record the nodes that another run left lowered, so that this run restores them."""
+        """Record the nodes that another run left lowered, so that this run reverts them."""
         self._left_lowered |= dict.fromkeys(borrowed.lowered_nodes(views), True)
 
     @property
     def must_revert(self) -> bool:
-        """Whether there is something to restore."""
+        """Whether there is something to revert."""
         return bool(self._lowered or self._borrowed) or any(self._left_lowered.values())
 
     def handshake_seconds(self, minimum: float) -> float:
@@ -111,10 +101,8 @@ class Boost:
             self._reason = reason
             return max(view.node_timeout for view in views.values())
         linked = len(views) if linking else 0
-        self._low_values, self.high_timeout_ms = (
-            borrowed.boost_settings(linked),
-            timeouts.high_timeout(linked),
-        )
+        self._low_values = borrowed.boost_settings(linked)
+        self.high_timeout_ms = timeouts.high_timeout(linked)
         timeout = int(self._low_values[NODE_TIMEOUT])
         start = now()
 
@@ -142,9 +130,8 @@ class Boost:
             wanted = borrowed.lowered_values(original, max_timeout, self.high_timeout_ms)
             if wanted is None:
                 key = borrowed.oversized_setting(original) or NODE_TIMEOUT
-                self._reason = (
-                    f"{view.name} has {key} {original.get(key, 'hidden')}, which a run cannot restore"
-                )
+                value = original.get(key, "hidden")
+                self._reason = f"{view.name} has {key} {value}, which a run cannot restore"
                 return view.node_timeout
             self._last_timeout[view.name] = wanted[NODE_TIMEOUT]
             refused = await self._override(originals, view.name, original, wanted)
@@ -157,11 +144,11 @@ class Boost:
     async def _override(
         self, originals: dict[str, Settings], name: str, original: Settings, wanted: Settings
     ) -> str | None:
-        """Set `wanted` on a node and save its original values, `original`, in `originals`; return any error text."""
+        """Set `wanted` on a node and save its `original` values in `originals`; return any error text."""
         # Record the values before sending, because the reply may be lost.
         originals[name] = original
         current, refused = await self._config.write(name, wanted)
-        # If the error only means that another client just changed one value, the rest still need restoring.
+        # If the error only means that another client just changed one value, the rest still need reverting.
         if refused is not None and borrowed.is_reverted(original, current):
             del originals[name]
         return refused
@@ -176,9 +163,8 @@ class Boost:
         if high := timeouts.raised_timeout(int(self._low_values[NODE_TIMEOUT]), answer_seconds):
             self._too_low |= self._lowered.keys() if high > self.high_timeout_ms else set()
             self.high_timeout_ms, self._low_values[NODE_TIMEOUT] = high, str(high)
-        await self._set_timeouts(
-            self._too_low.intersection(self._lowered).difference(away), self.high_timeout_ms
-        )
+        due = self._too_low.intersection(self._lowered).difference(away)
+        await self._set_timeouts(due, self.high_timeout_ms)
 
     async def nudge(self, names: Collection[str]) -> float | None:
         """Make nodes with the high timeout ping all their peers; return the seconds taken (None: no pings).
@@ -205,11 +191,8 @@ class Boost:
         """
         usual = int(self._low_values.get(NODE_TIMEOUT, "0"))
         timeout = borrowed.relaxed_timeout(usual)
-        low = [
-            name
-            for name, original in self._lowered.items()
-            if to_int(original[NODE_TIMEOUT]) > usual and not self.high_timeout_ms
-        ]
+        lowered = {} if self.high_timeout_ms else self._lowered
+        low = [name for name, original in lowered.items() if to_int(original[NODE_TIMEOUT]) > usual]
         in_effect = await self._set_timeouts(low, timeout)
         if not any(in_effect):
             return None
@@ -226,7 +209,7 @@ class Boost:
     async def lower_new_primaries(self, views: Iterable[View]) -> list[str]:
         """Lower all timers but the timeout on a live cluster's new primaries; return those that accepted.
 
-        This prepares for `end_rejoin_delay`. These nodes are tracked and restored like those passed to `borrow`.
+        This prepares for `end_rejoin_delay`. These nodes are tracked and reverted as in `borrow`.
         """
         views, reason = tuple(views), self._reason
         if views and await self._start_helper() is None:
@@ -253,14 +236,14 @@ class Boost:
     async def _set_timeout(self, name: str, timeout: int) -> int | None:
         """Set a new timeout and return it: 0 if it was rejected or left unchanged, None if there is no reply.
 
-        The timeout is changed only if a run set the current one. Otherwise another run may have restored the
+        The timeout is changed only if a run set the current one. Otherwise another run may have reverted the
         node, and that must not be undone.
         """
         original = self._lowered.get(name) or self._borrowed[name]
         wanted = borrowed.lowered_values(original, timeout, self.high_timeout_ms)
         assert wanted is not None, "it was lowered before"
         # Skip the delay: it is already low, or the user has put full syncs on hold (`safety/held_syncs`).
-        wanted.pop(SYNC_DELAY, None)
+        wanted.pop(borrowed.SYNC_DELAY, None)
         with suppress(NodeFailed, TimeoutError):
             async with asyncio.timeout(_SET_TIMEOUT_SECONDS):
                 current, _ = await self._config.read(name)
@@ -276,7 +259,7 @@ class Boost:
     async def skip(self, reason: str, views: Mapping[str, View]) -> float:
         """Skip the boost for `reason`; return the node timeout now in effect, in seconds.
 
-        If any node holds keys, the cluster is in use, so settings that another run left lowered are restored
+        If any node holds keys, the cluster is in use, so settings that another run left lowered are reverted
         now instead of at the end of this run.
         """
         self._reason = reason
@@ -304,8 +287,9 @@ class Boost:
 
         `slot_stats` ("yes" or "cpu") turns on per-slot CPU statistics. `job_log` shortens the migration log.
 
-        `revert_borrowed` or `restore` undoes this. Nodes that lack the setting or already have it off are skipped. If
-        a setting cannot be changed, `warnings` says why. Raises NodeFailed if a node does not answer.
+        `revert_borrowed` or `revert` undoes this. Nodes that lack the setting or already have it off are
+        skipped. If a setting cannot be changed, `warnings` says why. Raises NodeFailed if a node does not
+        answer.
         """
         names = tuple(names)
         if not names:
@@ -334,13 +318,8 @@ class Boost:
                 self._borrowed[name] = before
         if refused is not None:
             what = "elections" if options["elections"] else "replica migration"
-            what = (
-                "track load"
-                if slot_stats
-                else f"lower {JOB_LOG}"
-                if options["job_log"]
-                else f"turn off {what}"
-            )
+            what = f"lower {JOB_LOG}" if options["job_log"] else f"turn off {what}"
+            what = "track load" if slot_stats else what
             message = f"could not temporarily {what} on {name}: {refused}."
             self.warnings.append(warning("not-held", message, name))
 
@@ -353,7 +332,7 @@ class Boost:
             await self._revert(Reverter(self._fleet, originals, originals))
 
     async def revert(self) -> bool:
-        """Restore everything, waiting for nodes that do not answer. The caller sets the time limit.
+        """Revert everything, waiting for nodes that do not answer. The caller sets the time limit.
 
         Returns True if there was no need to wait for a failing, silent or syncing node. Otherwise the cluster
         may no longer be Ready. Raises NodeFailed if a node rejects its original values and so stays lowered.
@@ -374,7 +353,7 @@ class Boost:
         return Reverter(self._fleet, everyone, {**self._lowered, **self._borrowed})
 
     def finish_revert(self, reverter: Reverter) -> None:
-        """Record which nodes are restored and which are not; dismiss the helper once all are."""
+        """Record which nodes are reverted and which are not; stop the helper once all are."""
         self._record_reverted(reverter)
         if reverter.not_reverted:
             self.revert_problem = self._not_reverted_problem(reverter.not_reverted)
@@ -394,7 +373,7 @@ class Boost:
             problem = warning("lowered-timers-found", message, others[0], kind=Kind.SETTINGS_LOWERED)
             self.warnings.append(problem)
         self._reverted |= set(reverter.reverted)
-        # The same run may lower or hold them again.
+        # The same run may lower or borrow from them again.
         for name in reverter.reverted:
             self._borrowed.pop(name, None)
             if name in self._lowered:
@@ -403,7 +382,7 @@ class Boost:
             self.high_timeout_ms = 0
 
     def _not_reverted_problem(self, reasons: Mapping[str, str]) -> Problem:
-        """Return the problem for nodes that were not restored; `reasons` says why, by node."""
+        """Return the problem for nodes that were not reverted; `reasons` says why, by node."""
         name, self._reason = next(iter(reasons.items()))
         hint = f"run '{UP}' to restore the settings"
         if self._helper is not None and (self._lowered or self._borrowed):
@@ -414,7 +393,7 @@ class Boost:
         return node_problem("not-given-back", message, name, hint=hint, kind=Kind.NOT_REVERTED)
 
     def report(self) -> BoostReport:
-        """Return a report of what has been lowered and restored so far."""
+        """Return a report of what has been lowered and reverted so far."""
         lowered = {**self._once_lowered, **self._lowered}
         nodes = set(lowered or self._left_lowered)
         settings = {}

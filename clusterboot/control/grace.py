@@ -1,4 +1,4 @@
-"""Handles a run that stops early: restores node settings within a grace period, and reports what was done."""
+"""Handles a run that stops early: reverts node settings within a grace period, and reports what was done."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from clusterboot.control.boost import Boost
 from clusterboot.errors import ClusterbootError, Exit, Interrupted
 from clusterboot.wire.ask import finish_tasks
 
-# Max seconds for restoring settings when a run stops early. After that, the helper process takes over.
+# Max seconds for reverting settings when a run stops early. After that, the helper process takes over.
 GRACE_SECONDS = 1.6
 _STABLE_WAIT_SECONDS = 1.0
 
@@ -32,10 +32,10 @@ async def revert_on_failure(
     explain_error: Callable[[BaseException], Awaitable[BaseException]],
     adopt_lowered: Callable[[], Awaitable[None]] | None = None,
 ) -> AsyncIterator[None]:
-    """If the block fails or is canceled, restore all settings that `boost` knows of within GRACE seconds.
+    """If the block fails or is canceled, revert all settings that `boost` knows of within GRACE_SECONDS.
 
     `adopt_lowered` runs first, to tell `boost` which nodes a killed run left lowered. While the settings are
-    being restored, `explain_error` turns the block's error into the error to raise.
+    being reverted, `explain_error` turns the block's error into the error to raise.
     """
 
     async def revert() -> None:
@@ -53,32 +53,31 @@ async def revert_on_failure(
         try:
             final_error = await explain_error(error)
         except asyncio.CancelledError as interruption:
-            final_error = interruption  # restoring still runs to completion
+            final_error = interruption  # reverting still runs to completion
         try:
             await reverting
         except (asyncio.CancelledError, Interrupted) as interruption:
-            final_error = interruption  # by now, restoring has done all that it can
+            final_error = interruption  # by now, reverting has done all that it can
         raise with_revert_problem(boost, final_error) from error.__cause__
 
 
 async def revert_within_grace(boost: Boost) -> None:
-    """Restore as much as possible within GRACE seconds, even if canceled.
+    """Revert as much as possible within GRACE_SECONDS, even if canceled.
 
-    Afterward, `boost.not_restored` is the problem for any settings that could not be restored.
+    Afterward, `boost.revert_problem` is the problem for any settings that could not be reverted.
     """
     if boost.revert_problem is not None or not boost.must_revert:
         return
     reverter = boost.reverter()
-    cancelled = await finish_tasks(
-        [asyncio.ensure_future(reverter.run(stable_wait=_STABLE_WAIT_SECONDS))], GRACE_SECONDS
-    )
+    reverting = asyncio.ensure_future(reverter.run(stable_wait=_STABLE_WAIT_SECONDS))
+    cancelled = await finish_tasks([reverting], GRACE_SECONDS)
     boost.finish_revert(reverter)
     if cancelled is not None:
         raise with_revert_problem(boost, cancelled)
 
 
 def with_revert_problem(boost: Boost, error: BaseException) -> BaseException:
-    """Return the exception to raise instead of `error`, so that unrestored settings are always reported."""
+    """Return the exception to raise instead of `error`, so that unreverted settings are always reported."""
     if (problem := boost.revert_problem) is None or problem in getattr(error, "problems", ()):
         return error
     if isinstance(error, asyncio.CancelledError):

@@ -1,11 +1,11 @@
-"""The helper process, which restores lowered settings if clusterboot dies first.
+"""The helper process, which reverts lowered settings if clusterboot dies first.
 
 `helper_client` starts the helper in a new session before anything is lowered. The helper acts when its
-standard input closes, or after `seconds` without a heartbeat (BEAT), so a suspended clusterboot counts as
+standard input closes, or after `seconds` without a HEARTBEAT, so a suspended clusterboot counts as
 dead. It reads the original values from the nodes themselves. During its first second the helper imports
 almost nothing, because it competes with clusterboot for CPU.
 
-Input: marshaled (sys.path, seconds, pickled (topology, credentials, tap)). Output: one byte when ready.
+Input: marshaled (sys.path, seconds, pickled (topology, credentials, on_exchange)). Output: READY.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _IGNORED_SIGNALS = (
 
 
 def main() -> None:
-    """Wait for clusterboot to exit, then restore any settings that it left lowered."""
+    """Wait for clusterboot to exit, then revert any settings that it left lowered."""
     for signum in _IGNORED_SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
     os.write(1, READY)
@@ -51,7 +51,7 @@ def main() -> None:
 
 
 def _wait_for_eof(seconds: float) -> bool:
-    """Return True when clusterboot exits, or False after `seconds` without a BEAT."""
+    """Return True when clusterboot exits, or False after `seconds` without a HEARTBEAT."""
     while select.select([0], [], [], seconds)[0]:
         if not os.read(0, len(HEARTBEAT)):
             return True
@@ -59,7 +59,7 @@ def _wait_for_eof(seconds: float) -> bool:
 
 
 def _prepare_revert(pickled: bytes) -> Callable[[], None]:
-    """Import and read everything needed to restore settings; return the function that restores them."""
+    """Import and read everything needed to revert settings; return the function that reverts them."""
     import asyncio
     import pickle
 

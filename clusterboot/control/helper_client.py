@@ -1,4 +1,4 @@
-"""Starts the helper process (`helper`), and stops it once all settings are restored."""
+"""Starts the helper process (`helper`), and stops it once all settings are reverted."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _HEARTBEAT_SECONDS = 5.0
 
 
 class HelperClient:
-    """Controls a helper process that restores lowered settings if this process dies."""
+    """Controls a helper process that reverts lowered settings if this process dies."""
 
     def __init__(
         self,
@@ -42,8 +42,8 @@ class HelperClient:
 
         The helper passes the commands that it sends to `on_exchange`, which must be picklable.
 
-        With `heartbeats`, this process counts as dead only once its event loop has not run for `seconds`. A run
-        can then take any amount of time, and the helper still notices if it is suspended.
+        With `heartbeats`, this process counts as dead only once its event loop has not run for `seconds`. A
+        run can then take any amount of time, and the helper still notices if it is suspended.
         """
         self._arguments = (topology, dict(credentials), on_exchange)
         self._seconds = seconds
@@ -63,8 +63,7 @@ class HelperClient:
     def kill_if_unused(self) -> None:
         """Kill the helper if it was launched but `start` was never called."""
         launched, self._launched = self._launched, None
-        if launched is not None:
-            _kill(launched)
+        _kill(launched)
 
     async def start(self) -> None:
         """Start the helper if necessary, and wait until it is ready. Raises OSError if it cannot start."""
@@ -97,17 +96,17 @@ class HelperClient:
                 os.write(descriptor, HEARTBEAT)
 
     def stop(self) -> None:
-        """Kill the helper once everything is restored. A normal exit can take seconds on a busy machine."""
+        """Kill the helper once everything is reverted. A normal exit can take seconds on a busy machine."""
         if self._heartbeat_task is not None:
             self._heartbeat_task.cancel()
         process, self._process = self._process, None
-        if process is not None:
-            _kill(process)
+        _kill(process)
 
 
-def _kill(process: subprocess.Popen[bytes]) -> None:
-    with process:
-        process.kill()
+def _kill(process: subprocess.Popen[bytes] | None) -> None:
+    if process is not None:
+        with process:
+            process.kill()
 
 
 def _popen() -> subprocess.Popen[bytes]:

@@ -30,10 +30,10 @@ from clusterboot.nodes.views import Views, to_int
 from clusterboot.wire.ask import Asker, as_text, ask_or_raise
 from clusterboot.wire.replies import Command, FilteredCommand
 
-# How many nodes hold the lock. These arbiters are the members with the lowest IDs. One would not be enough,
+# How many nodes carry the lock. These arbiters are the members with the lowest IDs. One would not be enough,
 # because it may restart or leave the cluster during the run.
 _ARBITER_COUNT = 3
-# A competing run may be about to back off, so check up to _LOOKS times, _PAUSE seconds apart.
+# A competing run may be about to back off, so check up to _ATTEMPTS times, _RETRY_SECONDS apart.
 _ATTEMPTS, _RETRY_SECONDS = 3, 0.1
 # Seconds between checks of the name. The checks also keep the connection from being closed as idle, because
 # a server's `timeout` is at least one second.
@@ -216,7 +216,7 @@ async def _keep_alive(lock: Lock) -> AsyncIterator[None]:
     except BaseException as error:
         # If a signal also arrived, the block was canceled twice.
         if lost and not block.uncancel():
-            # Keep the block's own problems too, such as settings that it could not restore.
+            # Keep the block's own problems too, such as settings that it could not revert.
             raise Refused(*lost[0].problems, *getattr(error, "problems", ())) from None
         raise
     finally:
@@ -237,11 +237,8 @@ async def _find_active_run(fleet: Asker, nodes: Sequence[str], token: str) -> Pr
     """Return the refusal if any of `nodes` lists a run in state `moves` whose token is not `token`."""
     others = [(name, client) for name, client in await _list_clients(fleet, nodes) if client.token != token]
     moving = next((client.token for _, client in others if client.state == "moves"), None)
-    return (
-        _other_run_refusal({name: client for name, client in others if client.token == moving})
-        if moving
-        else None
-    )
+    clients = {name: client for name, client in others if client.token == moving}
+    return _other_run_refusal(clients) if moving else None
 
 
 async def _list_clients(fleet: Asker, nodes: Sequence[str]) -> list[tuple[str, Client]]:
@@ -252,7 +249,7 @@ async def _list_clients(fleet: Asker, nodes: Sequence[str]) -> list[tuple[str, C
 
 
 def _arbiters(views: Views, leaving: Collection[str] = ()) -> list[str]:
-    """Return the nodes that hold the lock, in the order in which every run acquires them.
+    """Return the nodes that carry the lock, in the order in which every run acquires them.
 
     Two runs can see each other only if they share an arbiter. But other runs may not know the nodes with the
     lowest IDs: a new node may not have joined yet, and a retiring node may already be forgotten. So the

@@ -1,13 +1,13 @@
-"""Restores the settings that a run changed on nodes, both after a normal run and after a killed one.
+"""Reverts the settings that a run changed on nodes, both after a normal run and after a killed one.
 
 All it needs is each node's mark, the number that stores the node's original values (`nodes.borrowed`).
 
 The order matters: if elections came back on while timeouts are low, a replica would replace a primary that is
 merely slow. So there are three steps:
 
-1. Wait briefly until the cluster is calm, which means that no node reports failing slots.
-2. Restore the timeouts.
-3. Restore each node's other settings in one command. A replica waits until no node reports its primary as
+1. Wait briefly until the cluster is stable, which means that no node reports failing slots.
+2. Revert the timeouts.
+3. Revert each node's other settings in one command. A replica waits until no node reports its primary as
    failing, but only for twice the timeout. A primary that is still failing then is dead and should fail over.
 
 If a run turned off a live node's elections, step 3 also waits for that node's sync, up to the same limit.
@@ -25,8 +25,7 @@ from clusterboot.nodes.borrowed import NODE_TIMEOUT, Settings, decode_mark, mark
 from clusterboot.nodes.parsing import parse_fields, parse_nodes
 from clusterboot.nodes.views import Peer, to_int
 from clusterboot.wire.ask import CLUSTER_INFO, CLUSTER_NODES, REPLICATION, Asker, as_text, now
-from clusterboot.wire.replies import Command, Rejected, Reply, as_list
-from clusterboot.wire.replies import parse_config as settings_in
+from clusterboot.wire.replies import Command, Rejected, Reply, as_list, parse_config
 
 # Appears in the error reply of every server that accepts only one setting per command.
 _ARITY_ERROR = "number of arguments"
@@ -78,9 +77,7 @@ class Configurator:
         if wrong is None:
             return current, None
         # Find the values that this call changed. Leave alone any that a user set at the same moment.
-        applied = [
-            key for key, value in settings.items() if current.get(key) == value != before.get(key, value)
-        ]
+        applied = [key for key, new in settings.items() if current.get(key) == new != before.get(key, new)]
         if applied:
             # An older server applied some settings. Roll them back in reverse, so that the mark goes last.
             changed = {key: before[key] for key in reversed(applied)}
@@ -100,10 +97,10 @@ def _in_transaction(commands: Sequence[Command]) -> tuple[Command, ...]:
 def _parse_settings(replies: Sequence[Reply]) -> dict[str, str]:
     """Return the settings in CONFIG GET replies, including replies nested in an EXEC reply."""
     answers = [answer for reply in replies for answer in (reply, *as_list(reply))]
-    return {key: value for key, value in settings_in(*answers).items() if key in borrowed.SETTINGS}
+    return {key: value for key, value in parse_config(*answers).items() if key in borrowed.SETTINGS}
 
 
-# Max seconds to wait for the cluster to be calm while timers are low.
+# Max seconds to wait for the cluster to be stable while timers are low.
 STABLE_WAIT_SECONDS = 1.5
 _MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.1, 1.0
 # Max seconds to wait for a reply: normally, and from a node that did not answer last time.
@@ -136,11 +133,11 @@ class _NodeState(NamedTuple):
 
 
 class Reverter:
-    """One attempt to restore the original settings on all nodes that have a mark.
+    """One attempt to revert the settings on all nodes that have a mark.
 
     `reverted` lists the nodes that have their original values again, and `not_reverted` the rest, with the
     reason. Both are valid at any time, even after `run` is canceled. `waited` means that it had to wait for a
-    node, for example because the cluster was not calm.
+    node, for example because the cluster was not stable.
     """
 
     def __init__(
@@ -161,17 +158,17 @@ class Reverter:
 
     @property
     def not_reverted(self) -> dict[str, str]:
-        """The nodes that are not known to be restored, with the reason."""
+        """The nodes that are not known to be reverted, with the reason."""
         reason = "a primary is failing or was failing a moment ago" if self._looked else "time ran out"
         unsynced = {name: f"{name} has not finished its sync" for name in self._unsynced_nodes()}
         pending = {name: self._refused.get(name, unsynced.get(name, reason)) for name in self._pending()}
         return {**pending, **(self._silent if self._looked else dict.fromkeys(self.names, reason))}
 
     async def run(self, *, stable_wait: float = STABLE_WAIT_SECONDS, retry_seconds: float = 0.0) -> None:
-        """Restore all marked nodes; return when none are left or when waiting longer would not help.
+        """Revert all marked nodes; return when none are left or when waiting longer would not help.
 
-        Waits up to `stable_wait` seconds for a calm cluster before restoring timeouts. Keeps retrying for twice the
-        longest timeout. Nodes that do not answer are retried for at least `retry_seconds` seconds. Never raises.
+        Waits up to `stable_wait` seconds for a stable cluster before reverting timeouts. Retries for twice
+        the longest timeout, and for at least `retry_seconds` if a node does not answer. Never raises.
         """
         start = now()
         await self._poll(self.names)
@@ -203,11 +200,8 @@ class Reverter:
 
     def _longest_timeout(self) -> float:
         """The longest original timeout of any marked node, in seconds."""
-        originals = [
-            {**state.settings, **state.original}
-            for state in self._states.values()
-            if state.original is not None
-        ]
+        states = self._states.values()
+        originals = [{**state.settings, **state.original} for state in states if state.original is not None]
         return max([to_int(original.get(NODE_TIMEOUT, "")) / 1000 for original in originals], default=0.0)
 
     def _is_stable(self) -> bool:
@@ -229,11 +223,8 @@ class Reverter:
 
     def _unsynced_nodes(self) -> set[str]:
         """The nodes whose elections a run has turned off, and that do not have their shard's data yet."""
-        return {
-            name
-            for name, state in self._states.items()
-            if borrowed.is_pinned_until_synced(state.settings) and not state.synced
-        }
+        syncing = (name for name, state in self._states.items() if not state.synced)
+        return {name for name in syncing if borrowed.is_pinned_until_synced(self._states[name].settings)}
 
     async def _poll(self, names: Iterable[str], *, with_peers: bool = False) -> None:
         """Query the nodes' settings and whether anything is failing; `with_peers` adds CLUSTER NODES."""
@@ -243,8 +234,8 @@ class Reverter:
             seconds = _SILENT_SECONDS if name in self._silent else self._timeout
             try:
                 async with asyncio.timeout(seconds):
-                    settings, (replication, *replies) = await self._config.read(name, *more)
-                self._states[name] = _NodeState(settings, _is_synced(replication), *_parse_health(replies))
+                    settings, replies = await self._config.read(name, *more)
+                self._states[name] = _parse_state(settings, *replies)
                 self._silent.pop(name, None)
             except NodeFailed as error:
                 self._record_silent(name, error.problems[0].message.removesuffix("."))
@@ -255,10 +246,7 @@ class Reverter:
         self._looked = True
         lowered = self._lowered.keys() & self._states.keys() - set(self.reverted)
         unmarked = {name: self._lowered[name] for name in lowered if self._states[name].original is None}
-        marks = {
-            name: mark_repair_values(original, self._states[name].settings)
-            for name, original in unmarked.items()
-        }
+        marks = {name: mark_repair_values(unmarked[name], self._states[name].settings) for name in unmarked}
         await self._write(marks)
         # A node with no lowered values, for example after a restart, needs no change.
         for name, original in unmarked.items():
@@ -271,9 +259,8 @@ class Reverter:
         self._states.pop(name, None)
 
     async def _revert(self, names: Iterable[str], select: Callable[[Settings], Settings]) -> None:
-        await self._write(
-            {name: select(self._states[name].settings) for name in names if name in self._states}
-        )
+        answering = (name for name in names if name in self._states)
+        await self._write({name: select(self._states[name].settings) for name in answering})
 
     async def _write(self, wanted: Mapping[str, Settings]) -> None:
         async def write(name: str, values: Settings) -> None:
@@ -291,17 +278,13 @@ class Reverter:
         await asyncio.gather(*(write(name, values) for name, values in wanted.items() if values))
 
 
-def _is_synced(reply: Reply) -> bool:
-    return parse_fields(reply).get("master_link_status", "up") == "up"
-
-
-def _parse_health(replies: list[Reply]) -> tuple[bool, tuple[Peer, ...]]:
-    """Return whether a node sees no failing slots, and its peers. An unknown state does not count as calm."""
-    fields = parse_fields(replies[0])
-    stable = "cluster_state" in fields and all(
-        fields.get(f"cluster_slots_{what}", "0") == "0" for what in ("pfail", "fail")
-    )
+def _parse_state(settings: Settings, replication: Reply, cluster: Reply, nodes: Reply = "") -> _NodeState:
+    """Return a node's state from its replies. An unknown cluster state does not count as stable."""
+    fields = parse_fields(replication, cluster)
+    synced = fields.get("master_link_status", "up") == "up"
+    failing = any(fields.get(f"cluster_slots_{what}", "0") != "0" for what in ("pfail", "fail"))
+    stable = "cluster_state" in fields and not failing
     try:
-        return stable, parse_nodes("".join(map(as_text, replies[1:])))
+        return _NodeState(settings, synced, stable, parse_nodes(as_text(nodes)))
     except ValueError:
-        return stable, ()
+        return _NodeState(settings, synced, stable, ())

@@ -1,4 +1,4 @@
-"""Makes nodes write their memory to disk, so that a restart changes nothing. `nodes/data_files` decides when."""
+"""Makes nodes write their memory to disk, so that a restart changes nothing. `nodes/data_files` says when."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def read_disk(fleet: Asker, view: View) -> Disk:
 def commands_after_reset(disk: Disk) -> list[Command]:
     """Return the commands to send in one packet with a node's reset, so that a kill cannot separate them.
 
-    They are rejected while the node is saving, so call `wait_for_saves` beforehand and `write_disk` afterward.
+    They are rejected while the node is saving, so call `wait_for_saves` before and `write_disk` afterward.
     """
     # With keys, the node may be a promoted replica that needs its functions. The rewrite drops them instead.
     functions = [FLUSH_FUNCTIONS] if disk.has_functions and not disk.node.keys else []
@@ -55,9 +55,8 @@ async def wait_for_saves(fleet: Asker, view: View) -> dict[str, str]:
         if deadline.note_progress(*save_progress(view, fields)):
             note_progress()
         if deadline.expired:
-            message = (
-                f"a save or AOF rewrite on {view.name} has made no progress for {duration(_STUCK_SECONDS)}."
-            )
+            waited = duration(_STUCK_SECONDS)
+            message = f"a save or AOF rewrite on {view.name} has made no progress for {waited}."
             hint = "check that node's log and disk, then rerun the same command"
             raise NodeFailed.of("save-stuck", message, node=view.name, hint=hint)
         await asyncio.sleep(POLL_SECONDS)
@@ -82,12 +81,9 @@ async def write_disk(fleet: Asker, disk: Disk, commands: Sequence[str]) -> Itera
         await poll_while(must_retry)
     if (required := REWRITE_AOF if disk.has_aof else SAVE) in rejected:
         return [outdated_disk_warning(disk, f"it rejected {required}")]
-    if (
-        REWRITE_AOF in commands
-        and (await wait_for_saves(fleet, view)).get("aof_last_bgrewrite_status") == "err"
-    ):
+    persistence = await wait_for_saves(fleet, view) if REWRITE_AOF in commands else {}
+    if persistence.get("aof_last_bgrewrite_status") == "err":
         problem = outdated_disk_warning(disk, "the rewrite of its AOF failed")
-        raise NodeFailed(
-            problem._replace(exit=Exit.NODE, server_steps=f"check the log and disk of {view.name}")
-        )
+        steps = f"check the log and disk of {view.name}"
+        raise NodeFailed(problem._replace(exit=Exit.NODE, server_steps=steps))
     return ()

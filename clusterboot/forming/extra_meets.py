@@ -39,12 +39,8 @@ def joining_nodes(views: Views) -> frozenset[str]:
     A killed run may have left them at any point between the first MEET and the last link.
     """
     peer_counts = [len(view.peers) for view in views.values() if view.state_ok and view.me.slots]
-    if not peer_counts:
-        return frozenset()
-    min_peers = max(2, min(peer_counts))
-    return frozenset(
-        name for name, view in views.items() if len(view.peers) < min_peers and not view.me.slots
-    )
+    minimum = max(2, min(peer_counts)) if peer_counts else 0
+    return frozenset(name for name, view in views.items() if len(view.peers) < minimum and not view.me.slots)
 
 
 def backoff_seconds(seconds: float, count: int) -> float:
@@ -91,10 +87,8 @@ def newcomer_meets(
                 behind.setdefault(peer, (peer, name))
         allowed = (pair for peer, pair in behind.items() if attaching.get(name, peer) == peer)
         pairs = [pair for pair in allowed if pair not in delayed]
-        meets += [
-            Meet(sender, receiver, *meet_address(nodes[receiver], views[receiver]))
-            for sender, receiver in pairs[:MAX_MEETS_PER_ROUND]
-        ]
+        for sender, receiver in pairs[:MAX_MEETS_PER_ROUND]:
+            meets.append(Meet(sender, receiver, *meet_address(nodes[receiver], views[receiver])))
     return tuple(meets)
 
 

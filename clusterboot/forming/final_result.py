@@ -49,22 +49,20 @@ def preview(run: Run, goal: Goal) -> UpResult:
     reason = boost_skip_reason(run, goal)
     lowers = reason is None and bool(goal.plan.steps)
     owned = {view.name: view.me.slots for view in goal.views.primaries}
-    contents = run.rebalance.contents
+    contents, steps = run.rebalance.contents, goal.full_plan.steps
     result = result_so_far(run, goal.full_plan)
     verdict = with_reasons(result.verdict, goal.judge, goal.views, run.away)
     verdict = with_memory_problems(verdict, goal.judge, goal.views)
     # Omit the lost nodes named by --take-over, which the topology may still list.
     nodes = tuple(node for node in result.topology.nodes if node.name in goal.views)
-    spots = {name: spot for name, spot in goal.target.places.items() if name in goal.views}
+    places = {name: place for name, place in goal.target.places.items() if name in goal.views}
     return result._replace(
         topology=result.topology._replace(nodes=nodes),
-        target=goal.target._replace(places=spots),
+        target=goal.target._replace(places=places),
         verdict=verdict._replace(served=served_slots(goal.views, verdict.nodes, {})),
         boost=BoostReport(lowers, {}, reason=reason) if lowers or reason else None,
         open_slots=len(half_moved_slots(goal.views)) if run.rebalance.has_stages else 0,
-        balanced=balance_totals(owned, goal.full_plan.steps, contents)
-        if contents and contents.keys
-        else None,
+        balanced=balance_totals(owned, steps, contents) if contents and contents.keys else None,
     )
 
 
@@ -105,7 +103,7 @@ async def _with_current_usage(fleet: Asker, row: NodeRow, view: View | None, unt
 async def final_error(run: Run, error: BaseException) -> BaseException:
     """Return the run's final error. If the run timed out, the error includes all reasons.
 
-    This runs while the settings are being restored.
+    This runs while the settings are being reverted.
     """
     if run.dry_run:
         run.warn(borrowed_setting_warnings(run.views))
@@ -119,7 +117,7 @@ async def final_error(run: Run, error: BaseException) -> BaseException:
 
 
 def add_outcome(run: Run, error: ClusterbootError) -> None:
-    """Attach the run's warnings and outcome to its error. Call after settings are restored."""
+    """Attach the run's warnings and outcome to its error. Call after settings are reverted."""
     if isinstance(error, Interrupted):
         if run.rebalance.unfinished is not None:
             error.problems += (run.rebalance.unfinished,)
@@ -143,9 +141,8 @@ def _describe_wait(run: Run) -> str:
     if missed:
         most = max(missed.values())
         names = [name for name in run.names if missed[name] == most]
-        return (
-            f"waiting for links to {join_some(names)} ({verdict.links} of {verdict.total_links} established)"
-        )
+        established = f"{verdict.links} of {verdict.total_links} established"
+        return f"waiting for links to {join_some(names)} ({established})"
     reasons = with_reasons(verdict, goal.judge, run.views, run.away).reasons
     return f"waiting: {reasons[0].message.removesuffix('.')}" if reasons else ""
 
@@ -158,16 +155,14 @@ async def _deadline_error(run: Run) -> OutOfTime:
         # The cluster has formed; only the work of --rebalance is unfinished.
         away = await find_away(run.fleet, run.names)
         stages = () if away and run.rebalance.all_moved else (unfinished,)
-        return OutOfTime(
-            headline_problem(run), *stages, *(problem._replace(exit=Exit.NOT_READY) for problem in away)
-        )
+        away = [problem._replace(exit=Exit.NOT_READY) for problem in away]
+        return OutOfTime(headline_problem(run), *stages, *away)
     await _refresh_verdict(run)
     if run.verdict.ready and run.goal is not None and not run.goal.stages:
         message = f"the cluster became Ready, but only after the {duration(run.deadline.seconds)} timeout."
         return OutOfTime.of("out-of-time", message, hint="allow more time with --timeout")
-    return out_of_time_error(
-        run, await not_ready_reasons(run, max(0.2, min(1.0, run.deadline.end + GRACE_SECONDS - now())))
-    )
+    seconds = max(0.2, min(1.0, run.deadline.end + GRACE_SECONDS - now()))
+    return out_of_time_error(run, await not_ready_reasons(run, seconds))
 
 
 async def _refresh_verdict(run: Run) -> None:
@@ -184,7 +179,7 @@ async def set_marks(fleet: Asker, recorded: Mapping[str, Settings]) -> list[str]
     """Set marks on the nodes that an earlier version of clusterboot left lowered.
 
     That version kept a node's original settings in a record, and `recorded` has these records. A mark stores
-    the same values on the node itself (`nodes/borrowed`), so that any run can restore them. Returns the nodes
+    the same values on the node itself (`nodes/borrowed`), so that any run can revert them. Returns the nodes
     whose records are no longer needed.
     """
     views = (await look_at(fleet, recorded, until=now() + _RECORDED_SECONDS)).views

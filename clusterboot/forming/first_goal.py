@@ -45,7 +45,7 @@ async def first_goal(run: Run) -> Goal:
             raise
         goal = accept_goal(run, goal)
     await check_before_changes(run, goal)
-    if not run.rebalance.has_work(goal):  # a rebalance calls `adopt_lowered` itself once it holds the lock
+    if not run.rebalance.has_work(goal):  # a rebalance calls `adopt_lowered` itself once it has the lock
         await adopt_lowered(run, None)
     return goal
 
@@ -59,13 +59,12 @@ async def _examine_all(run: Run) -> Goal:
     """
     # Let the connection and reply timeouts expire first, because their errors say more about a node.
     until = run.deadline.end + _OVERTIME_SECONDS
-    listed, request, fleet = run.members.listed, run.request, run.fleet
+    listed, fleet = run.members.listed, run.fleet
+    wait, recorded = run.request.wait, run.request.recorded_settings
     # While waiting, reconnect the nodes that answer, unless this is a dry run or extra MEETs are turned off.
     rejoin = partial(_rejoin, run) if listed.extra_meets and not run.dry_run else None
     names = listed.names
-    look = await look_at(
-        fleet, names, until=until, wait=request.wait, report=run.report, while_waiting=rejoin
-    )
+    look = await look_at(fleet, names, until=until, wait=wait, report=run.report, while_waiting=rejoin)
     _check_away(run, look)
     if look.away:
         run.report(waiting_note(look.away))
@@ -76,18 +75,15 @@ async def _examine_all(run: Run) -> Goal:
                 _check_away(run, look)
     # Resolve after the look, because in a container network a hostname resolves only once its node runs.
     listed = await _resolve_hosts(run, listed, look.views)
-    members, views = await find_members(fleet, listed, look.views, gone=run.rebalance.gone, until=until)
-    run.members = members
-    run.record_look(with_marks(views, request.recorded_settings), {})
+    run.members, views = await find_members(fleet, listed, look.views, gone=run.rebalance.gone, until=until)
+    run.record_look(with_marks(views, recorded), {})
     if run.views.fresh:
         return goal_for(run, run.views)
     compared = await with_differences(fleet, run.views, until)
     urgent = await find_urgent_problems(fleet, run.topology, compared, {}, {}, until=until)
     raise_problems(problem for problem in urgent if not problem.transient)
     find_goal, until = partial(goal_for, run), run.deadline.end
-    goal = await examine_closely(
-        fleet, run.topology, run.views, find_goal, request.recorded_settings, until=until
-    )
+    goal = await examine_closely(fleet, run.topology, run.views, find_goal, recorded, until=until)
     if goal.clones:
         raise error_from((*goal.clones, *goal.refusals))
     return goal
@@ -98,10 +94,8 @@ def _check_away(run: Run, look: Look) -> None:
     run.record_look(look.views, look.away)
     if any(problem.cause is not Cause.LOADING for problem in look.away.values()):
         ids = away_node_ids(run.members.listed, look.views, look.away, run.fleet.ip)
-        away = with_start_advice(
-            look.away, ids, look.views, has_retire=bool(run.members.listed.retire)
-        ).values()
-        raise NodeFailed(*prioritize((*rescue.urgent_problems(look.views, ids, look.away), *away)))
+        away = with_start_advice(look.away, ids, look.views, has_retire=bool(run.members.listed.retire))
+        raise NodeFailed(*prioritize((*rescue.urgent_problems(look.views, ids, look.away), *away.values())))
 
 
 async def _rejoin(run: Run, views: Views) -> None:
@@ -122,8 +116,7 @@ async def _rejoin(run: Run, views: Views) -> None:
     try:
         present = await _resolve_hosts(run, present, views)
     except NodeFailed:
-        # The hostname may resolve later.
-        return
+        return  # The hostname may resolve later.
     meets = run.meets.due_extra(new_address_meets({node.name: node for node in present.nodes}, views))
     run.meets.record_extra(meets)
     await run.actor.send(meets, views, extra=True)
@@ -135,9 +128,8 @@ async def _rejoin(run: Run, views: Views) -> None:
 
 async def _resolve_hosts(run: Run, topology: Topology, views: Views) -> Topology:
     """Return the topology with an IP address for each node that is announced by hostname."""
-    hosts = {
-        node.name: (meet_address(node, views[node.name])[0], views[node.name].ip) for node in topology.nodes
-    }
+    pairs = ((node, views[node.name]) for node in topology.nodes)
+    hosts = {node.name: (meet_address(node, view)[0], view.ip) for node, view in pairs}
     if all(is_ip_address(host) for host, _ in hosts.values()):
         return topology
     return await resolve_announced(topology, hosts, run.deadline.end)

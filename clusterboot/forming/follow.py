@@ -32,7 +32,7 @@ _LARGE_BACKOFF_SECONDS = 60.0
 _JOIN_SAMPLE_SIZE = 32
 
 StopReason = Literal["ready", "stuck", "changed"]
-"""Why `follow_plan` returned: the cluster is Ready, progress stalled, or a node is back or has changed role."""
+"""The cluster is Ready, progress has stalled, or a node is back or has changed role."""
 
 
 async def follow_plan(
@@ -72,10 +72,8 @@ async def follow_plan(
         if deadline.expired:
             return "stuck"
         if not any(acted):
-            took = now() - watch.started_at
-            await asyncio.sleep(
-                min(_MAX_POLL_SECONDS, max(_MIN_POLL_SECONDS, took * (1 if watch.is_small else 2)))
-            )
+            pause = (now() - watch.started_at) * (1 if watch.is_small else 2)
+            await asyncio.sleep(min(_MAX_POLL_SECONDS, max(_MIN_POLL_SECONDS, pause)))
 
 
 def _report(run: Run, watch: Watch, phases: set[PhaseName], *, attaching: bool) -> None:
@@ -99,11 +97,8 @@ def _report(run: Run, watch: Watch, phases: set[PhaseName], *, attaching: bool) 
 
 def _is_replica_by_node(watch: Watch) -> dict[str, bool]:
     """Map each live node that matches the plan to whether it is a replica."""
-    return {
-        name: watch.views[name].me.is_replica
-        for name, health in watch.verdict.nodes.items()
-        if watch.views[name].state_ok and name not in health.stale
-    }
+    matching = (watch.views[name] for name, health in watch.verdict.nodes.items() if name not in health.stale)
+    return {view.name: view.me.is_replica for view in matching if view.state_ok}
 
 
 def _has_role_changed(was_replica: Mapping[str, bool], watch: Watch) -> bool:
@@ -136,9 +131,7 @@ class ReplicaAttacher:
         self._target, self._ids = goal.target, goal.judge.ids
         self._planned = {step for step in goal.plan.steps if isinstance(step, Replicate)}
         self.pending = set(self._planned)
-        self._unknown_count: dict[
-            str, int
-        ] = {}  # how many nodes each replica did not know at the last attempt
+        self._unknown_count: dict[str, int] = {}  # the nodes that each replica lacked at the last attempt
 
     async def after_look(self, watch: Watch) -> bool:
         """Send the steps that are now likely to succeed; return whether any node accepted one."""
@@ -193,7 +186,7 @@ class ExtraMeets:
         self._attacher = attacher
         # Nodes that joined before the last plan may not be known to all their peers yet.
         self._joining = sent.joining = sent.joining | joining_nodes(watch.views)
-        self._has_old_addresses = bool(new_address_meets(self._nodes, watch.views))
+        self._any_moved = bool(new_address_meets(self._nodes, watch.views))
         self._connected = False
         if self._joining:
             # No other links are forming, so read more nodes to find those that do not know a newcomer.
@@ -209,15 +202,10 @@ class ExtraMeets:
     def _new_address_meets(self, watch: Watch) -> list[Meet]:
         # In a large cluster, checking every round is too expensive, so stop once no such pair is left.
         # The next plan finds any links that are lost later.
-        meets = (
-            new_address_meets(self._nodes, watch.views) if self._has_old_addresses or watch.is_small else ()
-        )
-        self._has_old_addresses = bool(meets)
-        return (
-            self._sent.due_extra(meets, BACKOFF_SECONDS if watch.is_small else _LARGE_BACKOFF_SECONDS)
-            if meets
-            else []
-        )
+        meets = new_address_meets(self._nodes, watch.views) if self._any_moved or watch.is_small else ()
+        self._any_moved = bool(meets)
+        backoff = BACKOFF_SECONDS if watch.is_small else _LARGE_BACKOFF_SECONDS
+        return self._sent.due_extra(meets, backoff) if meets else []
 
     def _newcomer_meets(self, watch: Watch) -> Iterator[Meet]:
         if not self._joining:
@@ -233,11 +221,7 @@ class ExtraMeets:
             delayed = self._sent.delayed_pairs()
             attaching = {step.node: step.primary for step in self._attacher.pending}
             for meet in newcomer_meets(self._nodes, self._joining, verdict, views, attaching, delayed):
-                health, receiver = verdict.nodes[meet.peer], views[meet.peer]
                 # In a large cluster, a peer's view may be stale, but its count of known nodes is current.
-                if (
-                    watch.is_small
-                    or meet.node not in health.unseen
-                    or receiver.known_nodes < len(self._nodes)
-                ):
+                lacks_peers = views[meet.peer].known_nodes < len(self._nodes)
+                if watch.is_small or lacks_peers or meet.node not in verdict.nodes[meet.peer].unseen:
                     yield meet

@@ -41,9 +41,8 @@ async def form(run: Run, goal: Goal) -> Goal:
         views = goal.views
         local_steps = [step for step in goal.plan.steps if not isinstance(step, Meet | Replicate | MoveSlots)]
         await run.actor.send(local_steps, views)
-        if meets := run.meets.take_due_planned(
-            goal.plan.meets, 0.0 if stuck else boost.handshake_seconds(wait)
-        ):
+        min_age = 0.0 if stuck else boost.handshake_seconds(wait)
+        if meets := run.meets.take_due_planned(goal.plan.meets, min_age):
             run.report(Phase("meet", _describe(meets)))
             await run.actor.send(meets, views, again=again)
         # Sends REPLICATE to each replica as soon as it knows its primary.
@@ -67,14 +66,14 @@ async def form(run: Run, goal: Goal) -> Goal:
         await boost.lower_again(restarted.values())
         # If links are still missing, raise the low timeouts, because the nodes may be too slow for them. With
         # all links up, the nodes may simply have just started, and reject writes for two seconds.
-        assert run.verdict is not None, "assess has judged"
+        assert run.verdict is not None, "accept_goal has judged"
         relaxed = await boost.relax_timeouts() if stuck and not run.verdict.mesh else None
         wait = wait if relaxed is None else handshake_seconds(relaxed)
 
 
 def boost_skip_reason(run: Run, goal: Goal) -> str | None:
     """Return why timers must not be lowered, or None if they may be."""
-    replicas = not run.mesh_only and any(spot.primary is not None for spot in goal.target.places.values())
+    replicas = not run.mesh_only and any(place.primary is not None for place in goal.target.places.values())
     return no_boost_reason(run.topology, goal.views, wanted=run.request.boost, replicas=replicas)
 
 

@@ -40,10 +40,8 @@ class SentMeets:
 
     def delayed_pairs(self, seconds: float = BACKOFF_SECONDS) -> set[Pair]:
         """Return the pairs that must still wait before their next extra MEET. `seconds` is the base pause."""
-        time = now()
-        return {
-            pair for pair, (last, sent) in self._extra.items() if time - last < backoff_seconds(seconds, sent)
-        }
+        time, history = now(), self._extra.items()
+        return {pair for pair, (last, sent) in history if time - last < backoff_seconds(seconds, sent)}
 
     def delay_extra(self, pairs: Iterable[Pair]) -> None:
         """Delay the extra MEETs of `pairs`, because planned MEETs are already linking them."""

@@ -26,11 +26,9 @@ class NewPrimaries:
     def __init__(self, run: Run, goal: Goal) -> None:
         """Find the new primaries. Skip them all if too few primaries are live or timers must not change."""
         views = goal.views
-        primaries = [
-            views[name]
-            for name, spot in goal.target.places.items()
-            if spot.role == "primary" and not (spot.slots or views[name].state_ok or views[name].keys)
-        ]
+        places = goal.target.places.items()
+        slotless = (views[name] for name, place in places if place.role == "primary" and not place.slots)
+        primaries = [view for view in slotless if not (view.state_ok or view.keys)]
         serving = sum(view.state_ok and bool(view.me.slots) for view in views.values())
         allowed = run.rebalance.has_stages and run.request.boost and run.topology.boost
         self._boost = run.boost

@@ -19,13 +19,13 @@ from clusterboot.nodes.timeouts import NUDGE_SECONDS
 from clusterboot.observe.watch import Watch
 from clusterboot.wire.ask import now
 
-# Nudging starts once the fraction _KNOWN_FIRST of all pairs know each other, or when that fraction has not
-# grown for _STALLED seconds. Until then, nudges are not needed, because each new link spreads the changes.
+# Nudging starts once _START_FRACTION of all pairs know each other, or when that fraction has not
+# grown for _STALL_SECONDS. Until then, nudges are not needed, because each new link spreads the changes.
 _START_FRACTION, _STALL_SECONDS = 0.9, 1.0
 # Pings in the first batch. Two cores can answer them in a fifth of a second.
 _FIRST_PINGS = 2_000
-# The nodes count as busy if they reply more than _MAX_DELAY seconds slower than usual. "Usual" is the fastest
-# response time in the last _LOOKS looks.
+# The nodes count as busy if they reply more than _BUSY_SECONDS slower than usual. "Usual" is the fastest
+# response time in the last _RECENT_LOOKS looks.
 _BUSY_SECONDS, _RECENT_LOOKS = 0.25, 5
 # Min seconds between nudges of one node. A node that is nudged sooner skips the peers that it should ping,
 # because gossip from other nodes has just confirmed that those peers are alive.
@@ -54,9 +54,8 @@ class Nudges:
         if seconds is None:
             return False
         self._nudged_at |= dict.fromkeys(batch, now())
-        allowed = (
-            NUDGE_SECONDS + _BUSY_SECONDS + 2 * min(usual, _BUSY_SECONDS)
-        )  # a nudge ends with two round trips
+        # A nudge ends with two round trips.
+        allowed = NUDGE_SECONDS + _BUSY_SECONDS + 2 * min(usual, _BUSY_SECONDS)
         if seconds > allowed or len(batch) * count >= self._pings / 2:
             self._pings *= allowed / seconds
         return True
@@ -65,9 +64,8 @@ class Nudges:
         """Return whether the nodes are still finding each other."""
         if watch.known_total > self._known:
             self._known, self._grew_at = watch.known_total, now()
-        return (
-            self._known < _START_FRACTION * len(watch.views) ** 2 and now() < self._grew_at + _STALL_SECONDS
-        )
+        is_growing = now() < self._grew_at + _STALL_SECONDS
+        return is_growing and self._known < _START_FRACTION * len(watch.views) ** 2
 
     def _due_nodes(self, watch: Watch) -> list[str]:
         """Return the nodes to nudge, longest wait first, and replicas before primaries.

@@ -22,10 +22,9 @@ async def check_before_changes(run: Run, goal: Goal) -> None:
         lost = await run.rebalance.count_unserved(goal)
     except NodeFailed as error:
         unchecked = unchecked_warnings(error)
-    holders = [
-        view for view in views.primaries if view.keys and not run.rebalance.gets_slots_back(view, lost)
-    ]
-    problems = await keys_elsewhere_problems(run.fleet, steps, [view.name for view in holders], lost)
+    with_keys = (view for view in views.primaries if view.keys)
+    holders = [view.name for view in with_keys if not run.rebalance.gets_slots_back(view, lost)]
+    problems = await keys_elsewhere_problems(run.fleet, steps, holders, lost)
     problems += await run.rebalance.other_run_refusals(goal)
     commands = [(step.node, command_for(step, views)) for step in steps if not isinstance(step, MoveSlots)]
     lacking = await missing_permissions(run.fleet, commands, run.rebalance.permission_probes(goal))

@@ -1,4 +1,4 @@
-"""The parameters of an `up` run. Has no heavy imports, because commands build a Request before connecting."""
+"""The request for an `up` run. Has no heavy imports, because commands build one before connecting."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ class UpRequest:
     """The parameters of an `up` run.
 
     `wait`: max seconds to wait for nodes that are not usable yet. The wait never extends past `deadline`.
-    `helper`: the process that restores settings if this run is killed. Without it, the next run does.
+    `helper`: the process that reverts settings if this run is killed. Without it, the next run does.
     `take_over`: the nodes that the user declared permanently lost.
     `warnings`: warnings to report before anything else.
     `save_value`: saves a key's conflicting value to a file before the value is deleted.
     `list_added`: lists keys in a file before a merge adds them to the cluster.
     `recorded_settings`: the original settings of nodes that an earlier version of clusterboot left lowered
         (`borrowed.with_marks`). A dry run warns about these nodes.
-    `lock`: the cluster's lock, if the caller already holds it.
+    `lock`: the cluster's lock, if the caller has already acquired it.
     """
 
     topology: Topology

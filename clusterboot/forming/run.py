@@ -35,7 +35,7 @@ from clusterboot.wire.replies import Command
 
 # Seconds before retrying a node that is away.
 RETRY_SECONDS = 0.2
-# Max seconds to check for other runs when this run stops early. This must fit within `control.grace.GRACE`.
+# Max seconds to check for other runs when this run stops early. This must fit within GRACE_SECONDS.
 _OTHER_RUNS_SECONDS = 0.25
 
 
@@ -81,7 +81,7 @@ class NoRebalance:
         return warnings
 
     def gets_slots_back(self, view: View, lost: Mapping[str, int]) -> bool:
-        """Return whether a node is first given the unassigned slots of its keys. `lost`: see `count_unserved`."""
+        """Return whether a node first gets the unassigned slots of its keys. `lost`: see `count_unserved`."""
         return False
 
     async def take_over_goal(self) -> Goal | None:
@@ -131,6 +131,7 @@ class Run:
         """Start a run for `request`; a `dry_run` changes nothing."""
         self.request = request
         self.dry_run = dry_run
+        self.mesh_only = request.mesh_only or request.topology.slots == "none"  # only join the nodes
         self.members = Members(request.topology, request.topology)
         self.fleet = request.fleet
         self.deadline = request.deadline
@@ -145,7 +146,7 @@ class Run:
         self.initial_plan = Plan((), 1)  # the steps that were missing at the start
         self.rebalance = NoRebalance(self)
         self.lock = request.lock  # set once this run or its caller has locked the cluster
-        self.exit_stack = AsyncExitStack()  # resources to release after the settings are restored
+        self.exit_stack = AsyncExitStack()  # resources to release after the settings are reverted
         self.last_event: Event | None = None  # the last event that shows what the run is doing
         self.warnings = events.Warnings(self.report)
         self.warn = self.warnings.add
@@ -160,11 +161,6 @@ class Run:
     def names(self) -> tuple[str, ...]:
         """The names of all nodes in the topology."""
         return self.topology.names
-
-    @property
-    def mesh_only(self) -> bool:
-        """Whether the run only joins the nodes."""
-        return self.request.mesh_only or self.request.topology.slots == "none"
 
     def report(self, event: Event) -> None:
         """Report an event to the user. Some events also count as progress for the deadline."""
@@ -186,9 +182,8 @@ class Run:
         if self.lock is not None:
             return False
         leaving = views.keys() - {*self.members.listed.names}
-        self.lock = await self.exit_stack.enter_async_context(
-            cluster_lock(self.fleet, views, self.warn, leaving)
-        )
+        lock = cluster_lock(self.fleet, views, self.warn, leaving)
+        self.lock = await self.exit_stack.enter_async_context(lock)
         return self.lock.waited
 
     def record_look(self, views: Views, away: Mapping[str, Problem], verdict: Verdict | None = None) -> None:
@@ -209,10 +204,8 @@ async def look_again(run: Run) -> Views:
         listed = run.members.listed
         look = await look_at(run.fleet, listed.names)
         if not look.away:
-            away = run.members.away
-            members, views = await find_members(
-                run.fleet, listed, look.views, away=away, gone=run.rebalance.gone
-            )
+            away, gone = run.members.away, run.rebalance.gone
+            members, views = await find_members(run.fleet, listed, look.views, away=away, gone=gone)
             # Wait for a retiring member that has just stopped answering, as for any other node.
             if not members.away - away:
                 run.members = members
@@ -229,13 +222,12 @@ async def next_goal(run: Run, *, stuck: bool = False) -> Goal:
     return accept_goal(run, goal_for(run, await look_again(run)), stuck=stuck)
 
 
-def goal_for(run: Run, views: Views, before: Collection[Problem] = ()) -> Goal:
-    """Return this run's goal for `views`. `before` has the previous look's unconfirmed refusals."""
+def goal_for(run: Run, views: Views, seen_before: Collection[Problem] = ()) -> Goal:
+    """Return this run's goal for `views`. `seen_before` has the previous look's unconfirmed refusals."""
     rebalance, mesh_only = run.rebalance.has_stages, run.mesh_only
-    topology, leaving = run.topology, run.members.leaving
-    contents = run.rebalance.contents
+    topology, leaving, contents = run.topology, run.members.leaving, run.rebalance.contents
     return examine(
-        topology, views, leaving, contents, rebalance=rebalance, mesh_only=mesh_only, seen_before=before
+        topology, views, leaving, contents, rebalance=rebalance, mesh_only=mesh_only, seen_before=seen_before
     )
 
 
@@ -273,10 +265,10 @@ def accept_goal(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
 
 
 async def adopt_lowered(run: Run, seconds: float | None = _OTHER_RUNS_SECONDS) -> None:
-    """Record the nodes that a killed run left lowered, so that this run restores them.
+    """Record the nodes that a killed run left lowered, so that this run reverts them.
 
-    If another run is active, the lowered settings are in use and must not be restored. If the check for
-    active runs takes longer than `seconds`, restoring is left to the next run.
+    If another run is active, the lowered settings are in use and must not be reverted. If the check for
+    active runs takes longer than `seconds`, reverting is left to the next run.
     """
     if lowered_nodes(run.views) and not run.dry_run:
         with suppress(NodeFailed, TimeoutError):

@@ -35,7 +35,6 @@ class SlowSyncs:
                 with suppress(NodeFailed):  # the next look reports it
                     fields = parse_fields(*await run.fleet.ask(view.name, PERSISTENCE))
                     loaded = to_int(fields.get("loading_loaded_bytes", ""))
-                    deadline.note_progress(
-                        *save_progress(view, fields), loaded, key=("sync", view.id, started)
-                    )
+                    saved = save_progress(view, fields)
+                    deadline.note_progress(*saved, loaded, key=("sync", view.id, started))
         return False

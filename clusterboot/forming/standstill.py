@@ -18,8 +18,8 @@ from clusterboot.plan.steps import Meet
 from clusterboot.wire.ask import now
 
 _MAX_REFUSALS_SHOWN = 5
-# Investigate the reasons after _QUIET_SECONDS without any change. Each later wait is _LONGER times as long,
-# because an investigation takes a second, during which the run does nothing else.
+# Investigate the reasons after _IDLE_SECONDS without any change. Each later wait is _BACKOFF_FACTOR times as
+# long, because an investigation takes a second, during which the run does nothing else.
 _IDLE_SECONDS, _BACKOFF_FACTOR = 2.0, 1.5
 _MAX_PAUSE_SECONDS = 10.0
 
@@ -46,25 +46,22 @@ def out_of_time_error(run: Run, problems: Sequence[Problem]) -> OutOfTime:
     unresponsive = {ids[problem.node]: problem.cause in UNRESPONSIVE for problem in away if problem.node}
     served_text = served_suffix(served_slots(answering, run.verdict.nodes, unresponsive))
     everything = dict.fromkeys((*step_failures(run), *problems))
-    return OutOfTime(
-        headline_problem(run, served_text, permanent=seconds_to_confirm_all(everything) < inf), *everything
-    )
+    permanent = seconds_to_confirm_all(everything) < inf
+    return OutOfTime(headline_problem(run, served_text, permanent=permanent), *everything)
 
 
 def headline_problem(run: Run, served_text: str = "", *, permanent: bool = False) -> Problem:
     """Return the headline problem of an unfinished run.
 
-    `served_text` is the phrase from `served_suffix` that says which slots are served. `permanent` means that nothing will
-    change until the user fixes the other problems.
+    `served_text` is the phrase from `served_suffix` that says which slots are served. `permanent` means that
+    nothing will change until the user fixes the other problems.
     """
     goal = "a full mesh" if run.mesh_only else "done" if run.rebalance.unfinished else "Ready"
-    limit = duration(run.deadline.seconds)
+    limit, elapsed = duration(run.deadline.seconds), duration(run.deadline.elapsed)
     served = "" if run.mesh_only else served_text
     message = f"no progress for {limit}: not {goal}{served}."
     if permanent and not run.deadline.expired:
-        message = (
-            f"not {goal} after {duration(run.deadline.elapsed)}{served}. This will not clear on its own."
-        )
+        message = f"not {goal} after {elapsed}{served}. This will not clear on its own."
     elif run.deadline.bounded:
         message = f"not {goal} within {limit}{served}."
     hint = "rerun the same command to resume; use --timeout to allow more time"
@@ -102,8 +99,8 @@ class Standstill:
     async def check(self, progress: tuple[float, ...]) -> None:
         """Raise OutOfTime once all remaining problems need the user to fix them.
 
-        `progress` has numbers that grow as the run progresses. With --wait the run continues, because the user
-        may be fixing the cause.
+        `progress` has numbers that grow as the run progresses. With --wait the run continues, because the
+        user may be fixing the cause.
         """
         self._deadline.note_progress(*progress)
         idle = self._deadline.idle_seconds

@@ -42,7 +42,7 @@ async def find_clones(fleet: Asker, topology: Topology, views: Views) -> tuple[P
     """Return a problem for each node in `views` whose ID is also used by a server outside the cluster.
 
     A server at a second address is a clone if it answers with the node's ID but a different run_id. If that
-    server is unreachable, it counts as a clone if the cluster keeps switching between the two addresses.
+    server is silent, it counts as a clone if the cluster keeps switching between the two addresses.
     Takes up to a second if there is any doubt.
     """
     listed = (node.name for node in topology.nodes if node.name in views)
@@ -66,9 +66,7 @@ class _Search:
         self._by_id = {view.id: view for view in views.values()}
         nodes = {node.name: node for node in topology.nodes}
         self._logins = {name: node.auth for name, node in nodes.items()}
-        self._own_addresses = {
-            view.id: {*listed_addresses(nodes[name], view)} for name, view in views.items()
-        }
+        self._addresses = {view.id: {*listed_addresses(nodes[name], view)} for name, view in views.items()}
         # The cluster node at each queried address, or None if there is none.
         self._view_at: dict[Endpoint, View | None] = {
             Endpoint(view.ip, nodes[name].port): view for name, view in views.items()
@@ -77,32 +75,20 @@ class _Search:
         # The sequence of addresses that each observer has listed for each ID.
         self._history: defaultdict[tuple[str, str], list[Endpoint]] = defaultdict(list)
         unexpected = {id(peer) for peer in views.lines if self._has_other_address(peer)}
-        witnesses = [
-            name for name, view in views.items() if unexpected and unexpected & {*map(id, view.peers)}
-        ]
+        witnesses = [name for name in views if unexpected and unexpected & {*map(id, views[name].peers)}]
         observers = [*dict.fromkeys((*witnesses, *views))]
         self._observers = observers[: _MORE_OBSERVERS if unexpected else _OBSERVERS]
-        self._first_lines = {
-            name: views[name].peers for name in self._observers
-        }  # recent enough for the first look
+        # These are recent enough for the first look.
+        self._first_lines = {name: views[name].peers for name in self._observers}
 
     def _has_other_address(self, line: Peer) -> bool:
         """Whether a CLUSTER NODES line lists a node at an address that is not known to be the node's own."""
-        return (
-            line.id in self._own_addresses
-            and bool(line.ip)
-            and _address(line) not in self._own_addresses[line.id]
-        )
+        return line.id in self._addresses and bool(line.ip) and _address(line) not in self._addresses[line.id]
 
     def _record_addresses(self, observer: str, lines: Iterable[Peer]) -> None:
         for line in lines:
             listed = self._history[observer, line.id]
-            if (
-                line.id in self._own_addresses
-                and line.ip
-                and not line.myself
-                and listed[-1:] != [_address(line)]
-            ):
+            if line.id in self._addresses and line.ip and not line.myself and listed[-1:] != [_address(line)]:
                 listed.append(_address(line))
 
     async def suspects_clones(self) -> bool:
@@ -133,20 +119,15 @@ class _Search:
         listed = self._history.get((observer, line.id))
         if not listed:
             return False
-        unexpected = [
-            at
-            for at in listed
-            if at not in self._own_addresses[line.id] and not self._is_ruled_out(at, line.id)
-        ]
+        unexpected = any(not self._is_ruled_out(at, line.id) for at in {*listed} - self._addresses[line.id])
         if linked is None:
-            return bool(unexpected)
+            return unexpected
         if line.id not in linked:
             return not self._is_ruled_out(listed[-1], line.id)
         # If the node has no link back to the observer, the observer may be linked to its clone.
         link_back = self._by_id[line.id].line_for(self._views[observer].id)
-        return bool(unexpected) and (
-            link_back is None or not link_back.healthy or self._has_other_address(link_back)
-        )
+        is_linked_back = link_back and link_back.healthy and not self._has_other_address(link_back)
+        return unexpected and not is_linked_back
 
     def _is_ruled_out(self, at: Endpoint, id_: str) -> bool:
         """Whether the address is known to have no cluster node, or a node with a different ID."""
@@ -166,7 +147,7 @@ class _Search:
             if view is not None or look.away[node.name].cause in _NO_NODE_CAUSES:
                 self._view_at[at] = view
             if view and view.run_id and view.run_id in {member.run_id for member in self._views.values()}:
-                self._own_addresses.setdefault(view.id, set()).add(at)
+                self._addresses.setdefault(view.id, set()).add(at)
 
     async def problems(self) -> tuple[Problem, ...]:
         """Return a problem for each node with a clone."""
@@ -176,23 +157,19 @@ class _Search:
             if view is not None and view.id in self._by_id and view.run_id not in run_ids:
                 run_ids.add(view.run_id)
                 clones[view.id][at] = view
-        unreachable: defaultdict[str, set[Endpoint]] = defaultdict(set)
+        silent: defaultdict[str, set[Endpoint]] = defaultdict(set)
         for (_, id_), listed in self._history.items():
             # A node that has merely moved is never listed at its former address again.
             if len(listed) > 2:
-                unreachable[id_] |= {
-                    at for at in listed if at not in self._own_addresses[id_] and not self._view_at.get(at)
-                }
-        names = [self._by_id[id_].name for id_ in self._by_id if clones[id_] or unreachable[id_]]
+                silent[id_] |= {at for at in {*listed} - self._addresses[id_] if not self._view_at.get(at)}
+        names = [self._by_id[id_].name for id_ in self._by_id if clones[id_] or silent[id_]]
         # A node may have restarted in the meantime, and answer at both addresses.
         current = (await look_at(self._fleet, names, until=now() + _SEARCH_SECONDS)).views
         problems = []
         for view in current.values():
             confirmed = {at: clone for at, clone in clones[view.id].items() if clone.run_id != view.run_id}
-            if confirmed or unreachable[view.id]:
-                problems.append(
-                    same_id_refusal(view, confirmed, unreachable[view.id], self._logins[view.name])
-                )
+            if confirmed or silent[view.id]:
+                problems.append(same_id_refusal(view, confirmed, silent[view.id], self._logins[view.name]))
         return tuple(problems)
 
     def stop(self) -> None:

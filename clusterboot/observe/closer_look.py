@@ -35,9 +35,8 @@ async def find_urgent_problems(
 
     `ids` maps the names of the nodes that are `away` to their IDs.
     """
-    return await _merge_problems(fleet, topology, views, ids, until=until) or rescue.urgent_problems(
-        views, ids, away
-    )
+    merged = await _merge_problems(fleet, topology, views, ids, until=until)
+    return merged or rescue.urgent_problems(views, ids, away)
 
 
 async def examine_closely(
@@ -51,8 +50,8 @@ async def examine_closely(
 ) -> Goal:
     """Return the goal from a first look, including any `clones`. Looks again if a refusal is in doubt.
 
-    `find_goal` is `examine` with the arguments for this cluster already filled in. `recorded` has the original
-    settings of the nodes that an earlier version of clusterboot left lowered.
+    `find_goal` is `examine` with the arguments for this cluster already filled in. `recorded` has the
+    original settings of the nodes that an earlier version of clusterboot left lowered.
     """
     goal = find_goal(views)
     if clones := await find_clones(fleet, topology, views):
@@ -61,9 +60,8 @@ async def examine_closely(
         await asyncio.sleep(RECHECK_SECONDS)
         again = await look_at(fleet, views, until=until)
         # A refusal stands unless the second look disproves it.
-        return find_goal(
-            views if again.away else with_marks(again.views, recorded), seen_before=goal.unconfirmed
-        )
+        views = views if again.away else with_marks(again.views, recorded)
+        return find_goal(views, seen_before=goal.unconfirmed)
     return goal
 
 
@@ -79,16 +77,13 @@ async def _merge_problems(
         return line.id not in sync_sources and line.primary not in views.names
 
     while len(asked) < SMALL_CLUSTER:  # unlisted nodes may know more unlisted nodes
-        lines = [
-            line for about in views.with_views(unlisted).outside_lines.values() for line in about.values()
-        ]
+        outside = views.with_views(unlisted).outside_lines
+        lines = [line for about in outside.values() for line in about.values()]
         others = {line.address: line for line in lines if line.healthy and line.address not in asked}
         if not others:
             break
-        others = {
-            line.address: line
-            for line in sorted(others.values(), key=is_unrelated)[: SMALL_CLUSTER - len(asked)]
-        }
+        ranked = sorted(others.values(), key=is_unrelated)
+        others = {line.address: line for line in ranked[: SMALL_CLUSTER - len(asked)]}
         asked |= others.keys()
         for name, peer in others.items():
             fleet.add(Node(name, peer.ip, peer.port, auth=auth))
@@ -97,10 +92,13 @@ async def _merge_problems(
         silent |= {others[name].id: problem for name, problem in look.away.items()}
     try:
         lost = await nodes_losing_keys(fleet, views, unlisted)
-        homes = await home_shards(fleet, unlisted) if lost and not unheld_nodes(unlisted.values()) else {}
-        if problems := tuple(
-            rescue.merged_cluster_problems(views, unlisted, lost, away=away, auth=auth, old_primaries=homes)
-        ):
+        old_primaries = (
+            await home_shards(fleet, unlisted) if lost and not unheld_nodes(unlisted.values()) else {}
+        )
+        merged = rescue.merged_cluster_problems(
+            views, unlisted, lost, away=away, auth=auth, old_primaries=old_primaries
+        )
+        if problems := tuple(merged):
             return problems
         unchecked = [problem for id_, problem in silent.items() if id_ in sync_sources]
     except NodeFailed as error:

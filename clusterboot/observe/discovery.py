@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Sequence
 
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.command_lines import UP
@@ -32,11 +32,7 @@ async def discover(seed: Node, fleet: Asker, seconds: float, *, wait: float = 0.
 
 
 async def reach_members(
-    fleet: Asker,
-    host: str,
-    views: Sequence[View],
-    skipped: Container[str] = (),
-    until: float | None = None,
+    fleet: Asker, host: str, views: Sequence[View], skipped: Container[str] = (), until: float | None = None
 ) -> tuple[Answers, dict[str, Problem]]:
     """Query the members that `views` list, except those whose IDs are in `skipped`.
 
@@ -57,12 +53,10 @@ async def reach_members(
         addresses: dict[str, Endpoint] = {}
         for id_, peer in members.items():
             shared_host = host if behind_nat or peer.ip == first.ip else ""
-            if (
-                id_ not in answers
-                and id_ not in skipped
-                and (address := next(_untried_addresses(peer, shared_host, asked), None))
-            ):
-                addresses[id_] = address
+            candidates = (Endpoint(name, peer.port) for name in (peer.ip, peer.hostname, shared_host) if name)
+            untried = [address for address in candidates if address not in asked]
+            if peer.port and untried and id_ not in answers and id_ not in skipped:
+                addresses[id_] = untried[0]
         if not addresses:
             return answers, {id_: problem for id_, problem in problems.items() if id_ not in answers}
         asked.update(addresses.values())
@@ -73,20 +67,11 @@ async def reach_members(
         for name, view in look.views.items():
             if view.id in members and view.id not in skipped:
                 answers.setdefault(view.id, (named[name], view))
-        problems = {
-            id_: look.away[str(at)] for id_, at in addresses.items() if str(at) in look.away
-        } | problems
+        away = {id_: look.away[str(at)] for id_, at in addresses.items() if str(at) in look.away}
+        problems = away | problems
 
 
 def _known_members(views: Iterable[View]) -> dict[str, Peer]:
     """Return a CLUSTER NODES line for each member, by ID, preferring lines that have an address."""
     lines = [peer for view in views for peer in view.peers if not peer.handshake]
     return {peer.id: peer for peer in sorted(lines, key=lambda peer: bool(peer.ip))}
-
-
-def _untried_addresses(peer: Peer, shared_host: str, asked: set[Endpoint]) -> Iterator[Endpoint]:
-    """Yield the addresses not yet tried at which a member may answer, best first."""
-    for host in (peer.ip, peer.hostname, shared_host):
-        address = Endpoint(host, peer.port)
-        if host and peer.port and address not in asked:
-            yield address

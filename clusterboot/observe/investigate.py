@@ -30,25 +30,9 @@ from clusterboot.errors import NodeFailed, Problem
 from clusterboot.nodes.parsing import flag_silent, flag_unlinked, link_states, parse_fields, parse_nodes
 from clusterboot.nodes.views import handshake_addresses, to_int
 from clusterboot.topology import Topology
-from clusterboot.wire.ask import (
-    CLUSTER_INFO,
-    CLUSTER_LINKS,
-    CLUSTER_NODES,
-    COMMAND_STATS,
-    PERSISTENCE,
-    REPLICATION,
-    Asker,
-    as_text,
-    now,
-    poll_while,
-)
-from clusterboot.wire.replies import (
-    Rejected,
-    explain_reply,
-    loading_problem,
-    parse_config,
-    went_silent_problem,
-)
+from clusterboot.wire import ask, replies
+from clusterboot.wire.ask import Asker, as_text, now, poll_while
+from clusterboot.wire.replies import Rejected, explain_reply, parse_config
 from clusterboot.wire.resolve import probe_port
 
 T = TypeVar("T")
@@ -61,15 +45,15 @@ _MAX_AWAY_CHECKS = 500
 # A link is established within two ticks of the server's 100 ms cron, and a handshake within three.
 _LINK_SECONDS = 0.15
 # The INFO sections that count full syncs, rejected commands and errors since the server started.
-_COUNTER_QUERIES = (("INFO", "stats"), COMMAND_STATS, ("INFO", "errorstats"))
+_COUNTER_QUERIES = (("INFO", "stats"), ask.COMMAND_STATS, ("INFO", "errorstats"))
 # Extra seconds after a run's deadline to find out which nodes do not answer.
 AWAY_CHECK_SECONDS = 0.5
 # A replica tries to reach its primary once a second (replicationCron), or less often on a busy host.
 _RETRY_SECONDS = 1.3
 # Extra seconds allowed for checking a primary that rejects replicas.
 _REPLICA_SECONDS = 0.5
-# To catch a peer being dropped, read each node's peer list _LOOKS times. _PAUSE is the time between reads, as
-# a fraction of the time limit. A forgotten node appears and disappears about once a second.
+# To catch a peer being dropped, read each node's peer list _PEER_LIST_READS times. Between reads, wait
+# _PAUSE_FRACTION of the time limit. A forgotten node appears and disappears about once a second.
 _PEER_LIST_READS, _PAUSE_FRACTION = 4, 0.29
 
 
@@ -117,19 +101,19 @@ async def find_reasons(
 async def find_away(fleet: Asker, names: Iterable[str], seconds: float = AWAY_CHECK_SECONDS) -> list[Problem]:
     """Check the first 500 nodes; return a problem for each that no longer answers or is loading data."""
 
-    async def ask(name: str) -> Problem | None:
+    async def check(name: str) -> Problem | None:
         try:
             async with asyncio.timeout(seconds):
-                info, state = await fleet.ask(name, PERSISTENCE, CLUSTER_INFO)
+                info, state = await fleet.ask(name, ask.PERSISTENCE, ask.CLUSTER_INFO)
         except NodeFailed as error:
             return error.problems[0]
         except TimeoutError:
-            return went_silent_problem(name)
+            return replies.went_silent_problem(name)
         if parse_fields(info).get("loading") == "1":
-            return loading_problem(name)
+            return replies.loading_problem(name)
         return explain_reply(state, name) if isinstance(state, Rejected) else None
 
-    answers = await asyncio.gather(*map(ask, [*names][:_MAX_AWAY_CHECKS]))
+    answers = await asyncio.gather(*map(check, [*names][:_MAX_AWAY_CHECKS]))
     return [problem for problem in answers if problem is not None]
 
 
@@ -153,9 +137,8 @@ class _Investigation:
     def queries(self, unsynced: Iterable[str], suspects: Sequence[str]) -> Iterator[Awaitable[None]]:
         """Yield the queries, to be run concurrently. None of them raises NodeFailed."""
         gaps = tuple(self._bus.gaps.values())
-        endpoints = [gap.address for gap in gaps] + [
-            self._bus.endpoint(peer) for _, peer in self._bus.one_sided_pairs()
-        ]
+        endpoints = [gap.address for gap in gaps]
+        endpoints += [self._bus.endpoint(peer) for _, peer in self._bus.one_sided_pairs()]
         endpoints += [*real_bus_addresses(self._bus), *possible_bus_addresses(self._bus)]
         yield from map(self._probe, _sample(end for end in endpoints if is_ip_address(end.host)))
         yield from map(self._wait_for_links, _sample(name for gap in gaps for name in (gap.node, gap.peer)))
@@ -182,9 +165,8 @@ class _Investigation:
 
     async def _read_links(self, name: str) -> None:
         with suppress(NodeFailed, ValueError):
-            info, nodes, links, tls = await self._fleet.ask(
-                name, CLUSTER_INFO, CLUSTER_NODES, CLUSTER_LINKS, ("CONFIG", "GET", "tls-cluster")
-            )
+            queries = ask.CLUSTER_INFO, ask.CLUSTER_NODES, ask.CLUSTER_LINKS, ("CONFIG", "GET", "tls-cluster")
+            info, nodes, links, tls = await self._fleet.ask(name, *queries)
             # A server built without TLS has no such setting and replies with an empty list.
             if isinstance(tls, list):
                 self.evidence.tls[name] = len(tls) == 2 and tls[1] == "yes"
@@ -194,9 +176,8 @@ class _Investigation:
                 lines = flag_unlinked(lines, links)
             elif self._views[name].just_restarted:
                 lines = flag_silent(lines, as_text(nodes), parse_fields(info))
-            self.evidence.healed.update(
-                (name, self._names[line.id]) for line in lines if line.healthy and line.id in self._names
-            )
+            linked = {line.id for line in lines if line.healthy} & self._names.keys()
+            self.evidence.healed.update((name, self._names[id_]) for id_ in linked)
             if not isinstance(links, list):
                 return
             others = [line for line in lines if not line.myself]
@@ -210,12 +191,12 @@ class _Investigation:
         replication = self.evidence.replication
 
         async def is_idle() -> bool:
-            info, user = await self._fleet.ask(name, REPLICATION, ("CONFIG", "GET", "masteruser"))
+            info, user = await self._fleet.ask(name, ask.REPLICATION, ("CONFIG", "GET", "masteruser"))
             replication[name] = parse_fields(info)
             if isinstance(user, list) and len(user) == 2:
                 self.evidence.masteruser[name] = str(user[1])
             if primary is not None:
-                replication[primary] = parse_fields(*await self._fleet.ask(primary, REPLICATION))
+                replication[primary] = parse_fields(*await self._fleet.ask(primary, ask.REPLICATION))
             syncing = replication[name].get("master_sync_in_progress") == "1"
             queued = sync_state(self._views[name], replication.get(primary or "", {}), self._views)
             return not (syncing or queued or replication[name].get("master_link_status") == "up")
@@ -227,9 +208,8 @@ class _Investigation:
         """Watch a primary to see which requests from replicas it rejects and how many syncs start."""
         with suppress(NodeFailed):
             until = now() + _RETRY_SECONDS
-            delay, saves, *counters = await self._fleet.ask(
-                name, ("CONFIG", "GET", "repl-diskless-sync-delay"), PERSISTENCE, *_COUNTER_QUERIES
-            )
+            queries = ("CONFIG", "GET", "repl-diskless-sync-delay"), ask.PERSISTENCE, *_COUNTER_QUERIES
+            delay, saves, *counters = await self._fleet.ask(name, *queries)
             persistence = parse_fields(saves)
             if persistence.get("rdb_last_bgsave_status") == "err":
                 self.evidence.failed_saves[name] = persistence.get("rdb_bgsave_in_progress") == "1"
@@ -239,9 +219,8 @@ class _Investigation:
             await self._watch_syncs(name, until)
             later = parse_fields(*await self._fleet.ask(name, *_COUNTER_QUERIES))
             # The cause of earlier rejections may have been fixed, so wait for a new one.
-            while now() < until and any(
-                0 != of(before) == of(later) for of in (_rejected_commands, _rejected_connections)
-            ):
+            counts = _rejected_commands, _rejected_connections
+            while now() < until and any(0 != count(before) == count(later) for count in counts):
                 await asyncio.sleep(0.1)
                 later = parse_fields(*await self._fleet.ask(name, *_COUNTER_QUERIES))
             if _rejected_connections(later) > _rejected_connections(before):
@@ -284,7 +263,7 @@ class _Investigation:
         if view.version.major == 6 and "cluster_stats_messages_meet_sent" in view.cluster:
             self.evidence.ran_meet.add(name)
         with suppress(NodeFailed):
-            (stats,) = await self._fleet.ask(name, COMMAND_STATS)
+            (stats,) = await self._fleet.ask(name, ask.COMMAND_STATS)
             for command, nodes in (("forget", self.evidence.ran_forget), ("meet", self.evidence.ran_meet)):
                 fields = parse_fields(stats).get(f"cmdstat_cluster|{command}", "")
                 counts = dict(field.split("=", 1) for field in fields.split(",") if "=" in field)
@@ -294,7 +273,7 @@ class _Investigation:
     async def _record_dropped(self, name: str, listed: set[str]) -> None:
         """Record the peers that a node has dropped since the last look, and update `listed`."""
         with suppress(NodeFailed, ValueError):
-            (nodes,) = await self._fleet.ask(name, CLUSTER_NODES)
+            (nodes,) = await self._fleet.ask(name, ask.CLUSTER_NODES)
             current = {line.id for line in parse_nodes(as_text(nodes))}
             dropped = (listed - current) & self._names.keys()
             self.evidence.dropped.update((name, self._names[gone]) for gone in dropped)

@@ -29,7 +29,7 @@ _MAX_FIRST_REPLIES = 512
 # Max seconds to find out which nodes do not answer their peers' pings.
 _PINGS_SECONDS = 0.3
 
-# The progress text for each cause in Cause.MAY_PASS.
+# The progress text for each cause in Cause.MAY_CLEAR.
 _WAIT_REASONS = {
     Cause.UNRESOLVED: "hostname does not resolve",
     Cause.NOT_LISTENING: "connection refused",
@@ -91,8 +91,8 @@ async def look_at(
     node does not delay the rest. The wait ends shortly before `until`, or immediately if a problem is not
     temporary or keys are being lost.
 
-    `while_waiting` is a callback for work to do during the wait. It receives the views of the nodes that answer,
-    and is called again whenever more nodes answer.
+    `while_waiting` is a callback for work to do during the wait. It receives the views of the nodes that
+    answer, and is called again whenever more nodes answer.
     """
     names, start = tuple(names), now()
     end = end_of_waiting(wait, inf if until is None else until)
@@ -157,9 +157,8 @@ def _all_temporary(away: Mapping[str, Problem]) -> bool:
 def waiting_note(away: Mapping[str, Problem]) -> Note:
     """Return the progress note, such as "waiting for a and b: connection refused; c: loading data"."""
     by_reason = group_pairs((_WAIT_REASONS[problem.cause], name) for name, problem in away.items())
-    return Note(
-        "waiting for " + "; ".join(f"{join_some(names)}: {reason}" for reason, names in by_reason.items())
-    )
+    groups = (f"{join_some(names)}: {reason}" for reason, names in by_reason.items())
+    return Note("waiting for " + "; ".join(groups))
 
 
 async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) -> Look:
@@ -227,10 +226,8 @@ async def _with_default_users(fleet: Asker, views: Views, until: float | None) -
             (user,) = await fleet.ask(name, ("ACL", "GETUSER", "default"))
             flags = user[1] if isinstance(user, list) and user[:1] == ["flags"] else None
             if isinstance(flags, list):
-                nopass = "on" in flags and "nopass" in flags
-                corrected[name] = replace(
-                    view, config={**view.config, "requirepass": "" if nopass else "set"}
-                )
+                password = "" if "on" in flags and "nopass" in flags else "set"
+                corrected[name] = replace(view, config={**view.config, "requirepass": password})
 
     with suppress(TimeoutError):
         async with asyncio.timeout_at(until):

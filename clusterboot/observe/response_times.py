@@ -19,7 +19,7 @@ _SLOW_LOG: Command = ("SLOWLOG", "GET", "5")
 # Max seconds to wait for one node's first sample before starting on the next node. If all nodes were sampled
 # together, each measurement would include the time that clusterboot spends on the other replies.
 _STAGGER_SECONDS = 0.001
-# A node that seems slow is sampled every _PAUSE seconds. It is no longer a suspect after _CALM seconds
+# A node that seems slow is sampled every _POLL_SECONDS. It is no longer a suspect after _SUSPECT_SECONDS
 # without a late reply.
 _POLL_SECONDS, _SUSPECT_SECONDS = 0.02, 1.5
 # While waiting for a reply, clusterboot checks at this interval (seconds) that it has not stalled itself.
@@ -43,9 +43,8 @@ async def time_nodes(fleet: Asker, topology: Topology, look: Look, until: float)
             log, waited = await _time_command(fleet, name, _SLOW_LOG)
             _, seconds = await _time_command(fleet, name, _SAMPLE_COMMAND)
             slow_command = _has_slow_command(log, look.views[name])
-            timings[name] = Timing(
-                (seconds,), look_seconds.get(name, 0.0) + waited, slow_command, zones[name]
-            )
+            waited += look_seconds.get(name, 0.0)
+            timings[name] = Timing((seconds,), waited, slow_command, zones[name])
 
     async def more_samples(name: str, limit: float) -> None:
         last_late = now()
@@ -61,9 +60,8 @@ async def time_nodes(fleet: Asker, topology: Topology, look: Look, until: float)
             async with asyncio.TaskGroup() as group:
                 for name in zones:
                     await asyncio.wait([group.create_task(first_sample(name))], timeout=_STAGGER_SECONDS)
-            await asyncio.gather(
-                *(more_samples(name, limit) for name, limit in nodes_to_resample(timings).items())
-            )
+            limits = nodes_to_resample(timings)
+            await asyncio.gather(*(more_samples(name, limit) for name, limit in limits.items()))
     return {name: timings[name] for name in zones if name in timings}
 
 

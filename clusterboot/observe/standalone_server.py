@@ -9,9 +9,7 @@ from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker, as_text, ask_or_raise
 from clusterboot.wire.replies import as_list, parse_config
 
-_SENTINEL_CHANNEL = (
-    "__sentinel__:hello"  # the channel on which Sentinels announce the servers that they monitor
-)
+_SENTINEL_CHANNEL = "__sentinel__:hello"  # where Sentinels announce the servers that they monitor
 # Read one by one, because only Redis 7.0 and later accept several settings in one command.
 _SETTINGS = ("save", "appendonly", "databases", BUS_PROTECTED_MODE, "tls-cluster")
 
@@ -31,15 +29,7 @@ async def examine_server(topology: Topology, fleet: Asker, *, login: str, ask_pa
         ("PUBSUB", "NUMSUB", _SENTINEL_CHANNEL),
         *(("CONFIG", "GET", setting) for setting in _SETTINGS),
     )
-    return report(
-        topology,
-        Standalone(
-            as_text(info),
-            as_list(commands),
-            parse_config(*config),
-            len(as_list(functions)),
-            sum(number for number in as_list(subscribers)[1:] if isinstance(number, int)),
-        ),
-        login=login,
-        ask_pass=ask_pass,
-    )
+    libraries = len(as_list(functions))
+    sentinels = sum(count for count in as_list(subscribers)[1:] if isinstance(count, int))
+    server = Standalone(as_text(info), as_list(commands), parse_config(*config), libraries, sentinels)
+    return report(topology, server, login=login, ask_pass=ask_pass)

@@ -11,28 +11,9 @@ from clusterboot.nodes import parsing
 from clusterboot.nodes.borrowed import SETTINGS
 from clusterboot.nodes.replication_history import AOF_PREAMBLE, started_without_aof, was_promoted
 from clusterboot.nodes.views import View, to_int
-from clusterboot.wire.ask import (
-    CLUSTER_LINKS,
-    CLUSTER_NODES,
-    COMMAND_STATS,
-    DBSIZE,
-    FIRST_QUERIES,
-    PING,
-    ROLE,
-    Asker,
-    as_text,
-)
-from clusterboot.wire.replies import (
-    ENABLE_CLUSTER,
-    Command,
-    Rejected,
-    Reply,
-    as_strings,
-    explain_reply,
-    loading_problem,
-    parse_config,
-    raise_errors,
-)
+from clusterboot.wire import ask, replies
+from clusterboot.wire.ask import Asker, as_text
+from clusterboot.wire.replies import ENABLE_CLUSTER, Command, Rejected, Reply, explain_reply, parse_config
 
 # Max nodes in a cluster that counts as small. Reading 64 CLUSTER NODES replies of 64 lines takes less than
 # one tick of the servers' 100 ms cron, and the screen can show every link as it is established.
@@ -52,7 +33,7 @@ _KEPT_SETTINGS = {
 }
 # For these settings, a view keeps only whether they are set, never the value.
 _SECRETS = ("masterauth", "requirepass")
-_SURVEY: tuple[Command, ...] = (CLUSTER_NODES, *(("CONFIG", "GET", pattern) for pattern in _CONFIG_PATTERNS))
+_SURVEY = (ask.CLUSTER_NODES, *(("CONFIG", "GET", pattern) for pattern in _CONFIG_PATTERNS))
 # Facts for `View.info`, and the commands that prove them. CONFIG RESETSTAT is itself counted after the reset.
 _HISTORY_COMMANDS = {
     "stats_reset": "config|resetstat",
@@ -67,35 +48,34 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
 
     `gate` limits how many long replies are in flight.
     """
-    replies = await fleet.ask(name, *FIRST_QUERIES)
-    if isinstance(replies[1], Rejected):
-        raise NodeFailed(await _cluster_info_problem(fleet, name, replies[0], replies[1]))
-    if isinstance(replies[0], Rejected):
-        info, keys = _info_from_role(name, replies[0], *await fleet.ask(name, ROLE, DBSIZE))
+    info_reply, cluster = await fleet.ask(name, *ask.FIRST_QUERIES)
+    if isinstance(cluster, Rejected):
+        raise NodeFailed(await _cluster_info_problem(fleet, name, info_reply, cluster))
+    if isinstance(info_reply, Rejected):
+        info, keys = _info_from_role(name, info_reply, *await fleet.ask(name, ask.ROLE, ask.DBSIZE))
     else:
-        info, keys = parsing.parse_info(replies[0])
+        info, keys = parsing.parse_info(info_reply)
     if info.get("loading") == "1":
-        raise NodeFailed(loading_problem(name))
+        raise NodeFailed(replies.loading_problem(name))
     view = View(name, fleet.ip(name), (), info, databases=keys)
     # Check whether the node rejects writes, but only if INFO leaves that in doubt.
     min_replicas = [_MIN_REPLICAS] if "min_slaves_good_slaves" in info else []
-    ping = [PING] if view.cannot_save else []
+    ping = [ask.PING] if view.cannot_save else []
     async with gate:
         nodes, *more = await fleet.ask(name, *_SURVEY, *min_replicas, *ping)
     view = replace(view, config=_kept_config(more), misconf=misconf_reply(more[-1]) if ping else "")
-    view = await with_verified_links(fleet, with_peers(fleet, view, replies[1], nodes), nodes)
+    view = await with_verified_links(fleet, with_peers(fleet, view, cluster, nodes), nodes)
     misses_primary = view.me.slots and any(peer.flags >= {"master", "fail"} for peer in view.peers)
     if started_without_aof(view) or was_promoted(view) or misses_primary:
         view = await _with_history(fleet, view)
-    return (
-        replace(view, last_heard=heard) if (heard := parsing.last_pong_times(as_text(nodes), view)) else view
-    )
+    last_heard = parsing.last_pong_times(as_text(nodes), view)
+    return replace(view, last_heard=last_heard) if last_heard else view
 
 
 async def _with_history(fleet: Asker, view: View) -> View:
-    """Return the view with the facts that `started_without_aof` and `took_over` need beyond an ordinary survey."""
+    """Return the view with the extra facts that `started_without_aof` and `took_over` need."""
     reads = [("CONFIG", "GET", setting) for setting in (AOF_PREAMBLE, "save") if started_without_aof(view)]
-    stats, *config = await fleet.ask(view.name, COMMAND_STATS, *reads)
+    stats, *config = await fleet.ask(view.name, ask.COMMAND_STATS, *reads)
     facts = {fact: "1" for fact, command in _HISTORY_COMMANDS.items() if command in as_text(stats)}
     return replace(view, info={**view.info, **facts}, config={**view.config, **parse_config(*config)})
 
@@ -128,7 +108,7 @@ def _info_from_role(
 ) -> tuple[dict[str, str], dict[int, int]]:
     """Return the main INFO fields and key count from ROLE and DBSIZE. Raises NodeFailed if those fail too."""
     if isinstance(keys, Rejected) and keys.startswith("LOADING"):
-        raise NodeFailed(loading_problem(name))
+        raise NodeFailed(replies.loading_problem(name))
     if isinstance(role, Rejected) or isinstance(keys, Rejected):
         raise NodeFailed(explain_reply(refused, name))
     return role_fields(role), {0: keys} if isinstance(keys, int) else {}
@@ -136,7 +116,7 @@ def _info_from_role(
 
 def role_fields(reply: Reply) -> dict[str, str]:
     """Convert a ROLE reply to the equivalent INFO replication fields."""
-    fields = as_strings(reply)
+    fields = replies.as_strings(reply)
     if fields[:1] != ["slave"] or len(fields) < 4:
         return {"role": "".join(fields[:1])}
     state = fields[3]
@@ -155,16 +135,16 @@ def misconf_reply(reply: Reply) -> str:
     return ""
 
 
-def _kept_config(replies: list[Reply]) -> dict[str, str]:
+def _kept_config(answers: list[Reply]) -> dict[str, str]:
     """Return the settings that a view keeps; empty if CONFIG is renamed or forbidden."""
-    values = parse_config(*replies)
+    values = parse_config(*answers)
     config = {setting: value for setting, value in values.items() if setting in _KEPT_SETTINGS}
     return config | {setting: "set" if values[setting] else "" for setting in _SECRETS if setting in values}
 
 
 def with_peers(fleet: Asker, view: View, cluster: Reply, nodes: Reply) -> View:
     """Return the view updated from CLUSTER INFO and CLUSTER NODES. Raises NodeFailed for invalid replies."""
-    raise_errors(view.name, cluster, nodes)
+    replies.raise_errors(view.name, cluster, nodes)
     try:
         peers = parsing.parse_nodes(as_text(nodes), fleet.peer_cache)
     except ValueError as error:
@@ -179,7 +159,7 @@ async def with_verified_links(fleet: Asker, view: View, nodes: Reply) -> View:
     if not view.just_restarted:
         return view
     # Skip CLUSTER LINKS in a large cluster, where its replies would cost more than all the others together.
-    links = (await fleet.ask(view.name, CLUSTER_LINKS))[0] if len(view.peers) <= SMALL_CLUSTER else None
+    links = (await fleet.ask(view.name, ask.CLUSTER_LINKS))[0] if len(view.peers) <= SMALL_CLUSTER else None
     if isinstance(links, list):
         return replace(view, peers=parsing.flag_unlinked(view.peers, links))
     return replace(view, peers=parsing.flag_silent(view.peers, as_text(nodes), view.cluster))

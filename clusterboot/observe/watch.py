@@ -18,24 +18,10 @@ from clusterboot.diagnosis.verdict import Judge
 from clusterboot.errors import Problem
 from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.views import View, Views
+from clusterboot.observe import survey
 from clusterboot.observe.look import MAX_FULL_REPLIES, Look, look_with
-from clusterboot.observe.survey import (
-    SMALL_CLUSTER,
-    misconf_reply,
-    role_fields,
-    with_peers,
-    with_verified_links,
-)
-from clusterboot.wire.ask import (
-    ANSWER_SECONDS,
-    CLUSTER_INFO,
-    CLUSTER_NODES,
-    PING,
-    REPLICATION,
-    ROLE,
-    Asker,
-    now,
-)
+from clusterboot.wire import ask
+from clusterboot.wire.ask import Asker, now
 from clusterboot.wire.replies import Command, Reply, raise_errors
 
 # In a large cluster, each round reads about _LINES_PER_ROUND lines of CLUSTER NODES in total, but always at
@@ -49,8 +35,8 @@ class Watch:
     """Polls a cluster repeatedly while it forms.
 
     `views` has the latest view of every node, and `away` the nodes that did not answer last time. `verdict`
-    comes from the last look, and `started_at` is when that look started (loop time). Only CLUSTER INFO, CLUSTER
-    NODES and INFO replication are reread; other fields keep their values from the first look.
+    comes from the last look, and `started_at` is when that look started (loop time). Only CLUSTER INFO,
+    CLUSTER NODES and INFO replication are reread; other fields keep their values from the first look.
     `answer_seconds` is the median response time in the last look, and `timeout` is how long a node may take.
     """
 
@@ -64,13 +50,13 @@ class Watch:
         self.started_at = now()
         self.answer_seconds = 0.0
         self._answered_at: dict[str, float] = {}  # when each node first answered in the last look
-        self.timeout = ANSWER_SECONDS
-        self.is_small = len(views) <= SMALL_CLUSTER
+        self.timeout = ask.ANSWER_SECONDS
+        self.is_small = len(views) <= survey.SMALL_CLUSTER
         self._restarted = {name for name, view in views.items() if view.just_restarted}
         self._complete: set[str] = set()
         self._rounds = 0
         self._last_read_round = dict.fromkeys(views, 0)
-        self._sample_size = self._min_sample_size = max(_MIN_SAMPLE, _LINES_PER_ROUND // max(1, len(views)))
+        self._sample_size = self._min_size = max(_MIN_SAMPLE, _LINES_PER_ROUND // max(1, len(views)))
 
     @property
     def known_total(self) -> int:
@@ -79,20 +65,19 @@ class Watch:
 
     def sample_at_least(self, count: int) -> None:
         """In a large cluster, read at least `count` nodes in full in every round."""
-        self._sample_size = self._min_sample_size = max(count, self._min_sample_size)
+        self._sample_size = self._min_size = max(count, self._min_size)
 
     async def look(self, *, may_be_ready: bool) -> None:
         """Poll all nodes once, in no more detail than necessary.
 
-        A large cluster can be judged Ready only if `may_be_ready` is true. In that case, all nodes are read in
-        full as soon as all of them may be complete.
+        A large cluster can be judged Ready only if `may_be_ready` is true. In that case, all nodes are read
+        in full as soon as all of them may be complete.
         """
         self.started_at = now()
         self._answered_at.clear()
         look = await (self._read_in_full(self.views) if self.is_small else self._read_sample())
-        self.answer_seconds = (
-            median(self._answered_at.get(name, now()) for name in self.views) - self.started_at
-        )
+        answered_at = median(self._answered_at.get(name, now()) for name in self.views)
+        self.answer_seconds = answered_at - self.started_at
         reads_all = may_be_ready and not self.is_small and self._all_may_be_complete
         if reads_all:
             look = await self._read_in_full(self.views)
@@ -104,13 +89,10 @@ class Watch:
     async def _read_sample(self) -> Look:
         look = await look_with(self.views, self._read_summary)
         self.views = self.views.with_views(look.views)
-        sample = self._next_sample(look.views)
-        if sample:
+        if sample := self._next_sample(look.views):
             read = await self._read_in_full(sample)
             # While any node in the sample is incomplete, there is no need to read more.
-            self._sample_size = (
-                self._sample_size * 4 if self._complete.issuperset(sample) else self._min_sample_size
-            )
+            self._sample_size = self._sample_size * 4 if self._complete.issuperset(sample) else self._min_size
             look = Look(look.views.with_views(read.views), {**look.away, **read.away})
         return look
 
@@ -120,9 +102,8 @@ class Watch:
         Half are the nodes that have gone unread the longest. The other half are the most recently read nodes
         that may be complete by now.
         """
-        names = sorted(
-            (name for name in views if name not in self._complete), key=self._last_read_round.__getitem__
-        )
+        incomplete = (name for name in views if name not in self._complete)
+        names = sorted(incomplete, key=self._last_read_round.__getitem__)
         if len(names) <= self._sample_size:
             return names
         half = self._sample_size // 2
@@ -134,7 +115,7 @@ class Watch:
     def reset_completed(self) -> None:
         """Forget which nodes were complete, because roles have just changed."""
         self._complete.clear()
-        self._sample_size = self._min_sample_size
+        self._sample_size = self._min_size
 
     @property
     def _all_may_be_complete(self) -> bool:
@@ -144,14 +125,14 @@ class Watch:
         sample was complete and the next one covers all remaining nodes, all of which may be complete.
         """
         others = self.views.keys() - self._complete
-        if self._min_sample_size < self._sample_size >= len(others):
+        if self._min_size < self._sample_size >= len(others):
             return all(self._may_be_complete(self.views[name]) for name in others)
         return not others
 
     async def _read_summary(self, name: str) -> View:
         view = self.views[name]
         more = () if view.in_sync and not view.me.is_replica else (_replication_query(view),)
-        cluster, *link = await self._fleet.ask(name, CLUSTER_INFO, *more, timeout=self.timeout)
+        cluster, *link = await self._fleet.ask(name, ask.CLUSTER_INFO, *more, timeout=self.timeout)
         self._answered_at[name] = now()
         raise_errors(name, cluster)
         view = replace(view, cluster=parse_fields(cluster))
@@ -163,15 +144,15 @@ class Watch:
         async def read(name: str) -> View:
             view = self.views[name]
             async with gate:
-                pings = (PING,) if view.misconf else ()
-                queries = CLUSTER_INFO, CLUSTER_NODES, _replication_query(view), *pings
+                pings = (ask.PING,) if view.misconf else ()
+                queries = ask.CLUSTER_INFO, ask.CLUSTER_NODES, _replication_query(view), *pings
                 cluster, nodes, link, *ping = await self._fleet.ask(name, *queries, timeout=self.timeout)
                 self._answered_at.setdefault(name, now())
-                view = _with_replication(with_peers(self._fleet, view, cluster, nodes), link)
-                view = replace(view, misconf=misconf_reply(ping[0])) if ping else view
-                return (
-                    await with_verified_links(self._fleet, view, nodes) if name in self._restarted else view
-                )
+                view = _with_replication(survey.with_peers(self._fleet, view, cluster, nodes), link)
+                view = replace(view, misconf=survey.misconf_reply(ping[0])) if ping else view
+                if name in self._restarted:
+                    view = await survey.with_verified_links(self._fleet, view, nodes)
+                return view
 
         self._rounds += 1
         look = await look_with(names, read)
@@ -183,10 +164,10 @@ class Watch:
 
 
 def _replication_query(view: View) -> Command:
-    return ROLE if view.hides_info else REPLICATION
+    return ask.ROLE if view.hides_info else ask.REPLICATION
 
 
 def _with_replication(view: View, reply: Reply) -> View:
     """Return the view updated from a reply to INFO replication or ROLE. An error reply changes nothing."""
-    fields = role_fields(reply) if isinstance(reply, list) else parse_info(reply)[0]
+    fields = survey.role_fields(reply) if isinstance(reply, list) else parse_info(reply)[0]
     return replace(view, info={**view.info, **fields})

@@ -40,16 +40,13 @@ async def backup(session: Session, directory: NewBackup) -> BackupResult:
         ]
         session.begin_phase("backup", count_of(len(snapshots), "shard"), "waiting for the files")
         files = (snapshot.receive() for snapshot in snapshots)
-        await run_all(
-            [*files, _confirm_slots(session, snapshots, views), report_progress(session, snapshots)]
-        )
-    shards = [snapshot.manifest_entry() for snapshot in snapshots]
+        confirmation = _confirm_slots(session, snapshots, views)
+        await run_all([*files, confirmation, report_progress(session, snapshots)])
+    shards = tuple(snapshot.manifest_entry() for snapshot in snapshots)
     topology = describe_with_access(session.topology, views, Path.cwd())
     text = live_cluster_yaml(topology, topology.nodes[0].address, tls=topology.tls)
     directory.finish({manifest.TOPOLOGY_FILE: text, manifest.MANIFEST_FILE: manifest.dumps(created, shards)})
-    return BackupResult(
-        str(directory.directory), tuple(shards), session.deadline.elapsed, tuple(session.warnings)
-    )
+    return BackupResult(str(directory.directory), shards, session.deadline.elapsed, tuple(session.warnings))
 
 
 async def _confirm_slots(session: Session, snapshots: Sequence[Snapshot], before: Views) -> None:

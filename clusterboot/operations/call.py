@@ -7,17 +7,10 @@ from collections.abc import Iterable, Sequence
 from clusterboot.base.wording import inflect, join_some
 from clusterboot.errors import Cause, NodeFailed, Problem, node_problem
 from clusterboot.results import Answer, CallResult
+from clusterboot.wire import replies
 from clusterboot.wire.ask import ROLE, Asker, ask_all, ask_or_raise
 from clusterboot.wire.node_commands import command_name, is_read_only
-from clusterboot.wire.replies import (
-    CHECK_PROCESS,
-    Command,
-    Rejected,
-    Reply,
-    as_list,
-    explain_reply,
-    sanitize_error,
-)
+from clusterboot.wire.replies import CHECK_PROCESS, Command, Rejected, Reply, as_list
 
 # These commands get either no reply or more than one.
 UNSUPPORTED_COMMANDS = (
@@ -40,18 +33,17 @@ def match_command(command: Sequence[str], names: Iterable[str]) -> str | None:
 async def nodes_with_role(fleet: Asker, names: Sequence[str], role: str) -> tuple[list[str], list[Problem]]:
     """Return the nodes that report this role, and the problems of those that do not answer."""
     word = {"primary": "master", "replica": "slave"}[role]
-    replies, problems = await ask_all(names, lambda name: ask_or_raise(fleet, name, ROLE))
-    nodes = [name for name, [reply] in replies.items() if as_list(reply)[:1] == [word]]
+    by_node, problems = await ask_all(names, lambda name: ask_or_raise(fleet, name, ROLE))
+    nodes = [name for name, [reply] in by_node.items() if as_list(reply)[:1] == [word]]
     return nodes, [*problems.values()]
 
 
 def _rejection_problems(nodes: Sequence[str], command: Command, reply: Rejected) -> Iterable[Problem]:
-    explained = [explain_reply(reply, node) for node in nodes]
+    explained = [replies.explain_reply(reply, node) for node in nodes]
     if reply.needs_login or reply.denied:
         return explained
-    message = (
-        f"{join_some(nodes)} {inflect('rejects', nodes)} {command_name(command)}: {sanitize_error(reply)}"
-    )
+    reason = replies.sanitize_error(reply)
+    message = f"{join_some(nodes)} {inflect('rejects', nodes)} {command_name(command)}: {reason}"
     remedy = explained[0].remedy if explained[0].cause is Cause.BUSY else {}
     return [node_problem("call-refused", message, nodes[0], **remedy)]
 
@@ -76,17 +68,17 @@ async def _ask(fleet: Asker, name: str, command: Command, seconds: float) -> Rep
 
 async def call(fleet: Asker, names: Sequence[str], command: Command, seconds: float) -> CallResult:
     """Send a command to nodes and return their replies, grouping nodes with the same reply or error."""
-    replies, silent = await ask_all(names, lambda name: _ask(fleet, name, command, seconds))
+    by_node, silent = await ask_all(names, lambda name: _ask(fleet, name, command, seconds))
     problems = [*silent.values()]
     answers: list[Answer] = []
-    while replies:
-        first = next(iter(replies.values()))
-        nodes = [name for name, reply in replies.items() if reply == first and type(reply) is type(first)]
+    while by_node:
+        first = next(iter(by_node.values()))
+        nodes = [name for name, reply in by_node.items() if reply == first and type(reply) is type(first)]
         if isinstance(first, Rejected):
             problems += _rejection_problems(nodes, command, first)
         else:
             answers.append(Answer(tuple(nodes), first))
-        replies = {name: reply for name, reply in replies.items() if name not in nodes}
+        by_node = {name: reply for name, reply in by_node.items() if name not in nodes}
     # A node that did not answer may still have run the command.
     ran = bool(answers) or any(problem.cause in Cause.SILENT | Cause.HUNG_UP for problem in silent.values())
     return CallResult(tuple(answers), tuple(problems), changed=ran and not is_read_only(command))

@@ -34,7 +34,7 @@ from clusterboot.wire.replies import Command, Rejected, explain_reply
 
 # Max seconds per node. FLUSHALL is slow with many keys.
 _RESET_SECONDS = 30.0
-_UNLISTED_MEMBER_HINT = (
+_RETIRE_HINT = (
     "to remove some members and keep the cluster, list them under 'retire' and the rest under 'nodes', "
     f"then run '{REBALANCE}'; to reset the whole cluster, list all members under 'nodes'"
 )
@@ -70,9 +70,7 @@ async def reset(
     try:
         async with revert_on_failure(boost, explain_error), deadline.enforced():
             report(Phase("look", count_of(len(names), "node")))
-            with deadline.extended(
-                2 * AWAY_CHECK_SECONDS
-            ):  # extra time to name the nodes that did not answer
+            with deadline.extended(2 * AWAY_CHECK_SECONDS):  # time to name the nodes that did not answer
                 look = await look_at(fleet, names, until=deadline.end + AWAY_CHECK_SECONDS)
                 other_run = await find_other_run(fleet, look.views)
             if other_run is None:  # if another run is active, it is still using the lowered settings
@@ -83,9 +81,8 @@ async def reset(
                 return ()
             report(Phase("down", count_of(len(names), "node")))
             disks = await asyncio.gather(*(read_disk(fleet, view) for view in views.values() if flush))
-            await _reset_until_fresh(
-                fleet, views, boost, {disk.node.name: _flush_commands(disk) for disk in disks}
-            )
+            flushes = {disk.node.name: _flush_commands(disk) for disk in disks}
+            await _reset_until_fresh(fleet, views, boost, flushes)
             warnings.add(chain(*await asyncio.gather(*(_ensure_flushed(fleet, disk) for disk in disks))))
             if boost.must_revert:
                 await boost.revert()
@@ -100,9 +97,7 @@ async def _check_reset(
     """Raise all problems that block a reset; `other_run` is the refusal for another active run, if any."""
     refusals = preflight.node_refusals(topology, views)
     problems = [
-        problem.with_hint(_UNLISTED_MEMBER_HINT)
-        for problem in refusals
-        if problem.kind is Kind.UNLISTED_MEMBER
+        problem.with_hint(_RETIRE_HINT) for problem in refusals if problem.kind is Kind.UNLISTED_MEMBER
     ]
     problems += [other_run] if other_run else []
     # A clone would keep the data that clients wrote to it, and keep looking for its former peers.
@@ -151,11 +146,9 @@ async def _send_resets(fleet: Asker, views: Iterable[View], flushes: Mapping[str
     """
 
     async def reset_node(view: View) -> list[Problem]:
-        commands = _reset_commands(view)
+        commands, flush = _reset_commands(view), flushes.get(view.name, ())
         try:
-            replies = await fleet.ask(
-                view.name, *commands, *flushes.get(view.name, ()), timeout=_RESET_SECONDS
-            )
+            replies = await fleet.ask(view.name, *commands, *flush, timeout=_RESET_SECONDS)
         except NodeFailed as error:
             return list(error.problems)
         refused = [reply for reply in replies[: len(commands)] if isinstance(reply, Rejected)]
@@ -175,11 +168,8 @@ def _flush_commands(disk: Disk) -> list[Command]:
 async def _ensure_flushed(fleet: Asker, disk: Disk) -> Iterable[Problem]:
     """Make sure that a node will start empty, or else return a warning. `disk` is from before the reset."""
     if not disk.node.keys and disk.was_flushed:
-        return [
-            outdated_disk_warning(
-                disk, "it was empty already, so its dump.rdb was kept as a possible last copy"
-            )
-        ]
+        reason = "it was empty already, so its dump.rdb was kept as a possible last copy"
+        return [outdated_disk_warning(disk, reason)]
     saved = disk.has_aof or (disk.node.keys and disk.config.get("save"))  # with save points, FLUSHALL saves
     return await write_disk(fleet, disk, () if saved else disk.commands_after_reset)
 

@@ -25,7 +25,7 @@ from clusterboot.errors import ClusterbootError, Refused, node_problem, raise_pr
 from clusterboot.local.binary import Binary
 from clusterboot.nodes.views import Views
 from clusterboot.results import OnExisting, RestoreResult
-from clusterboot.transfer import target_checks
+from clusterboot.transfer import shards, target_checks
 from clusterboot.transfer.inventory import Inventory
 from clusterboot.transfer.key_writer import KeyWriter
 from clusterboot.transfer.libraries import plan_libraries
@@ -34,13 +34,7 @@ from clusterboot.transfer.live_source import live_source
 from clusterboot.transfer.rdb_files import RdbFile, verify_checksum, with_other_files
 from clusterboot.transfer.rdb_server import local_memory_refusal, rdb_server
 from clusterboot.transfer.session import Session
-from clusterboot.transfer.shards import (
-    catches_up,
-    look_at_shards,
-    refuse_moving_slots,
-    replicas_of,
-    slot_owners,
-)
+from clusterboot.transfer.shards import look_at_shards, refuse_moving_slots, replicas_of, slot_owners
 from clusterboot.transfer.source import FileSource, Source
 from clusterboot.wire.ask import ask_or_raise
 from clusterboot.wire.permissions import missing_permissions
@@ -54,7 +48,7 @@ _CATCH_UP_SECONDS = 10.0
 class RestoreRequest(NamedTuple):
     """What to restore.
 
-    `binaries` are the server programs that may load the RDB files. `before_write` is called before the first write.
+    `binaries` are the servers that may load the RDB files. `before_write` is called before the first write.
     """
 
     live_sources: Sequence[LiveSession]
@@ -67,7 +61,7 @@ class RestoreRequest(NamedTuple):
 
 
 async def restore(session: Session, request: RestoreRequest) -> RestoreResult:
-    """Restore all sources, and return what was restored. An error has the partial result as its `outcome`."""
+    """Restore all sources, and return what was restored. An error carries its `partial_result`."""
     run = _Restore(session, request)
 
     def add_outcome(error: ClusterbootError) -> None:
@@ -88,9 +82,8 @@ class _Restore:
     @property
     def result(self) -> RestoreResult:
         """What has been restored so far, even after an error, or what a dry run would restore."""
-        result = self._planned._replace(
-            seconds=self._session.deadline.elapsed, warnings=(*self._session.warnings,)
-        )
+        session = self._session
+        result = self._planned._replace(seconds=session.deadline.elapsed, warnings=tuple(session.warnings))
         if (done := self._writer) is None:
             return result
         counts = ("keys", "size", "expired", "outdated", "kept", "replaced")
@@ -108,14 +101,13 @@ class _Restore:
                 views = await self._check_target()  # reading the sources may have taken minutes
                 raise_problems(inventory.memory_refusals(views))
                 functions = await plan_libraries(session, views, inventory.libraries, request.existing)
-                self._record_plan(inventory, views, functions)
+                self._set_plan(inventory, views, functions)
                 if request.dry_run:
                     return
                 request.before_write()
                 writer = self._writer = KeyWriter(session, views, request.existing, inventory)
-                session.begin_phase(
-                    "copy", f"into {count_of(len(slot_owners(views)), 'shard')}", "loading the functions"
-                )
+                targets = count_of(len(slot_owners(views)), "shard")
+                session.begin_phase("copy", f"into {targets}", "loading the functions")
                 for name, commands in functions.items():
                     await ask_or_raise(session.fleet, name, *commands)
                 for source in reversed(sources):  # the local server still has the last file loaded
@@ -147,12 +139,8 @@ class _Restore:
             sources.append(await live_source(session))
             origins = await sources[-1].origins()
             for origin in origins:
-                raise_problems(
-                    [
-                        target_checks.same_server_refusal(origin, servers)
-                        or target_checks.dump_format_refusal(origin, views)
-                    ]
-                )
+                raise_problems([target_checks.same_server_refusal(origin, servers)])
+                raise_problems([target_checks.dump_format_refusal(origin, views)])
             servers[session.name] = [origin.view for origin in origins]
         return sources
 
@@ -186,9 +174,7 @@ class _Restore:
             await inventory.add(source, sources[added:], may_overlap=may_overlap)
         return inventory
 
-    def _record_plan(
-        self, inventory: Inventory, views: Views, functions: Mapping[str, list[Command]]
-    ) -> None:
+    def _set_plan(self, inventory: Inventory, views: Views, functions: Mapping[str, list[Command]]) -> None:
         """Record what the restore is about to do."""
         request = self._request
         replaced = inventory.existing if request.existing == "replace" else 0
@@ -218,16 +204,12 @@ class _Restore:
                 message = f"{name} failed over or restarted during the restore, so keys may be missing."
                 raise_problems([node_problem("primary-changed", message, name)])
         await writer.check_evictions()
-        pairs = [
-            (primary, replica) for primary in slot_owners(after) for replica in replicas_of(primary, after)
-        ]
+        pairs = [(owner, replica) for owner in slot_owners(after) for replica in replicas_of(owner, after)]
         with session.deadline.extended(_CATCH_UP_SECONDS):
-            done = await asyncio.gather(
-                *(catches_up(session.fleet, *pair, _CATCH_UP_SECONDS) for pair in pairs)
-            )
+            waits = (shards.catches_up(session.fleet, *pair, _CATCH_UP_SECONDS) for pair in pairs)
+            done = await asyncio.gather(*waits)
         if behind := [replica.name for (_, replica), has_all in zip(pairs, done, strict=True) if not has_all]:
-            message = (
-                f"{with_verb(behind, 'has')} not caught up yet. A failover now would lose restored keys."
-            )
+            subject = with_verb(behind, "has")
+            message = f"{subject} not caught up yet. A failover now would lose restored keys."
             hint = f"keep the source until '{STATUS}' reports Ready"
             session.warn([warning("replica-behind", message, behind[0], hint=hint)])

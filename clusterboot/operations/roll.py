@@ -15,6 +15,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
+from clusterboot import errors
 from clusterboot.base.command_lines import REBALANCE, UP
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import count_of, inflect, join_some
@@ -23,24 +24,13 @@ from clusterboot.control.boost import Helper
 from clusterboot.control.grace import on_early_exit
 from clusterboot.control.lock import Lock, cluster_lock
 from clusterboot.diagnosis.verdict import Verdict
-from clusterboot.errors import (
-    Cause,
-    ClusterbootError,
-    Exit,
-    Kind,
-    NodeFailed,
-    Problem,
-    Refused,
-    error_from,
-    node_problem,
-    raise_problems,
-)
+from clusterboot.errors import Cause, Exit, Kind, NodeFailed, Problem, Refused, node_problem, raise_problems
 from clusterboot.events import Event, MoveProgress, Note, Phase, Reporter, Warned, Warnings
 from clusterboot.keys.unserved_keys import count_unserved_keys, unserved_warnings
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.observe.look import look_at, restarted_since
-from clusterboot.operations import up as bootstrap
+from clusterboot.operations import up
 from clusterboot.plan import restart_order
 from clusterboot.plan.restart_order import Restart, upgrade_note
 from clusterboot.plan.steps import Failover
@@ -71,8 +61,8 @@ class RollRequest:
     `seconds` is how long any wait may last without progress. Nodes that started after `since` count as done.
     `time` returns the current time. Both use Unix timestamps. If `nodes` is not empty, only those restart.
 
-    `helper` is a separate process that restores settings if this process is killed while slots are moving.
-    `save_value` and `list_added` are as for `up`. `lock` is set once this run holds the cluster lock.
+    `helper` is a separate process that reverts settings if this process is killed while slots are moving.
+    `save_value` and `list_added` are as for `up`. `lock` is set once this run has the cluster lock.
     """
 
     topology: Topology
@@ -95,17 +85,14 @@ async def roll(request: RollRequest) -> RollResult:
 
     Raises Refused before the first step unless the cluster is Ready and can do without each node in turn. If
     anything seems wrong later, raises NodeFailed or OutOfTime before touching another node. The error's
-    `outcome` holds the completed steps.
+    `partial_result` holds the completed steps.
     """
     result = RollResult(request.topology, (), (), (), dry_run=request.dry_run)
     start = now()
 
-    def add_outcome(error: ClusterbootError) -> None:
-        so_far = (
-            _with_up_result(result, error.partial_result)
-            if isinstance(error.partial_result, UpResult)
-            else result
-        )
+    def add_outcome(error: errors.ClusterbootError) -> None:
+        unfinished = error.partial_result
+        so_far = _with_up_result(result, unfinished) if isinstance(unfinished, UpResult) else result
         error.partial_result = so_far._replace(seconds=now() - start)
 
     with on_early_exit(add_outcome):
@@ -133,8 +120,8 @@ async def roll(request: RollRequest) -> RollResult:
             while steps := restart_order.plan_restarts(request.topology, views, skipped | finished):
                 step = steps[0]
                 request.report(Phase("roll", restart_order.describe_step(step)))
-                if (up := await _run_step(request, step, views, finished)) is not None:
-                    result, finished = _with_up_result(result, up), finished | {step.node}
+                if (up_result := await _run_step(request, step, views, finished)) is not None:
+                    result, finished = _with_up_result(result, up_result), finished | {step.node}
                 result = result._replace(steps=(*result.steps, step))
                 views = await _current_views(request)
             if any(isinstance(step, Restart) and step.emptied for step in result.steps):
@@ -144,12 +131,13 @@ async def roll(request: RollRequest) -> RollResult:
     return result._replace(seconds=now() - start)
 
 
-def _with_up_result(result: RollResult, up: UpResult) -> RollResult:
+def _with_up_result(result: RollResult, up_result: UpResult) -> RollResult:
     """Return the result with the nodes and warnings from `up`, keeping earlier warnings about keys."""
     lasting = [problem for problem in result.warnings if problem.kind is Kind.KEYS_AT_RISK]
-    warnings = [problem for problem in up.warnings if problem.kind is not Kind.FAILOVER]  # roll caused these
-    warnings += [reason._replace(exit=Exit.DONE) for reason in up.verdict.reasons]
-    return result._replace(nodes=up.nodes, warnings=tuple(dict.fromkeys((*lasting, *warnings))))
+    # `roll` caused the failovers itself.
+    warnings = [problem for problem in up_result.warnings if problem.kind is not Kind.FAILOVER]
+    warnings += [reason._replace(exit=Exit.DONE) for reason in up_result.verdict.reasons]
+    return result._replace(nodes=up_result.nodes, warnings=tuple(dict.fromkeys((*lasting, *warnings))))
 
 
 async def _save_unserved(
@@ -163,12 +151,12 @@ async def _save_unserved(
     if not await count_unserved_keys(request.fleet, views.values()):
         return result
     topology = restart_order.with_current_slots(request.topology, views)
-    up = await _up(request, topology, rebalance=True, dry_run=dry_run)
+    up_result = await _up(request, topology, rebalance=True, dry_run=dry_run)
     if not dry_run:
         views = await _current_views(request)
         lost = await count_unserved_keys(request.fleet, views.values())
         raise_problems(problem._replace(exit=Exit.REFUSED) for problem in unserved_warnings(views, lost))
-    return _with_up_result(result, up)
+    return _with_up_result(result, up_result)
 
 
 def _can_roll(verdict: Verdict) -> bool:
@@ -213,12 +201,12 @@ async def _run_step(
         await _up(request, topology, rebalance=True)
     await _restart(request, step.node, views, finished)
     await wait_for_resync(request.fleet, views[step.node], views)
-    up = await _up(request, topology)
+    up_result = await _up(request, topology)
     if others := restarted_since(views, await _current_views(request)).keys() - {step.node}:
         message = f"{join_some(sorted(others))} {inflect('was', others)} restarted along with {step.node}."
         hint = "make the command restart only one server by including {port} in it"
         raise NodeFailed.of("restarted-too", message, node=step.node, hint=hint)
-    return up
+    return up_result
 
 
 async def _wait_until_ready(request: RollRequest) -> UpResult:
@@ -234,14 +222,11 @@ async def _wait_until_ready(request: RollRequest) -> UpResult:
         raise Refused.of("not-as-written", message, hint=hint)
     if request.dry_run:
         if not _can_roll(preview.verdict):
-            raise error_from(preview.verdict.reasons)
+            raise errors.error_from(preview.verdict.reasons)
         return preview
-    # `missing` includes settings that a killed run has left lowered.
-    return (
-        await _up(request, request.topology)
-        if preview.had_work or not _can_roll(preview.verdict)
-        else preview
-    )
+    # `had_work` includes settings that a killed run has left lowered.
+    needs_up = preview.had_work or not _can_roll(preview.verdict)
+    return await _up(request, request.topology) if needs_up else preview
 
 
 async def _up(
@@ -254,7 +239,7 @@ async def _up(
         if warned or isinstance(event, Note | MoveProgress):
             request.report(event)
 
-    up_request = bootstrap.UpRequest(
+    up_request = up.UpRequest(
         topology,
         request.fleet,
         report,
@@ -267,7 +252,7 @@ async def _up(
         list_added=request.list_added,
         lock=request.lock,
     )
-    return await (bootstrap.dry_run if dry_run else bootstrap.up)(up_request)
+    return await (up.dry_run if dry_run else up.up)(up_request)
 
 
 async def _current_views(request: RollRequest) -> Views:

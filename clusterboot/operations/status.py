@@ -18,13 +18,8 @@ from clusterboot.diagnosis.wait_times import seconds_to_confirm_any
 from clusterboot.errors import Cause, ClusterbootError, Exit, Kind, NodeFailed, Problem, Urgency
 from clusterboot.events import Note, Phase, Reporter
 from clusterboot.goal.examine import Goal, examine
+from clusterboot.keys import unserved_keys
 from clusterboot.keys.compare_replicas import with_differences
-from clusterboot.keys.unserved_keys import (
-    count_unserved_keys,
-    keys_elsewhere_problems,
-    unchecked_warnings,
-    unserved_warnings,
-)
 from clusterboot.nodes.borrowed import Settings, with_marks
 from clusterboot.nodes.leftover_settings import borrowed_setting_warnings, unmarked_setting_warnings
 from clusterboot.nodes.memory import uneven_memory_warnings
@@ -75,18 +70,15 @@ async def status(
     report(Phase("look", count_of(len(topology.nodes), "node")))
     deadline = Deadline(bounded=False, gap=MAX_GAP_SECONDS)
     while True:
-        names = [node.name for node in topology.nodes]
-        look = await look_at(fleet, names, until=until, wait=max(0.0, end - now()), report=report)
+        look = await look_at(fleet, topology.names, until=until, wait=max(0.0, end - now()), report=report)
         result, views = await _result_of_look(topology, fleet, until, look, recorded or {})
         verdict = result.verdict
         deadline.note_progress(verdict.links, verdict.ready_count)
         if (give_up_after := seconds_to_confirm_any(verdict.reasons)) == math.inf:
             deadline.note_progress()
         unusable = (reason for reason in verdict.reasons if reason.exit is Exit.NODE)
-        permanent = (
-            any(reason.cause not in Cause.MAY_CLEAR for reason in unusable)
-            or deadline.idle_seconds >= give_up_after
-        )
+        permanent = any(reason.cause not in Cause.MAY_CLEAR for reason in unusable)
+        permanent |= deadline.idle_seconds >= give_up_after
         if verdict.ready or permanent or now() + _POLL_SECONDS >= end:
             return await _with_activity(result, fleet, look._replace(views=views), until) if timed else result
         report(Note(f"waiting: {verdict.reasons[0].message.removesuffix('.')}"))
@@ -158,9 +150,8 @@ async def _with_activity(result: StatusResult, fleet: Asker, look: Look, until: 
     def with_timing(row: NodeRow) -> NodeRow:
         view, timing = look.views.get(row.name), timings.get(row.name)
         ops = view.info.get("instantaneous_ops_per_sec") if view else None
-        return row._replace(
-            ops_per_second=to_int(ops) if ops else None, response_seconds=timing.response if timing else None
-        )
+        response = timing.response if timing else None
+        return row._replace(ops_per_second=to_int(ops) if ops else None, response_seconds=response)
 
     warnings = (*result.warnings, *slow_node_warnings(timings))
     return result._replace(nodes=tuple(map(with_timing, result.nodes)), warnings=warnings)
@@ -187,19 +178,16 @@ async def _stranded_key_refusals(fleet: Asker, goal: Goal) -> Iterable[Problem]:
     if any(isinstance(step, AddSlots) for step in goal.plan.steps):
         holders = [view for view in goal.views.primaries if view.keys]
         with suppress(NodeFailed):  # `up` checks again
-            lost = await count_unserved_keys(fleet, holders)
-            return await keys_elsewhere_problems(
-                fleet, goal.plan.steps, [view.name for view in holders], lost
-            )
+            lost = await unserved_keys.count_unserved_keys(fleet, holders)
+            names = [view.name for view in holders]
+            return await unserved_keys.keys_elsewhere_problems(fleet, goal.plan.steps, names, lost)
     return ()
 
 
 def _lost_slot_problems(views: Views) -> Iterator[Problem]:
     if slots := lost_slots(views):
-        problem = missing_slots_problem(
-            slots, "clients get errors until the nodes above are back or replaced"
-        )
-        yield problem._replace(urgency=Urgency.CAUSE)
+        effect = "clients get errors until the nodes above are back or replaced"
+        yield missing_slots_problem(slots, effect)._replace(urgency=Urgency.CAUSE)
 
 
 async def _open_slot_warnings(fleet: Asker, views: Views, until: float) -> Iterable[Problem]:
@@ -229,9 +217,8 @@ async def _unserved_key_warnings(fleet: Asker, views: Views) -> Iterable[Problem
     If the nodes cannot be checked for such keys, the warnings say so instead.
     """
     try:
-        keys = await count_unserved_keys(
-            fleet, (view for view in views.values() if view.deletes_unowned_keys)
-        )
-        return unserved_warnings(views, keys)
+        deleting = (view for view in views.values() if view.deletes_unowned_keys)
+        keys = await unserved_keys.count_unserved_keys(fleet, deleting)
+        return unserved_keys.unserved_warnings(views, keys)
     except NodeFailed as error:
-        return unchecked_warnings(error)
+        return unserved_keys.unchecked_warnings(error)

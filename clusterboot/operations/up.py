@@ -5,13 +5,13 @@
     begin*      acquire the cluster lock, so that no other run moves slots, and finish interrupted moves
     form        briefly lower the timers on new nodes, so that they find each other sooner; send the missing
                 steps, such as MEET, and track them until the cluster is Ready
-    restore     set the timers back to their original values
+    revert      set the timers back to their original values
     stages*     fail over, reassign replicas, move slots with their keys, and remove retiring nodes; if a node
                 crashes along the way, wait until it returns or its replica takes over
 
     * only with --rebalance, on a live cluster
 
-No matter how a run ends, the timers are restored and then the lock is released. The missing steps are always
+No matter how a run ends, the timers are reverted and then the lock is released. The missing steps are always
 worked out from the nodes' current state, and a node with lowered timers stores their original values itself.
 So a crash, Ctrl-C or a second `up` needs no special handling.
 """
@@ -57,11 +57,11 @@ async def dry_run(request: UpRequest) -> UpResult:
 
 @asynccontextmanager
 async def start_run(request: UpRequest, *, dry_run: bool = False) -> AsyncIterator[Run]:
-    """Start a run and clean up after it: restore the nodes' timers, then release the lock.
+    """Start a run and clean up after it: revert the nodes' timers, then release the lock.
 
     If the run stops early, this raises Refused if something is unsafe, NodeFailed if a node is unreachable or
     rejects a step, OutOfTime at the deadline, or Interrupted after a signal. The error lists every reason and
-    any timers that are left for the next run to restore. Its `outcome` holds the completed steps.
+    any timers that are left for the next run to revert. Its `partial_result` holds the completed steps.
     """
     run = Run(request, dry_run=dry_run)
     if request.rebalance:
@@ -94,7 +94,7 @@ def next_work(run: Run, goal: Goal) -> Work | None:
 
 
 async def revert_timers(run: Run, goal: Goal) -> Goal:
-    """Restore the nodes' original timers.
+    """Revert the nodes' timers.
 
     If a node stalls or fails during this, the cluster may no longer be Ready, so the nodes are polled again.
     """

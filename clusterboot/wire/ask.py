@@ -15,10 +15,7 @@ from clusterboot.wire.replies import Command, Rejected, Reply, raise_errors, wit
 
 CLUSTER_INFO: Command = ("CLUSTER", "INFO")
 CLUSTER_NODES: Command = ("CLUSTER", "NODES")
-FIRST_QUERIES: tuple[Command, ...] = (
-    ("INFO",),
-    CLUSTER_INFO,
-)  # the first commands that a run sends to a node
+FIRST_QUERIES: tuple[Command, ...] = (("INFO",), CLUSTER_INFO)  # a run sends these to each node first
 CLUSTER_LINKS: Command = ("CLUSTER", "LINKS")  # since Redis 7.0
 REPLICATION: Command = ("INFO", "replication")
 COMMAND_STATS: Command = ("INFO", "commandstats")  # lists subcommands since Redis 7.0
@@ -29,7 +26,7 @@ DBSIZE: Command = ("DBSIZE",)
 # A node that rejects all writes because it cannot save its data also rejects PING (processCommand).
 PING: Command = ("PING",)
 
-# Seconds between two looks. SHORT_PAUSE applies while clients are blocked.
+# Seconds between two looks. FAST_POLL_SECONDS applies while clients are blocked.
 POLL_SECONDS, FAST_POLL_SECONDS = 0.05, 0.005
 # Seconds to wait for a node's reply.
 ANSWER_SECONDS = 5.0
@@ -40,7 +37,7 @@ T = TypeVar("T")
 class Asker(Protocol):
     """The part of `client.Fleet` that is needed to query and change nodes.
 
-    `peer_cache` caches parsed CLUSTER NODES lines, so that equal lines share one object (`parsing.parse_nodes`).
+    `peer_cache` lets equal CLUSTER NODES lines share one object (`parsing.parse_nodes`).
     """
 
     peer_cache: dict[tuple[str, ...], Any]

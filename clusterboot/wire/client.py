@@ -33,10 +33,10 @@ from clusterboot.wire.traffic import OnExchange, Recorder
 CONNECT_SECONDS = 3.0
 _MIN_IDLE_SECONDS = 1.0
 _PROBE_SECONDS = 0.3
-# Maximum seconds to wait for replies to commands sent in advance (`greet`). Nearby nodes answer in time.
+# Maximum seconds to wait for replies to commands sent in advance (`prefetch`). Nearby nodes answer in time.
 _PREFETCH_SECONDS = 0.05
-# The number of connections that `spread` uses.
-_PARALLEL_CONNECTIONS = 16
+# The number of connections that `ask_parallel` uses.
+_POOL_SIZE = 16
 # How many open files to allow per node for raw connections and for the files that they write to.
 _RAW_FILES_PER_NODE = 6
 # Open files besides the connections: streams, event loop, records, probes of bus ports, name servers.
@@ -69,7 +69,7 @@ class _Link:
         self.password = ""
         self.answered = False
         self.asked_at = 0.0  # loop time
-        self.parallel_lock = asyncio.Lock()  # held while commands are spread over sibling links
+        self.parallel_lock = asyncio.Lock()  # locked while the node's pool of sibling links is in use
 
     @property
     def connected(self) -> bool:
@@ -88,7 +88,7 @@ class _Link:
 
 
 class Fleet:
-    """The connections to all nodes in a topology: one persistent connection each, plus more for `ask_parallel`."""
+    """The connections to a topology's nodes: one persistent connection each, plus more for `ask_parallel`."""
 
     def __init__(
         self,
@@ -100,8 +100,9 @@ class Fleet:
         """Take the topology and a function that returns a node's username and password.
 
         A node must give its first reply by `deadline` (loop time), so that even a run shorter than
-        CONNECT_SECONDS can name the nodes that did not answer. `on_exchange` is called with each command and its
-        reply. Raises UsageError if a `tls` file cannot be used, NodeFailed if the open file limit is too low.
+        CONNECT_SECONDS can name the nodes that did not answer. `on_exchange` is called with each command and
+        its reply. Raises UsageError if a `tls` file cannot be used, NodeFailed if the open file limit is too
+        low.
         """
         allow_open_files(len(topology.all_nodes))
         self._tls = topology.tls
@@ -111,7 +112,7 @@ class Fleet:
         self._deadline = deadline
         self._on_exchange = on_exchange
         self._links = {node.name: _Link(node) for node in topology.all_nodes}
-        self._parallel_links: dict[str, list[_Link]] = {}
+        self._pools: dict[str, list[_Link]] = {}
         self._prefetched: dict[tuple[str, tuple[Command, ...]], asyncio.Task[list[Reply]]] = {}
         self.peer_cache: dict[tuple[str, ...], Any] = {}
 
@@ -129,7 +130,7 @@ class Fleet:
         """Yield a fleet with separate connections to the same nodes, and close them when the block ends."""
         fleet = copy(self)
         fleet._links = {name: link.sibling() for name, link in self._links.items()}
-        fleet._parallel_links, fleet._prefetched = {}, {}
+        fleet._pools, fleet._prefetched = {}, {}
         try:
             yield fleet
         finally:
@@ -142,13 +143,10 @@ class Fleet:
         link = self._links[name].sibling()
         recorder = None if self._on_exchange is None else Recorder(self._on_exchange, name, (), now)
         async with self._drop_on_failure(link, recorder):
-            await self._connect(link, recorder)
-        assert link.connection is not None, "it is connected"
+            connection = await self._connect(link, recorder)
         try:
             explain = partial(self._explain, link=link)
-            yield RawConnection(
-                link.connection.streams, name, link.connection.user, explain, self._on_exchange
-            )
+            yield RawConnection(connection.streams, name, connection.user, explain, self._on_exchange)
         finally:
             link.drop()
 
@@ -191,7 +189,7 @@ class Fleet:
             await asyncio.wait([prefetched], timeout=_PREFETCH_SECONDS)
             if was_done or not prefetched.done() or prefetched.exception() is None:
                 return await prefetched
-            # The greeting failed just now, possibly by timing out while modules were being imported.
+            # The prefetch failed just now, possibly by timing out while modules were being imported.
         return await self._ask(self._links[name], commands, timeout, batch_size)
 
     async def ask_parallel(
@@ -203,14 +201,11 @@ class Fleet:
         replica together are acknowledged immediately. A command that arrives later waits 40 ms, until TCP has
         acknowledged the replica's previous reply. So all connections are written to in one go.
         """
-        if name not in self._parallel_links:
-            allow_open_files(len(self._links) + _PARALLEL_CONNECTIONS * (len(self._parallel_links) + 1))
-            self._parallel_links[name] = [self._links[name].sibling() for _ in range(_PARALLEL_CONNECTIONS)]
-        parts = [
-            commands[start::_PARALLEL_CONNECTIONS]
-            for start in range(min(_PARALLEL_CONNECTIONS, len(commands)))
-        ]
-        links = self._parallel_links[name][: len(parts)]
+        if name not in self._pools:
+            allow_open_files(len(self._links) + _POOL_SIZE * (len(self._pools) + 1))
+            self._pools[name] = [self._links[name].sibling() for _ in range(_POOL_SIZE)]
+        parts = [commands[start::_POOL_SIZE] for start in range(min(_POOL_SIZE, len(commands)))]
+        links = self._pools[name][: len(parts)]
         async with self._links[name].parallel_lock:
             pings = [self._ask(link, (("PING",),), timeout, None) for link in links if not link.connected]
             if await asyncio.gather(*pings, return_exceptions=True) != [["PONG"]] * len(pings):
@@ -225,10 +220,7 @@ class Fleet:
             if isinstance(result, BaseException):
                 raise result
             replies.append(result)
-        return [
-            replies[index % _PARALLEL_CONNECTIONS][index // _PARALLEL_CONNECTIONS]
-            for index in range(len(commands))
-        ]
+        return [replies[index % _POOL_SIZE][index // _POOL_SIZE] for index in range(len(commands))]
 
     async def _ask(
         self,
@@ -244,9 +236,7 @@ class Fleet:
         async with link.lock, self._drop_on_failure(link, recorder):
             if not sent:
                 await _drop_idle(link)
-            if link.connection is None:
-                await self._connect(link, recorder)
-            assert link.connection is not None, "it is connected"
+            connection = link.connection or await self._connect(link, recorder)
             timeout = self._cap_timeout(timeout, link)
             # Record the time before the exchange, because the server may close the connection as idle
             # (its `timeout` setting) while thousands of replies are still being read.
@@ -260,8 +250,7 @@ class Fleet:
                         limit.reschedule(now() + timeout)
 
                     replies = await exchange(
-                        *(link.connection, name, filled, secrets, batch_size, extend_timeout, recorder),
-                        sent=sent,
+                        connection, name, filled, secrets, batch_size, extend_timeout, recorder, sent=sent
                     )
             except TimeoutError as timed_out:
                 raise NodeFailed(failures.no_reply_problem(link.node, timeout)) from timed_out
@@ -275,7 +264,7 @@ class Fleet:
         self._drop()
 
     def _drop(self) -> None:
-        for link in chain(self._links.values(), *self._parallel_links.values()):
+        for link in chain(self._links.values(), *self._pools.values()):
             link.drop()
 
     @asynccontextmanager
@@ -292,7 +281,7 @@ class Fleet:
             link.drop()
             raise
 
-    async def _connect(self, link: _Link, recorder: Recorder | None) -> None:
+    async def _connect(self, link: _Link, recorder: Recorder | None) -> Connection:
         """Try each address of the node's host in turn, within a total of CONNECT_SECONDS.
 
         The address that answered last is tried first, since the name may now resolve to several servers.
@@ -304,9 +293,8 @@ class Fleet:
             login = ("AUTH", *([username] if username else []), "(hidden)") if password else ()
             recorder.on_connect(node.address, *(["TLS"] if self._tls else []), *login)
         try:
-            async with timeout_without_pauses(
-                self._cap_timeout(CONNECT_SECONDS, link), self._deadline_of(link)
-            ):
+            seconds = self._cap_timeout(CONNECT_SECONDS, link)
+            async with timeout_without_pauses(seconds, self._deadline_of(link)):
                 is_address = is_ip_address(node.host) or is_unix_socket(node.host)
                 addresses = (node.host,) if is_address else await resolve(node.host, node.port)
         except TimeoutError as timed_out:
@@ -324,7 +312,7 @@ class Fleet:
                     await self._open(connection, link, share, seconds)
                 if recorder is not None:
                     recorder.on_reply(ip)
-                return
+                return connection
             except NodeFailed as error:
                 problems[ip] = error.problems[0]
             left -= min(now() - start, share)  # at most `share`, in case this process was suspended

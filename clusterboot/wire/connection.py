@@ -22,7 +22,7 @@ from redis.exceptions import ResponseError
 from clusterboot.base.addresses import is_unix_socket
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.wire.node_commands import command_name
-from clusterboot.wire.raw import write_chunks
+from clusterboot.wire.raw import encode_command, write_chunks
 from clusterboot.wire.replies import (
     Command,
     FilteredCommand,
@@ -41,12 +41,10 @@ MAX_DEPTH = 8
 # These commands return key names, values, functions or a log of moves. No server can be asked for a limited
 # number of bytes of them: a single name or element may have 512 MB, MEMORY USAGE only samples a value, and a
 # compact value is scanned in one go. So a request with one of them gets _DATA_FACTOR times the limits: 1 GiB.
-_USER_DATA_COMMANDS = frozenset(
-    {
-        *("CLUSTER GETKEYSINSLOT", "SCAN", "DUMP", "LRANGE", "ZRANGE", "HSCAN", "HGET", "SSCAN"),
-        *("FUNCTION LIST", "CLUSTER GETSLOTMIGRATIONS", "CLUSTER MIGRATION"),
-    }
-)
+_USER_DATA_COMMANDS = {
+    *("CLUSTER GETKEYSINSLOT", "SCAN", "DUMP", "LRANGE", "ZRANGE", "HSCAN", "HGET", "SSCAN"),
+    *("FUNCTION LIST", "CLUSTER GETSLOTMIGRATIONS", "CLUSTER MIGRATION"),
+}
 _DATA_FACTOR = 128
 # The maximum line length and the size of each read, in bytes.
 _MAX_LINE_BYTES, _CHUNK_BYTES = 2**16, 2**16
@@ -105,16 +103,12 @@ class Connection(AbstractConnection):
         return [("host", self._ip), ("port", self._port)]
 
     async def send(
-        self,
-        commands: Iterable[Command],
-        on_progress: Callable[[], None] = lambda: None,
-        *,
-        user_data: bool = False,
+        self, commands: Iterable[Command], on_progress: Callable[[], None], *, user_data: bool
     ) -> None:
         """Send `commands` in one go. Each produces one reply, which `receive` reads.
 
-        `user_data` means that the replies contain user data. `on_progress` is called for each MiB that is sent, and for
-        each MiB of user data that is received.
+        `user_data` means that the replies contain user data. `on_progress` is called for each MiB that is
+        sent, and for each MiB of user data that is received.
         """
         self._replies.reset_limits(on_progress if user_data else None)
         assert self._writer is not None, "connect comes first"
@@ -130,7 +124,7 @@ class Connection(AbstractConnection):
     async def receive(self, limit: int = 1, line_filter: str = "") -> list[Reply]:
         """Wait for the next reply, and return it with any others that have arrived, up to `limit` in total.
 
-        `line_filter` filters the lines of the first reply. For that and for the errors, see `ReplyReader.read`.
+        See `ReplyReader.read` for the errors, and for `line_filter`, which applies to the first reply.
         """
         return [await self._replies.read(line_filter), *self._replies.read_buffered(limit - 1)]
 
@@ -184,10 +178,10 @@ class ReplyReader:
     async def read(self, line_filter: str = "", depth: int = 1) -> Reply:
         """Return the next reply. Error replies are `Rejected` values.
 
-        A bulk reply keeps all its bytes (`KEEP_BYTES`), so that it can be sent back. If `line_filter` is given,
-        only the lines that contain it are kept, and the reply may be of any length.
+        A bulk reply keeps all its bytes (`KEEP_BYTES`), so that it can be sent back. If `line_filter` is
+        given, only the lines that contain it are kept, and the reply may be of any length.
 
-        Raises TooLong, another ValueError for invalid RESP2, or ConnectionResetError if the stream ends.
+        Raises ReplyTooLong, another ValueError for invalid RESP2, or ConnectionResetError if the stream ends.
         """
         if depth > MAX_DEPTH:
             raise ValueError("reply is nested too deeply")
@@ -324,8 +318,7 @@ def _encode(command: Command) -> bytes:
     text = "".join([f"${len(word)}\r\n{word}\r\n" for word in command])
     if text.isascii():
         return f"*{len(command)}\r\n{text}".encode()
-    words = [word.encode(errors=KEEP_BYTES) for word in command]
-    return b"*%d\r\n%b" % (len(words), b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words))
+    return encode_command(*(word.encode(errors=KEEP_BYTES) for word in command))
 
 
 def _decode(data: str, errors: str = KEEP_BYTES) -> str:
@@ -346,9 +339,9 @@ async def exchange(
 ) -> list[Reply]:
     """Send commands to `node` and return the replies. `on_progress` is called whenever the node advances.
 
-    With `batch_size`, commands are sent in batches of that size with at most two in flight, and an error reply
-    stops the sending. `secrets` are hidden in error replies. `recorder` receives every command and reply.
-    `sent` means that the commands have already been sent.
+    With `batch_size`, commands are sent in batches of that size with at most two in flight, and an error
+    reply stops the sending. `secrets` are hidden in error replies. `recorder` receives every command and
+    reply. `sent` means that the commands have already been sent.
     """
     size = batch_size or max(1, len(commands))
     packets = deque(commands[start : start + size] for start in range(0, len(commands), size))
@@ -387,6 +380,6 @@ def _explain(error: Exception, node: str, command: Command, replies: list[Reply]
     if replies and isinstance(replies[0], Rejected):
         # The server gave the reason and hung up: too many clients, or protected mode.
         return explain_reply(replies[0], node)
-    return (
-        too_long_problem(node, command_name(command), str(error)) if isinstance(error, ReplyTooLong) else None
-    )
+    if isinstance(error, ReplyTooLong):
+        return too_long_problem(node, command_name(command), str(error))
+    return None

@@ -17,8 +17,7 @@ from clusterboot.base.command_lines import UP
 from clusterboot.base.wording import join_words
 from clusterboot.errors import Cause, Problem, node_problem
 from clusterboot.topology import Auth, Node, Tls
-from clusterboot.wire.replies import CHECK_AUTH, CHECK_PROCESS, Rejected
-from clusterboot.wire.replies import explain_reply as explain_reply
+from clusterboot.wire.replies import CHECK_AUTH, CHECK_PROCESS, Rejected, explain_reply
 from clusterboot.wire.tls import ssl_reason
 
 # Timeouts below this many seconds may be too short for a healthy node that is far away or on a busy host.
@@ -237,9 +236,7 @@ def login_problem(reply: Rejected, node: Node, password: str) -> Problem:
     elif auth.password_file:
         source += f" in the file {auth.password_file}"
     login = {"the username": auth.username or "", source: password}
-    notes = [
-        f"{part} has {join_words(flaws)}" for part, text in login.items() if (flaws := _find_flaws(text))
-    ]
+    notes = [f"{part} has {join_words(flaws)}" for part, text in login.items() if (flaws := _flaws_in(text))]
     if not notes:
         return problem
     message = f"{problem.message.removesuffix('.')}. Note that {join_words(notes)}."
@@ -249,7 +246,7 @@ def login_problem(reply: Rejected, node: Node, password: str) -> Problem:
     return problem._replace(message=message).with_hint(hint)
 
 
-def _find_flaws(password: str) -> list[str]:
+def _flaws_in(password: str) -> list[str]:
     text = password.removeprefix("\ufeff")
     line = text.rstrip("\r\n")
     word = line.strip()

@@ -16,8 +16,8 @@ _TWO_KEYS = f"{_NO_KEY} {{nor-this-one}}"
 class Spec(NamedTuple):
     """The properties of one command.
 
-    `visibility` is what --verbose and --log may show: "all" if neither the command nor its reply contains user
-    data, "command" if only the reply does, and otherwise "size" (only the name and sizes).
+    `visibility` is what --verbose and --log may show: "all" if neither the command nor its reply contains
+    user data, "command" if only the reply does, and otherwise "size" (only the name and sizes).
 
     `probe` holds arguments for testing the user's permission without changing anything, whatever the server's
     state. The server checks the argument count and the permission first, and then rejects the arguments or
@@ -32,17 +32,18 @@ class Spec(NamedTuple):
 
 
 _DEFAULT_SPEC = Spec()
-_SHOW_ALL, _READ_RULE = Spec("all"), ("+@read",)
+_PUBLIC, _READ_RULE = Spec("all"), ("+@read",)
 # Commands with the same properties share a row.
 _TABLE = {
-    "CONNECT": _SHOW_ALL,  # stands for opening a connection
-    "PING, INFO, ROLE, DBSIZE, SELECT, FLUSHALL, SAVE, BGREWRITEAOF, CLIENT GETNAME, CLIENT KILL": _SHOW_ALL,
+    "CONNECT": _PUBLIC,  # stands for opening a connection
+    "PING, INFO, ROLE, DBSIZE, SELECT, FLUSHALL, SAVE, BGREWRITEAOF, CLIENT GETNAME, CLIENT KILL": _PUBLIC,
     "ASKING, READONLY, MULTI, CLUSTER MYID, CLUSTER GETSLOTMIGRATIONS": Spec("all", ""),
     "EXEC": Spec("command", ""),
-    "CLUSTER INFO, CLUSTER NODES, CLUSTER LINKS, CLUSTER COUNTKEYSINSLOT": _SHOW_ALL,
+    "CLUSTER INFO, CLUSTER NODES, CLUSTER LINKS, CLUSTER COUNTKEYSINSLOT": _PUBLIC,
     "CLUSTER MEET": Spec("all", "x 0"),
-    "CLUSTER FORGET, CLUSTER REPLICATE, CLUSTER FAILOVER, CLUSTER RESET, CLUSTER CANCELSLOTMIGRATIONS": _SHOW_ALL,
-    "CLUSTER BUMPEPOCH, CLUSTER SET-CONFIG-EPOCH, CLUSTER ADDSLOTS, CLUSTER DELSLOTS": _SHOW_ALL,
+    "CLUSTER FORGET, CLUSTER REPLICATE, CLUSTER FAILOVER, CLUSTER RESET": _PUBLIC,
+    "CLUSTER CANCELSLOTMIGRATIONS": _PUBLIC,
+    "CLUSTER BUMPEPOCH, CLUSTER SET-CONFIG-EPOCH, CLUSTER ADDSLOTS, CLUSTER DELSLOTS": _PUBLIC,
     "CLUSTER ADDSLOTSRANGE, CLUSTER SETSLOT": Spec("all", "x x"),
     "CLUSTER SLOT-STATS": Spec("all", "SLOTSRANGE x x"),
     "CLUSTER GETKEYSINSLOT": Spec("command", "x x"),

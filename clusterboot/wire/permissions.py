@@ -17,8 +17,8 @@ async def missing_permissions(
 ) -> list[Problem]:
     """Return a problem for each node whose user may not run all its `commands`. They are not actually run.
 
-    `extra_probes` has additional commands that test permissions. These are harmless, so they are run as they are,
-    and it is not an error if a node does not support them. Raises NodeFailed.
+    `extra_probes` has additional commands that test permissions. These are harmless, so they are run as they
+    are, and it is not an error if a node does not support them. Raises NodeFailed.
     """
     probes: dict[str, dict[Command, bool]] = defaultdict(dict)  # True if the node must support the command
     for node, extra_probe in extra_probes:

@@ -49,9 +49,8 @@ def encode_command(*words: bytes) -> bytes:
 
 def encode_per_key(names: Iterable[str], keys: Sequence[bytes]) -> list[bytes]:
     """Return one RESP string per key, which runs each command in `names` (such as "MEMORY USAGE") on it."""
-    first, *others = (
-        encode_command(*name.encode().split(), b"").removesuffix(b"$0\r\n\r\n") for name in names
-    )
+    templates = (encode_command(*name.encode().split(), b"") for name in names)
+    first, *others = (template.removesuffix(b"$0\r\n\r\n") for template in templates)
     # The key goes between these parts.
     parts = (first, *(b"\r\n" + start for start in others), b"\r\n")
     return [*map(bytes.join, map(add, bulk_headers(keys), keys), repeat(parts))]
@@ -63,7 +62,7 @@ def any_rejected(replies: Iterable[RawReply]) -> bool:
 
 
 async def write_chunks(writer: asyncio.StreamWriter, data: bytes, on_progress: Callable[[], object]) -> None:
-    """Write `data`, and call `on_progress` after each whole MiB, because a big value can outlast any timeout."""
+    """Write `data`, and call `on_progress` after each MiB, because a big value can outlast any timeout."""
     start = 0
     while len(data) - start > _CHUNK_BYTES:
         writer.write(data[start : (start := start + _CHUNK_BYTES)])
@@ -107,10 +106,8 @@ class RawConnection:
         """Whether the node has closed the connection."""
         return self._reader.at_eof()
 
-    async def ask(
-        self, name: str, commands: bytes, command_count: int, max_bytes: float = inf
-    ) -> list[RawReply]:
-        """Send `commands`, which encodes `command_count` commands that are all called `name`. Return the replies.
+    async def ask(self, name: str, commands: bytes, count: int, max_bytes: float = inf) -> list[RawReply]:
+        """Send `commands`, which encodes `count` commands that are all called `name`. Return the replies.
 
         Only SCAN may reply with a list, which is flattened into the cursor and the keys. Error replies are
         `Rejected` values. The call fails if the replies total more than `max_bytes`. The bytes count as
@@ -119,28 +116,25 @@ class RawConnection:
         start = asyncio.get_running_loop().time()
         async with self._translate_errors():
             await write_chunks(self._writer, commands, work_counter("send", self.node, name))
-            replies = await self._read_replies(name, command_count, max_bytes)
+            replies = await self._read_replies(name, count, max_bytes)
         if self._on_exchange is not None:
             # Show only the error codes, because the rest of an error may contain a key name.
             errors = [reply.partition(" ")[0] for reply in replies if isinstance(reply, Rejected)]
             answer = f"({count_of(len(errors), 'error')}: {', '.join(sorted({*errors}))})" if errors else "OK"
-            sent = f"{name} ({count_of(command_count, 'command')}, {len(commands):,} bytes)"
-            self._on_exchange(
-                Exchange(self.node, sent, answer, bool(errors), asyncio.get_running_loop().time() - start)
-            )
+            sent = f"{name} ({count_of(count, 'command')}, {len(commands):,} bytes)"
+            seconds = asyncio.get_running_loop().time() - start
+            self._on_exchange(Exchange(self.node, sent, answer, bool(errors), seconds))
         return replies
 
     async def select(self, database: int) -> None:
         """Select a database on a new connection."""
         if database:  # SELECT requires a permission, and database 0 is usable without it
-            raise_errors(
-                self.node,
-                *await self.ask("SELECT", encode_command(b"SELECT", b"%d" % database), 1, _MAX_LINE_BYTES),
-            )
+            command = encode_command(b"SELECT", b"%d" % database)
+            raise_errors(self.node, *await self.ask("SELECT", command, 1, _MAX_LINE_BYTES))
 
-    async def _read_replies(self, name: str, command_count: int, max_bytes: float) -> list[RawReply]:
+    async def _read_replies(self, name: str, count: int, max_bytes: float) -> list[RawReply]:
         replies: list[RawReply] = []
-        rest, missing, expected, on_progress = b"", 1, command_count, work_counter("receive", self.node, name)
+        rest, missing, expected, on_progress = b"", 1, count, work_counter("receive", self.node, name)
         while len(replies) < expected:
             if not 0 < missing <= max_bytes:
                 raise ValueError("reply is too long")
@@ -148,7 +142,7 @@ class RawConnection:
             max_bytes -= len(data) - len(rest)
             rest, missing, extra_replies = self._parse(name, data, replies)
             expected += extra_replies
-        if not command_count <= len(replies) == expected:
+        if not count <= len(replies) == expected:
             raise ValueError("number of replies does not match number of commands")
         return replies
 
@@ -220,11 +214,10 @@ class RawConnection:
         async with self._translate_errors():
             header = await self._read_line()
             self._expect(b"$", header)
-            # With repl-diskless-sync, the length is unknown and a random marker ends the file.
-            delimiter = header.removeprefix(b"$EOF:")
-            async for piece in (
-                self._read_until(delimiter) if delimiter != header else self._read_exactly(int(header[1:]))
-            ):
+            # With repl-diskless-sync, the length is unknown and a random delimiter ends the file.
+            eof = header.removeprefix(b"$EOF:")
+            has_length = eof == header
+            async for piece in self._read_exactly(int(header[1:])) if has_length else self._read_until(eof):
                 yield piece
 
     def _expect(self, prefix: bytes, line: bytes) -> None:
@@ -247,12 +240,12 @@ class RawConnection:
             length -= len(piece)
             yield piece
 
-    async def _read_until(self, delimiter: bytes) -> AsyncIterator[bytes]:
+    async def _read_until(self, eof: bytes) -> AsyncIterator[bytes]:
         tail = b""
-        while tail != delimiter:
-            data = await self._read_more(tail, len(delimiter) + 1 - len(tail))
-            tail = data[-len(delimiter) :]
-            yield data[: -len(delimiter)]
+        while tail != eof:
+            data = await self._read_more(tail, len(eof) + 1 - len(tail))
+            tail = data[-len(eof) :]
+            yield data[: -len(eof)]
 
     @asynccontextmanager
     async def _translate_errors(self) -> AsyncIterator[None]:

@@ -91,6 +91,7 @@ _KNOWN_ERRORS = {
     ),
     "busy": (r"BUSY\b", "{node} is busy and accepts no other commands: {text}", "wait for it{or_kill}"),
 }
+_KILL_HINT = ", or run '{}' on it, which works if the script has not written anything"
 # Shown below the hint, but not offered to scripts as a command, since it would overwrite any masterauth.
 _EXTRA_LINES = {"auth-required": (call_line((), 'CONFIG SET masterauth "${REDIS_PASSWORD:?}"'),)}
 # Matches NOPERM, including the form that EXEC uses: "EXECABORT Transaction discarded because of: NOPERM …".
@@ -103,7 +104,7 @@ _UNSAFE_PARTS = re.compile(
     r"| or (kill the server in a hard way using the )?SHUTDOWN NOSAVE( command)?",
     re.DOTALL,
 )
-# NOPERM can also deny access to keys, channels or databases. `_ACCESS_RULES` has the ACL rule that allows each kind.
+# NOPERM can also deny access to keys, channels or databases. Each kind has an ACL rule that allows it.
 _DENIED_ACCESS = re.compile(r"permissions to access .*?\b(key|channel|database)")
 _ACCESS_RULES = {"key": ("~*",), "channel": ("&*",), "database": ("alldbs",)}
 
@@ -136,7 +137,7 @@ class Login(str):
 
 
 class FilteredCommand(tuple[str, ...]):
-    """A command whose reply may have any number of lines, of which only those containing `line_filter` matter.
+    """A command whose reply may be of any length, because only lines containing `line_filter` are kept.
 
     Short replies may be returned unfiltered. CLIENT LIST for 20,000 clients is 10 MB.
     """
@@ -234,11 +235,7 @@ def explain_reply(reply: Rejected, node: str) -> Problem:
         if re.match(pattern, reply):
             message = message.format(node=node, command=reply.command, text=shown)
             kill = re.search(r"\w+ KILL", reply)
-            or_kill = (
-                f", or run '{kill[0]}' on it, which works if the script has not written anything"
-                if kill
-                else ""
-            )
+            or_kill = _KILL_HINT.format(kill[0]) if kill else ""
             lines = _EXTRA_LINES.get(code, ())
             return node_problem(code, message, node, hint=hint.format(or_kill=or_kill), extra_lines=lines)
     hint = "fix this on the node, then rerun the same command to resume"
@@ -280,10 +277,8 @@ def missing_rules(refused: Iterable[Rejected]) -> list[str]:
 def acl_remedy(user: str, rules: Iterable[str]) -> Remedy:
     """Return the remedy that grants `rules` to a user, quoted to work in both a shell and redis-cli."""
     line = " ".join(["ACL SETUSER", *map(_quote, (user, *rules))])
-    return {
-        "hint": "run this as an administrator on each node that lacks the permission:",
-        "extra_lines": (line,),
-    }
+    hint = "run this as an administrator on each node that lacks the permission:"
+    return {"hint": hint, "extra_lines": (line,)}
 
 
 def _quote(word: str) -> str:

@@ -75,9 +75,8 @@ class Recorder:
             self._report(command, sent_at, _redact_error(command, reason), failed=True)
 
     def _report(self, command: Command, sent_at: float, reply: str, failed: bool) -> None:
-        self._on_exchange(
-            Exchange(self._node, redact_command(command), reply, failed, self._clock() - sent_at)
-        )
+        seconds = self._clock() - sent_at
+        self._on_exchange(Exchange(self._node, redact_command(command), reply, failed, seconds))
 
 
 def redact_command(command: Command) -> str:
@@ -85,15 +84,12 @@ def redact_command(command: Command) -> str:
     name, visible = command_name(command), _visible_word_count(command)
     if name == "CONFIG SET":
         return f"{name} {_redact_settings(command[2:])}"
-    shown = [
-        f"(login of {word}, if any)" if isinstance(word, Login) else word or _EMPTY
-        for word in command[:visible]
-    ]
-    if hidden := command[visible:]:
-        if command[visible - 1] == "KEYS":
-            shown.append(_size_placeholder(hidden, "key"))
-        else:
-            shown.append(_size_placeholder(hidden if len(hidden) > 1 else hidden[0]))
+    words, hidden = command[:visible], command[visible:]
+    shown = [f"(login of {word}, if any)" if isinstance(word, Login) else word or _EMPTY for word in words]
+    if hidden and words[-1] == "KEYS":
+        shown.append(_size_placeholder(hidden, "key"))
+    elif hidden:
+        shown.append(_size_placeholder(hidden if len(hidden) > 1 else hidden[0]))
     return " ".join(shown)
 
 
@@ -127,9 +123,8 @@ def redact_reply(command: Command, reply: Reply) -> str:
 
 def _redact_error(command: Command, text: str) -> str:
     # A server that does not know CONFIG echoes the values of CONFIG SET.
-    whole = _visible_word_count(command) == len(command) and not (
-        command_name(command) == "CONFIG SET" and "with args" in text
-    )
+    echoes_values = command_name(command) == "CONFIG SET" and "with args" in text
+    whole = _visible_word_count(command) == len(command) and not echoes_values
     part = None if whole else _SAFE_ERROR_PREFIX.match(text)
     return text if part is None else truncate_with_note(text, part.end())
 
@@ -144,10 +139,8 @@ def _redact_settings(words: Sequence[str]) -> str:
     """Format settings and their values: "cluster-node-timeout 15000 masterauth (hidden)"."""
     pairs = zip(words[::2], words[1::2], strict=False)
     return " ".join(
-        f"{setting} {value or _EMPTY}"
-        if not value or _PUBLIC_SETTINGS.fullmatch(setting)
-        else f"{setting} (hidden)"
-        for setting, value in pairs
+        f"{key} {value or _EMPTY}" if not value or _PUBLIC_SETTINGS.fullmatch(key) else f"{key} (hidden)"
+        for key, value in pairs
     )
 
 

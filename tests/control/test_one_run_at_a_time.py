@@ -41,7 +41,7 @@ class Fleet:
         self.over = self.silent = False
 
     @contextmanager
-    def apart(self) -> Iterator[Fleet]:
+    def separate_connections(self) -> Iterator[Fleet]:
         try:
             yield self
         finally:
@@ -87,7 +87,7 @@ class World:
                 del self.left[number]
 
     async def _run(self, fleet: Fleet) -> None:
-        with fleet.apart():
+        with fleet.separate_connections():
             lock = Lock(fleet, views("".join(self.nodes)), lambda problems: None)
             lock.token = f"run{fleet.client}"
             try:

@@ -11,7 +11,7 @@ from clusterboot.base.deadline import Deadline
 from clusterboot.errors import ClusterbootError, Problem
 from clusterboot.events import Event, Note, Warned
 from clusterboot.nodes.borrowed import lowered_values
-from clusterboot.operations import up as bootstrap
+from clusterboot.operations import up as up_operation
 from clusterboot.results import UpResult
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.replies import Command, Rejected, Reply
@@ -173,10 +173,10 @@ def up(
     fleet: ScriptedFleet, topology: Topology = TOPOLOGY, *, cancelled: float | None = None, **options: Any
 ) -> Run:
     """Run `up`. `options` are passed to `Request` and to its deadline."""
-    begin = bootstrap.dry_run if options.pop("dry_run", False) else bootstrap.up
+    begin = up_operation.dry_run if options.pop("dry_run", False) else up_operation.up
     limit = {"seconds": options.pop("timeout", 12.0), "bounded": options.pop("bounded", True)}
 
     def work(report: Tell) -> Coroutine[Any, Any, UpResult]:
-        return begin(bootstrap.UpRequest(topology, fleet, report, Deadline(**limit), **options))
+        return begin(up_operation.UpRequest(topology, fleet, report, Deadline(**limit), **options))
 
     return play(work, cancelled)

@@ -119,7 +119,7 @@ class Machine:
         self.batches: list[list[str]] = []
         self._rate = pings_per_second
 
-    async def keep_up(self, answer_seconds: float, away: Collection[str]) -> None:
+    async def adapt_timeouts(self, answer_seconds: float, away: Collection[str]) -> None:
         """Change nothing."""
 
     async def nudge(self, names: list[str]) -> float | None:
@@ -133,11 +133,11 @@ class Machine:
 
 def look(*, known: float = 1.0, answer_seconds: float = 0.02, ready: int = 0, away: Collection[str] = ()):
     """A look at 150 primaries and then 150 replicas, of which the first are `ready`."""
-    views = {f"n{n}": SimpleNamespace(me=SimpleNamespace(replica=n >= 150)) for n in range(300)}
+    views = {f"n{n}": SimpleNamespace(me=SimpleNamespace(is_replica=n >= 150)) for n in range(300)}
     verdict = SimpleNamespace(nodes={f"n{n}": NodeHealth(serves=n < ready) for n in range(300)})
     pairs = int(known * 300**2)
     return SimpleNamespace(
-        views=views, verdict=verdict, known=pairs, answer_seconds=answer_seconds, away=away
+        views=views, verdict=verdict, known_total=pairs, answer_seconds=answer_seconds, away=away
     )
 
 

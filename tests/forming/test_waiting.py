@@ -17,7 +17,7 @@ from clusterboot.errors import Exit, Lasting, NodeFailed, Problem, not_ready, re
 from clusterboot.events import Event, Note
 from clusterboot.observe.investigate import find_away
 from clusterboot.observe.look import look_at
-from clusterboot.operations import up as bootstrap
+from clusterboot.operations import up as up_operation
 from clusterboot.operations.reset import reset
 from clusterboot.operations.status import status
 from clusterboot.results import UpResult
@@ -161,7 +161,7 @@ def test_a_start_that_takes_all_the_time_does_not_blame_the_nodes(monkeypatch: p
         access = Access(named, dict.fromkeys(NAMES, (None, None)), Deadline(2.0))
         await asyncio.sleep(5)
         async with open_fleet(access, 0.1, tap=None) as fleet:
-            return await bootstrap.up(bootstrap.UpRequest(named, fleet, report, access.deadline))
+            return await up_operation.up(up_operation.UpRequest(named, fleet, report, access.deadline))
 
     monkeypatch.setattr(client, "resolve", resolve)
     assert play(work).codes == ["name-not-resolved"] * 4
@@ -200,7 +200,7 @@ def test_nodes_that_answer_only_after_seconds_are_named_at_the_deadline(command:
     for name in "bcd":
         fleet.then(name, *[Act(after=1.3)] * 99)
     works = {
-        "up": lambda report: bootstrap.up(bootstrap.UpRequest(TOPOLOGY, fleet, report, Deadline(2.0))),
+        "up": lambda report: up_operation.up(up_operation.UpRequest(TOPOLOGY, fleet, report, Deadline(2.0))),
         "status": lambda report: status(TOPOLOGY, fleet, 2.0, report=report),
         "reset": lambda report: reset(TOPOLOGY, fleet, report, None, flush=False, timeout=2.0),
     }
@@ -286,7 +286,7 @@ def test_a_run_continues_while_something_has_changed_a_moment_ago(
         return [not_in_sync(code)]
 
     for module in ("forming.standstill", "operations.status"):
-        monkeypatch.setattr(f"clusterboot.{module}.why", why)
+        monkeypatch.setattr(f"clusterboot.{module}.find_reasons", why)
     fleet = Late({})
     if command == "status":
         assert up(fleet).result

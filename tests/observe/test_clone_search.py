@@ -32,7 +32,7 @@ class Pair:
     def __init__(
         self, listed: Sequence[str], linked: float | str | None, other: tuple[str, str] | str
     ) -> None:
-        self.lines: dict[tuple[str, ...], Any] = {}
+        self.peer_cache: dict[tuple[str, ...], Any] = {}
         self.listed = listed
         self.linked = linked
         self.other = other

@@ -65,4 +65,4 @@ def test_the_command_that_continues_never_comes_between_a_hint_and_its_lines(rem
     failed = NodeFailed(Problem("fails", "It fails.", exit=Exit.NODE, **remedy))
     failed.partial_result = RollResult(topology("a"), (), (), ())
     shell = SimpleNamespace(fail=lambda name, problems, document: format_advice(problems[0]))
-    assert command._fail(shell, failed, SimpleNamespace(begun=True, resume="resume")) == shown
+    assert command._fail(shell, failed, SimpleNamespace(begun=True, resume_command="resume")) == shown

@@ -32,7 +32,7 @@ def use(
     work: Callable[[Fleet], Awaitable[Any]],
     *nodes: Node,
     logins: Mapping[str, Credential] | None = None,
-    tap: Any = None,
+    on_exchange: Any = None,
     **keys: Any,
 ) -> Any:
     """Return the result of `work` on a fleet of these nodes. `logins` are by name, `keys` topology keys."""
@@ -41,7 +41,7 @@ def use(
         fleet = Fleet(
             topology(*nodes, **keys),
             lambda node: (logins or {}).get(node.name, (None, None)),
-            on_exchange=tap,
+            on_exchange=on_exchange,
         )
         try:
             return await asyncio.wait_for(work(fleet), 20)

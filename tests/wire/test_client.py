@@ -206,10 +206,10 @@ def test_commands_sent_some_at_a_time_leave_room_for_others(error: int | None, e
     class Scripted:
         user, answered = "default", 0
 
-        async def send(self, packet: list[tuple[str, ...]], flows: object, data: bool) -> None:
+        async def send(self, packet: list[tuple[str, ...]], on_progress: object, user_data: bool) -> None:
             waiting.append(waiting[-1] + len(packet))
 
-        async def receive(self, most: int, wanted: str) -> list[Reply]:
+        async def receive(self, limit: int, line_filter: str) -> list[Reply]:
             waiting.append(waiting[-1] - 1)
             self.answered += 1
             return [Rejected("ERR no") if self.answered == error else "PONG"]

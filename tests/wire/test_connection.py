@@ -60,7 +60,7 @@ def test_nothing_but_auth_is_sent_before_the_first_command(
     async def use(made: Connection) -> None:
         await made.connect()  # type: ignore[no-untyped-call]
         assert made.is_connected
-        await made.send([("GET", "a b"), ("SET", "é", "")])
+        await made.send([("GET", "a b"), ("SET", "é", "")], lambda: None, user_data=False)
         assert [*await made.receive(2), *await made.receive()] == ["ä", Rejected("LOADING really")]
         made.abort()
         assert not made.is_connected

@@ -183,7 +183,7 @@ def _judge(lines: list[str], cluster: dict[str, str], info: dict[str, str]) -> N
         """A fleet of one node with these replies."""
 
         def __init__(self) -> None:
-            self.lines: dict[Any, Any] = {}
+            self.peer_cache: dict[Any, Any] = {}
 
         def ip(self, name: str) -> str:
             return "127.0.0.1"

@@ -90,7 +90,7 @@ def test_a_new_connection_is_shown_with_its_user_but_without_the_password() -> N
             ("ECHO", CANARY),
             (*KEYS[:-2], Login("a"), "KEYS", CANARY),
             logins=login,
-            tap=told.append,
+            on_exchange=told.append,
         )
     connecting, repeated, migrate = told
     assert (connecting.node, connecting.reply, connecting.failed) == ("a", "127.0.0.1", False)
@@ -103,7 +103,7 @@ def test_a_new_connection_is_shown_with_its_user_but_without_the_password() -> N
 def test_a_failed_connection_is_shown_with_the_reason() -> None:
     told: list[Exchange] = []
     with pytest.raises(NodeFailed):
-        ask(1, ("PING",), tap=told.append)
+        ask(1, ("PING",), on_exchange=told.append)
     [only] = told
     assert (only.command, only.failed) == ("CONNECT 127.0.0.1:1", True)
     assert only.reply == "a cannot be reached: nothing is listening at 127.0.0.1:1."
@@ -113,7 +113,7 @@ def test_commands_without_a_reply_are_shown_with_the_reason() -> None:
     told: list[Exchange] = []
     silent = {("PING",): b"+PONG\r\n", ("DBSIZE",): b"", ("DUMP",): b""}
     with Fake(silent) as fake, pytest.raises(NodeFailed):
-        ask(fake.port, ("PING",), ("DBSIZE",), ("DUMP", "k"), timeout=0.2, tap=told.append)
+        ask(fake.port, ("PING",), ("DBSIZE",), ("DUMP", "k"), timeout=0.2, on_exchange=told.append)
     late = "a accepts connections but did not answer within 0.2 s."
     assert [(exchange.command, exchange.reply) for exchange in told[1:]] == [
         ("PING", "PONG"),
@@ -125,7 +125,7 @@ def test_commands_without_a_reply_are_shown_with_the_reason() -> None:
 def test_a_slow_reader_of_replies_does_not_blame_the_node() -> None:
     """`--log` is such a reader, with thousands of commands on a busy machine."""
     with Fake({("DUMP",): b"$65536\r\n%s\r\n" % bytes(65536)}) as fake:
-        replies = ask(fake.port, *[("DUMP", "k")] * 25, timeout=0.5, tap=lambda _: time.sleep(0.03))
+        replies = ask(fake.port, *[("DUMP", "k")] * 25, timeout=0.5, on_exchange=lambda _: time.sleep(0.03))
     assert len(replies) == 25
 
 
