@@ -34,7 +34,7 @@ from clusterboot.errors import ClusterbootError, Problem, Refused, UsageError
 from clusterboot.topology import Topology
 
 RecordData = dict[str, Any]
-_KNOWN_ENTRIES = {"borrowed", "defect.txt", "kept", "servers", "spawned"}
+_KNOWN_ENTRIES = {"added", "borrowed", "defect.txt", "kept", "servers", "spawned"}
 
 _SCHEMA = 1
 MAX_BYTES = 16 << 20  # 2,000 nodes need about 1 MiB

@@ -210,7 +210,8 @@ def test_a_link_in_the_place_of_a_record_is_neither_read_nor_written_through(tmp
 
 
 def test_an_open_folder_is_closed_unless_it_holds_files_of_others(state_folder: Path) -> None:
-    state_folder.mkdir()
+    for own in ("added", "kept"):
+        (state_folder / own).mkdir(parents=True)
     state_folder.chmod(0o777)
     put("x", {})
     assert stat.S_IMODE(state_folder.stat().st_mode) == 0o700
