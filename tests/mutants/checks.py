@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import compileall
+import re
 from pathlib import Path
 from py_compile import PycInvalidationMode
 
@@ -16,6 +17,8 @@ from tests.mutants.rules import RULES, Rule
 
 # Long enough for a rule's tests on a busy machine. Without some rules, the tests never finish.
 _SECONDS = 120.0
+# A replacement that uses an outdated name fails any test, which proves nothing.
+_STALE_NAME = re.compile(r"NameError|unexpected keyword|(?<!'NoneType' object) has no attribute")
 
 
 @pytest.fixture(scope="module")
@@ -43,3 +46,4 @@ def test_without_the_rule_a_test_fails(rule: Rule, copied: Path) -> None:
         module.write_text(source)
     assert ended.returncode == 1, ended.stdout + ended.stderr
     assert " failed" in ended.stdout, "a test has to fail, not to break"
+    assert not _STALE_NAME.search(ended.stdout), f"update the + lines in rules.txt: {ended.stdout}"

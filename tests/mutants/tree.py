@@ -33,7 +33,7 @@ def environment(folder: Path) -> Mapping[str, str]:
 def pytest(folder: Path, tests: Iterable[str], *, seconds: float) -> subprocess.CompletedProcess[str]:
     """Run tests in a copy up to the first failure. Raises TimeoutExpired after `seconds`."""
     return subprocess.run(
-        [sys.executable, "-m", "pytest", "-x", "-q", "--tb=no", "-p", "no:cacheprovider", *tests],
+        [sys.executable, "-m", "pytest", "-x", "-q", "--tb=line", "-p", "no:cacheprovider", *tests],
         cwd=folder,
         env=environment(folder),
         capture_output=True,
