@@ -35,7 +35,7 @@ _REFERENCE = re.compile(r"`(?:clusterboot[./])?([A-Za-z_]\w*(?:[./][A-Za-z_]\w*)
 # Names from other programs, from the packaging and from the tests.
 _EXTERNAL = {
     *("propagateNow", "propagateSyncSlotsFinish", "Redis.execute_command", "yaml.compose", "secure", "uvx"),
-    *("embedded", "CASES", "DIFFER", "preflight.txt", "health.txt"),
+    *("embedded", "smoke", "CASES", "DIFFER", "preflight.txt", "health.txt"),
 }
 
 
