@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from asyncio import Timeout
 
-# The minimum that `left` returns. This gives connection and reply timeouts time to expire first, because
+# The minimum that `remaining` returns. It gives connection and reply timeouts time to expire first, because
 # their error messages are more helpful.
 _MIN_SECONDS_LEFT = 0.1
 _enforced: ContextVar[Deadline | None] = ContextVar("enforced", default=None)

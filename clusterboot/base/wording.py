@@ -16,7 +16,7 @@ def count_of(number: int, singular: str, plural: str | None = None) -> str:
 
 
 def duration(seconds: float) -> str:
-    """Return `seconds` seconds as text: "5 s", "0.25 s", never "5.00001 s"."""
+    """Return `seconds` as text: "5 s", "0.25 s", never "5.00001 s"."""
     return f"{round(seconds, 1 if seconds >= 1 else 2):g} s"
 
 

@@ -26,7 +26,7 @@ def backup(shell: Shell, file: Path, directory: Path, options: ConnectOptions) -
 
     async def work(target: NewBackup) -> BackupResult:
         with render.live.reporter(shell.console(stderr=True), quiet=shell.quiet, groups=True) as report:
-            async with open_fleet(access, None, tap=shell.tap) as fleet:
+            async with open_fleet(access, None, on_exchange=shell.on_exchange) as fleet:
                 session = Session(access.topology, fleet, report, access.deadline)
                 session.warn(access.warnings)
                 return await operation.backup(session, target)

@@ -58,7 +58,7 @@ def call(
         answered = await operation.call(fleet, names, tuple(command), access.deadline.remaining())
         return answered._replace(errors=(*silent, *answered.errors))
 
-    result = run_async(access.with_fleet(work, tap=shell.tap))
+    result = run_async(access.with_fleet(work, on_exchange=shell.on_exchange))
     if not (result.answers or result.errors):
         shell.note(f"no node is currently a {role}")
     secrets = {password for _, password in access.credentials.values() if password}

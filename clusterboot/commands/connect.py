@@ -110,9 +110,9 @@ class Access(NamedTuple):
         seconds = time_limit + _HELPER_GRACE_SECONDS
         return HelperClient(self.topology, self.credentials, seconds, heartbeats=heartbeats, on_exchange=log)
 
-    async def with_fleet(self, work: Callable[[Fleet], Awaitable[T]], *, tap: OnExchange | None) -> T:
+    async def with_fleet(self, work: Callable[[Fleet], Awaitable[T]], *, on_exchange: OnExchange | None) -> T:
         """Connect, run `work` in the remaining time, and return its result."""
-        async with open_fleet(self, self.deadline.remaining(), tap=tap) as fleet:
+        async with open_fleet(self, self.deadline.remaining(), on_exchange=on_exchange) as fleet:
             return await work(fleet)
 
 
@@ -172,7 +172,9 @@ def read_with_deadline(file: Path, options: ConnectOptions) -> tuple[Topology, D
 
 
 @contextlib.asynccontextmanager
-async def open_fleet(access: Access, seconds: float | None, tap: OnExchange | None) -> AsyncIterator[Fleet]:
+async def open_fleet(
+    access: Access, seconds: float | None, on_exchange: OnExchange | None
+) -> AsyncIterator[Fleet]:
     """Yield a `Fleet` (the connections to all nodes), then close it.
 
     `seconds` limits the time spent on connecting and on waiting for nodes that do not answer.
@@ -189,7 +191,7 @@ async def open_fleet(access: Access, seconds: float | None, tap: OnExchange | No
         # Expire before the run's deadline, so that the run can still name the nodes that did not answer.
         connecting = seconds - min(_MARGIN_SHARE * seconds, _MAX_MARGIN_SECONDS)
         deadline = max(start + connecting, clock() + min(connecting, _MIN_CONNECT_SECONDS))
-    fleet = Fleet(access.topology, access.credential, deadline, tap)
+    fleet = Fleet(access.topology, access.credential, deadline, on_exchange)
     try:
         yield fleet
     finally:

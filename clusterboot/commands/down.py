@@ -95,7 +95,9 @@ def _reset(shell: Shell, file: Path, access: connect.Access, *, yes: bool, flush
 
     async def work(*, confirmed: bool) -> tuple[str, ...]:
         with render.live.reporter(shell.console(stderr=True), quiet=shell.quiet) as report:
-            async with connect.open_fleet(access, deadline.remaining(), tap=shell.tap) as fleet:
+            async with connect.open_fleet(
+                access, deadline.remaining(), on_exchange=shell.on_exchange
+            ) as fleet:
                 if confirmed and (recorded := records.lowered_settings(topology)):
                     records.forget_lowered_settings(topology, await set_marks(fleet, recorded))
                 seconds = deadline.remaining()

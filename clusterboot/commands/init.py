@@ -113,7 +113,7 @@ def init(
         # Nodes that the user names are usually running already.
         command = "up" if nodes or addresses or topology.tls is not None else "up --spawn"
     else:
-        text, warnings = _describe_cluster(source, label, security, options, shell.tap)
+        text, warnings = _describe_cluster(source, label, security, options, shell.on_exchange)
         topology = load_generated(text, label, "--from: ")
         placement, command = place_nodes(topology), "status"
         warnings += topology.warnings
@@ -190,7 +190,7 @@ def _new_text(addresses: list[str], option: str, local: int, replicas: int | Non
 
 
 def _describe_cluster(
-    source: str, label: str, security: Security, options: ConnectOptions, tap: OnExchange | None
+    source: str, label: str, security: Security, options: ConnectOptions, on_exchange: OnExchange | None
 ) -> tuple[str, tuple[Problem, ...]]:
     """Return the topology text for the live cluster that `source` belongs to, and any warnings."""
     from clusterboot.goal.describe import describe_cluster
@@ -214,7 +214,7 @@ def _describe_cluster(
 
     with reword_for_options(_HINTS):
         access = read_node_access(seed_topology, username, options)
-        topology, clones = run_async(access.with_fleet(look, tap=tap))
+        topology, clones = run_async(access.with_fleet(look, on_exchange=on_exchange))
     warnings = (*topology.warnings, *(clone._replace(exit=Exit.DONE) for clone in clones))
     if options.ask_pass:
         auth = Auth(username, password_env=_AUTH_VARIABLE)

@@ -86,17 +86,22 @@ def _run(shell: Shell, arguments: RestoreArguments, options: ConnectOptions, res
 
     async def work() -> RestoreResult:
         with render.live.reporter(console, quiet=shell.quiet, groups=True) as report:
-            async with open_fleet(access, None, tap=shell.tap) as fleet, AsyncExitStack() as stack:
+            async with (
+                open_fleet(access, None, on_exchange=shell.on_exchange) as fleet,
+                AsyncExitStack() as stack,
+            ):
                 session = Session(topology, fleet, report, access.deadline)
                 session.warn((*access.warnings, *_spawned_warnings(file, topology)))
                 sessions = []
                 for name, login, has_file in live:
-                    source_fleet = await stack.enter_async_context(open_fleet(login, None, tap=shell.tap))
+                    source_fleet = await stack.enter_async_context(
+                        open_fleet(login, None, on_exchange=shell.on_exchange)
+                    )
                     source = LiveSession(session, name, login.topology, source_fleet, has_file=has_file)
                     source.warn(login.warnings)
                     sessions.append(source)
                 request = operation.RestoreRequest(
-                    sessions, files, binaries, existing, dry_run, on_first_write, shell.tap
+                    sessions, files, binaries, existing, dry_run, on_first_write, shell.on_exchange
                 )
                 return await operation.restore(session, request)
 

@@ -68,7 +68,7 @@ def roll(
         # Never use a live screen, because the command's output appears between the progress lines.
         console = render.page.console(stderr=True, no_color=not shell.color, append_only=True)
         with render.live.reporter(console, quiet=shell.quiet, groups=True) as report:
-            async with open_fleet(access, None, tap=shell.tap) as fleet:
+            async with open_fleet(access, None, on_exchange=shell.on_exchange) as fleet:
                 request = operation.RollRequest(
                     topology,
                     fleet,

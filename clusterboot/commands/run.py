@@ -72,7 +72,7 @@ def run(
         with ThrowawayCluster(topology, binary, server_config, runs_command=True) as cluster:
             status = EXIT_FAILED
             try:
-                result = _form(cluster, seconds, shell.tap)
+                result = _form(cluster, seconds, shell.on_exchange)
                 limit_output(None)
                 if info is not None:
                     _write_info(info, result, cluster.url)
@@ -100,11 +100,11 @@ def _report_start_failure(shell: Shell, work: Callable[[], int]) -> int:
         raise Interrupted(first._replace(message=message).with_hint(None)) from stopped
 
 
-def _form(cluster: ThrowawayCluster, timeout: float, tap: OnExchange | None) -> UpResult:
+def _form(cluster: ThrowawayCluster, timeout: float, on_exchange: OnExchange | None) -> UpResult:
     """Form the cluster. On timeout, replace the hint to rerun `up`, because the servers will be gone."""
     cluster.wait(timeout)
     try:
-        return run_async(cluster.form(timeout, tap))
+        return run_async(cluster.form(timeout, on_exchange))
     except OutOfTime as error:
         first, *reasons = error.problems
         raise OutOfTime(first.with_hint("allow more time with --timeout"), *reasons) from error

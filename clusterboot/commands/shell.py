@@ -44,8 +44,8 @@ class Shell:
     color: bool = True
     json_line: bool = False
     defaults: frozenset[str] = frozenset()
-    # `tap` is called for every command sent to a node. It prints --verbose output and calls `log_file`.
-    tap: OnExchange | None = None
+    # `on_exchange` is called for every command sent to a node. It prints --verbose output and calls `log_file`.
+    on_exchange: OnExchange | None = None
     log_file: LogFile | None = None
     # A command sets this when it makes its first change, so that its JSON reports the change even on failure.
     changed: bool = False
@@ -174,10 +174,10 @@ class Shell:
             taps.append(log_file)
 
         def call_taps(exchange: Exchange) -> None:
-            for tap in taps:
-                tap(exchange)
+            for on_exchange in taps:
+                on_exchange(exchange)
 
-        self.tap = call_taps
+        self.on_exchange = call_taps
 
 
 def _safe_stderr() -> TextIO | words.CiSafeStream:

@@ -30,7 +30,9 @@ def start_servers(shell: Shell, file: Path, access: Access) -> SpawnResult:
         endpoints = {server.name: server.endpoint for server in empty}
         others = [node.name for node in topology.nodes if node.name not in endpoints]
         if others and endpoints:
-            look = run_async(access.with_fleet(lambda fleet: look_at(fleet, others), tap=shell.tap))
+            look = run_async(
+                access.with_fleet(lambda fleet: look_at(fleet, others), on_exchange=shell.on_exchange)
+            )
             if problems := list(replacement_refusals(endpoints, look.views, restarted)):
                 raise Refused(*problems)
 

@@ -108,7 +108,9 @@ class _Poller:
         quiet = self._shell.quiet or not wait
         with render.live.reporter(self._shell.console(stderr=True), quiet=quiet, groups=True) as report:
             try:
-                async with connect.open_fleet(self._access, seconds, tap=self._shell.tap) as fleet:
+                async with connect.open_fleet(
+                    self._access, seconds, on_exchange=self._shell.on_exchange
+                ) as fleet:
                     return await self._look(fleet, seconds, wait=wait, report=report)
             except asyncio.CancelledError:
                 stopped = Interrupted()
@@ -121,7 +123,7 @@ class _Poller:
             # A `Fleet` has one deadline for everything it does, so each poll needs a new one.
             while True:
                 yield await self.look_once(self._options.timeout)
-        async with connect.open_fleet(self._access, None, tap=self._shell.tap) as fleet:
+        async with connect.open_fleet(self._access, None, on_exchange=self._shell.on_exchange) as fleet:
             while True:
                 yield await self._look(fleet, self._options.time_limit(self._access.topology))
 
@@ -203,14 +205,14 @@ def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) 
     try:
         with reword_for_options(_HINTS):
             member = connect.read_node_access(seed_topology, login.username, options)
-            answers = process.run_async(member.with_fleet(look, tap=shell.tap))
+            answers = process.run_async(member.with_fleet(look, on_exchange=shell.on_exchange))
     except NodeFailed as error:
         if error.problems[0].cause is not Cause.CLUSTER_DISABLED:
             raise
         # A topology file without a password cannot have a username either.
         flags = login.flags() if login.password_env else ""
         examine_seed = partial(examine_server, seed_topology, login=flags, ask_pass=options.ask_pass)
-        return process.run_async(member.with_fleet(examine_seed, tap=shell.tap))
+        return process.run_async(member.with_fleet(examine_seed, on_exchange=shell.on_exchange))
     # Build the topology that 'init --from' would write, so that the usual topology rules apply and hints can
     # name the password variable.
     in_file = auth and auth._replace(username=login.username)

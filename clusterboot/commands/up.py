@@ -131,7 +131,9 @@ async def _connect_and_run(
     if not dry_run:
         helper.launch()
     try:
-        async with open_fleet(access, None if heartbeats else deadline.remaining(), tap=shell.tap) as fleet:
+        async with open_fleet(
+            access, None if heartbeats else deadline.remaining(), on_exchange=shell.on_exchange
+        ) as fleet:
             await fleet.prefetch(*FIRST_QUERIES)
             # These imports take as long as all earlier ones together, so do them while the nodes answer.
             from clusterboot.forming.final_result import set_marks

@@ -42,12 +42,12 @@ class Standalone(NamedTuple):
     sentinels: int = 0
 
 
-def used(info: str) -> Mapping[str, int]:
+def command_calls(info: str) -> Mapping[str, int]:
     """Return how often clients have sent each command, according to INFO commandstats."""
     return {name: to_int(calls) for name, calls in _CALLS.findall(info)}
 
 
-def report(
+def conversion_report(
     topology: Topology, server: Standalone, *, login: str = "", ask_pass: bool = False
 ) -> StandaloneResult:
     """Return the steps to convert the only node of `topology`, and what will stop working afterward.
@@ -158,7 +158,7 @@ def _setup_warnings(server: Standalone, view: View, needed: Sequence[str]) -> It
 
 def _command_warnings(view: View, server: Standalone) -> Iterator[Problem]:
     """Yield warnings about commands that clients use and that a cluster supports only in part."""
-    calls = used(server.info)
+    calls = command_calls(server.info)
     multi_key = {str(row[0]) for row in server.commands if isinstance(row, list) and _is_multi_key(row)}
     databases = "there is only database 0"
     if _has_databases(view):

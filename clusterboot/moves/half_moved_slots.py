@@ -190,8 +190,8 @@ async def _count_unsettled_keys(
     async def count_on(view: View) -> dict[int, int]:
         view = replace(view, databases=await read_keyspace(fleet, view))
         counts = await count_keys(fleet, view, slots)
-        found = sum(counts.get(slot, 0) for slot in slots - view.accessible_slots)
-        return await count_keys(fleet, view, ALL_SLOTS) if found < unserved_keys.get(view.name, 0) else counts
+        total = sum(counts.get(slot, 0) for slot in slots - view.accessible_slots)
+        return await count_keys(fleet, view, ALL_SLOTS) if total < unserved_keys.get(view.name, 0) else counts
 
     totals = await asyncio.gather(*map(count_on, views.primaries))
     return {view.name: counts for view, counts in zip(views.primaries, totals, strict=True)}

@@ -70,13 +70,13 @@ def slots_moving_refusal(node: str, detail: str, hint: str = "wait for that move
 class JobPace(ABC):
     """Limits how many `slots` and `keys` one job may move.
 
-    `alone` means that a target imports from only one source at a time. `rest_seconds` is the pause before the
+    `exclusive` means that a target imports from only one source at a time. `rest_seconds` is the pause before the
     next job, in seconds.
     """
 
     slots: int
     keys: int
-    alone: ClassVar[bool]
+    exclusive: ClassVar[bool]
     rest_seconds = 0.0
 
     @staticmethod
@@ -93,7 +93,7 @@ class JobPace(ABC):
         """
         return min(10.0, max(_GRACE_SECONDS, 20 * blocked))
 
-    def cut(self, remaining: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
+    def next_window(self, remaining: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
         """Return as many slots from the start of `remaining` as one job may move, at least one.
 
         `served` is the number of slots that the target owns so far. Only key-by-key moves use it.

@@ -177,7 +177,7 @@ class Mover:
 
         def reserve(source: str) -> AbstractAsyncContextManager[None]:
             # The schedule keeps using the names in the plan, even after a replica has replaced a node.
-            return self._schedule.reserve(source, step.peer, exclusive=mover.pace.alone)
+            return self._schedule.reserve(source, step.peer, exclusive=mover.pace.exclusive)
 
         async def clear_flags() -> None:
             source, views = members.current(step.node), Views(members.views)
@@ -191,7 +191,11 @@ class Mover:
                 if self._stopping:
                     return
                 served = self._slot_count(members.current(step.peer))
-                window = mover.pace.cut(remaining, keys, served) if served else first_window(remaining, keys)
+                window = (
+                    mover.pace.next_window(remaining, keys, served)
+                    if served
+                    else first_window(remaining, keys)
+                )
                 await self._move_window(step, Slots.from_numbers(window), mover)
                 moved = frozenset(window)
                 remaining = [slot for slot in remaining if slot not in moved]

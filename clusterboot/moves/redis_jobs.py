@@ -200,7 +200,7 @@ class RedisPace(JobPace):
     task needs a fork, which blocks a source with a lot of data for longer.
     """
 
-    alone = True
+    exclusive = True
     _FIRST_BYTES, _MIN_KEYS = 100_000_000, 1_000
     # A task with at least _CANCELABLE_KEYS keys runs long enough to be canceled if the target rejects keys.
     # A smaller one may finish too soon, so about _TRIAL_KEYS move first to test that the target accepts them.

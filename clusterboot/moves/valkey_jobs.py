@@ -199,7 +199,7 @@ class ValkeyPace(JobPace):
     than intended, smaller jobs would not help, and would only repeat them more often.
     """
 
-    alone = False
+    exclusive = False
     # A small job moves up to _SMALL_SLOTS slots. Large jobs are used instead if that many slots hold, on
     # average, more than _MANY_KEYS keys or _MANY_BYTES bytes.
     _SMALL_SLOTS, _MANY_KEYS, _MANY_BYTES = 600, 25_000, 50_000_000
@@ -224,9 +224,9 @@ class ValkeyPace(JobPace):
         self._min_pause, self._had_small_job = inf, False
         self._jobs_since_starved = 0
 
-    def cut(self, remaining: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
+    def next_window(self, remaining: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
         """Return the slots for the next job, spreading the keys in `remaining` evenly over the jobs left."""
-        allowed = super().cut(remaining, keys, served)
+        allowed = super().next_window(remaining, keys, served)
         total = sum(keys.get(slot, 0) for slot in remaining)
         share = total / max(1, ceil(total / self.keys))
         return allowed[: len(leading_slots(remaining, keys, share)) + 1]
@@ -244,7 +244,7 @@ class ValkeyPace(JobPace):
         factor = self.ideal_seconds(unavoidable) / max(seconds, 0.001)
         if keys > self.keys // 4 or factor < 1:  # a job far below the key limit says little about that limit
             factor = min(factor, max(self._ideal_pause, 1.5 * unavoidable) / max(paused, 0.001))
-            wanted = (keys + keys / slots / 2) * factor  # `cut` rounds down to whole slots
+            wanted = (keys + keys / slots / 2) * factor  # `next_window` rounds down to whole slots
             self.keys = max(self._min_keys, self.keys // 4, min(4 * self.keys, int(wanted)))
 
     def record_starvation(self, slots: int) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from clusterboot.base.addresses import BUS_PROTECTED_MODE
-from clusterboot.goal.standalone import Standalone, report, used
+from clusterboot.goal.standalone import Standalone, command_calls, conversion_report
 from clusterboot.results import StandaloneResult
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker, as_text, ask_or_raise
@@ -15,13 +15,13 @@ _SETTINGS = ("save", "appendonly", "databases", BUS_PROTECTED_MODE, "tls-cluster
 
 
 async def examine_server(topology: Topology, fleet: Asker, *, login: str, ask_pass: bool) -> StandaloneResult:
-    """Return the report (`standalone.report`) for the only node in `topology`. Changes nothing.
+    """Return the report (`standalone.conversion_report`) for the only node in `topology`. Changes nothing.
 
     Omits anything that the user may not read. Raises NodeFailed if the server rejects INFO or is silent.
     """
     name = topology.nodes[0].name
     [info] = await ask_or_raise(fleet, name, ("INFO", "everything"))
-    used_commands = used(as_text(info))
+    used_commands = command_calls(as_text(info))
     commands, functions, subscribers, *config = await fleet.ask(
         name,
         ("COMMAND", "INFO", *(command for command in used_commands if "|" not in command)),
@@ -32,4 +32,4 @@ async def examine_server(topology: Topology, fleet: Asker, *, login: str, ask_pa
     libraries = len(as_list(functions))
     sentinels = sum(count for count in as_list(subscribers)[1:] if isinstance(count, int))
     server = Standalone(as_text(info), as_list(commands), parse_config(*config), libraries, sentinels)
-    return report(topology, server, login=login, ask_pass=ask_pass)
+    return conversion_report(topology, server, login=login, ask_pass=ask_pass)

@@ -26,12 +26,12 @@ def leading_slots(slots: Sequence[int], keys: Mapping[int, int], limit: float) -
 class Pace:
     """How fast one source copies its keys. `batch_size` is the current maximum number of keys per MIGRATE.
 
-    `JobPace`, the counterpart for atomic slot migration, also has `alone` and `cut`.
+    `JobPace`, the counterpart for atomic slot migration, also has `exclusive` and `next_window`.
     """
 
     # A target imports from one source at a time. MIGRATE blocks both the source and the target, so two
     # sources would wait for each other.
-    alone: ClassVar = True
+    exclusive: ClassVar = True
     # How many seconds the keys of one MIGRATE should block the source, unless the round trip takes longer.
     _BLOCK_SECONDS = 0.0003
     _INITIAL_KEYS, _MAX_KEYS = 4, 400
@@ -53,7 +53,7 @@ class Pace:
         self._call_seconds = inf  # the fixed cost of a MIGRATE, measured on the first small calls
         self._key_seconds = 0.00002  # the additional cost of each key
 
-    def cut(self, remaining: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
+    def next_window(self, remaining: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
         """Return as many of the leading slots in `remaining` as fit in one window, but at least one.
 
         `keys` maps each nonempty slot to its key count. `served` is the number of slots that the target owns.

@@ -144,7 +144,7 @@ async def test_connections_outlast_wait_but_not_the_run(wait: float, monkeypatch
 
     monkeypatch.setitem(sys.modules, client.__name__, Slow(client.__name__))
     seconds = ConnectOptions(wait=wait).time_limit(TOPOLOGY)
-    async with open_fleet(Access(TOPOLOGY, {}, Deadline(seconds)), seconds, tap=None):
+    async with open_fleet(Access(TOPOLOGY, {}, Deadline(seconds)), seconds, on_exchange=None):
         assert wait + client.CONNECT_SECONDS < deadlines[0] - 1000 < seconds
 
 
@@ -160,7 +160,7 @@ def test_a_start_that_takes_all_the_time_does_not_blame_the_nodes(monkeypatch: p
     async def work(report: Callable[[Event], None]) -> object:
         access = Access(named, dict.fromkeys(NAMES, (None, None)), Deadline(2.0))
         await asyncio.sleep(5)
-        async with open_fleet(access, 0.1, tap=None) as fleet:
+        async with open_fleet(access, 0.1, on_exchange=None) as fleet:
             return await up_operation.up(up_operation.UpRequest(named, fleet, report, access.deadline))
 
     monkeypatch.setattr(client, "resolve", resolve)

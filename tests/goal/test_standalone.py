@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from clusterboot.goal.standalone import Standalone, report
+from clusterboot.goal.standalone import Standalone, conversion_report
 from clusterboot.topology import load
 from tests.harness.problem_cases import codes_of
 
@@ -74,7 +74,7 @@ TOPOLOGY = load("version: 1\nnodes: [10.0.0.1:6379]\n", "t.yaml")
     ],
 )
 def test_status_says_what_to_do_and_what_changes(server: Standalone, codes: list[str], text: str) -> None:
-    result = report(TOPOLOGY, server)
+    result = conversion_report(TOPOLOGY, server)
     problems = (*result.reasons, *result.warnings)
     assert codes_of(problems) == ["cluster-disabled", *codes]
     assert text in " ".join(f"{problem.message} {problem.advice}" for problem in problems)
@@ -91,14 +91,14 @@ def test_status_says_what_to_do_and_what_changes(server: Standalone, codes: list
 )
 def test_a_port_above_55535_needs_its_own_bus_port(version: str, text: str) -> None:
     topology = load("version: 1\nnodes: [10.0.0.1:60000@50000]\n", "t.yaml")
-    hint = report(topology, Standalone(INFO.replace("7.0.15", version))).reasons[0].advice
+    hint = conversion_report(topology, Standalone(INFO.replace("7.0.15", version))).reasons[0].advice
     assert text in hint
     assert ("cluster-port" in hint) == (version != "6.2.14")
 
 
 def test_the_suggested_commands_log_in_as_status_did() -> None:
-    hint = report(TOPOLOGY, Standalone(INFO), login=" --password-env PW").reasons[0].advice
+    hint = conversion_report(TOPOLOGY, Standalone(INFO), login=" --password-env PW").reasons[0].advice
     assert f"'clusterboot init {TOPOLOGY.nodes[0].address} --password-env PW', then" in hint
     assert "'clusterboot up topology.yaml --ask-pass'" in (
-        report(TOPOLOGY, Standalone(INFO), ask_pass=True).reasons[0].advice
+        conversion_report(TOPOLOGY, Standalone(INFO), ask_pass=True).reasons[0].advice
     )

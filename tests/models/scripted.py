@@ -109,7 +109,7 @@ class ScriptedFleet:
         """Do nothing."""
 
     async def ask(
-        self, name: str, *commands: Command, timeout: float = 5.0, at_once: int | None = None
+        self, name: str, *commands: Command, timeout: float = 5.0, batch_size: int | None = None
     ) -> list[Reply]:
         """Answer as `client.Fleet.ask` does: replies, or NodeFailed."""
         clock = asyncio.get_running_loop().time

@@ -25,7 +25,7 @@ def jobs_for(
     pace, jobs = valkey_jobs.ValkeyPace(source_with(keys, size)), []
     left, by_slot = list(range(4096)), dict.fromkeys(range(4096), keys // 16384)
     while left:
-        slots = len(pace.cut(left, by_slot, 1))
+        slots = len(pace.next_window(left, by_slot, 1))
         jobs.append(slots * by_slot[0])
         pace.learn(slots, jobs[-1], blocked(jobs[-1]), 0.1 + jobs[-1] / per_second)
         del left[:slots]
@@ -52,7 +52,7 @@ def test_a_job_takes_the_first_slots_within_its_bounds(
     pace = new_pace()
     for job in learned:
         pace.learn(*job)
-    taken = pace.cut(slots, keys, 0)
+    taken = pace.next_window(slots, keys, 0)
     assert list(taken) == slots[: len(taken)]
     assert bool(taken) == bool(slots)
     assert len(taken) <= pace.slots

@@ -29,7 +29,7 @@ def move(pace: Pace, *, call: float, key: float, calls: int = 20, slot: int = 10
 def test_windows_are_cut_from_the_front_and_stay_small(slots: list[int], keys: dict[int, int]) -> None:
     pace, left, windows = Pace(), list(slots), []
     while left:
-        taken = pace.cut(left, keys, 16384)
+        taken = pace.next_window(left, keys, 16384)
         windows.append(list(taken))
         assert 1 <= len(taken) <= 64
         assert len(taken) == 1 or sum(keys.get(slot, 0) for slot in taken) <= 1250
@@ -60,25 +60,25 @@ def test_large_keys_make_the_next_calls_and_windows_small() -> None:
     pace.learn(20, 200, 0.004)
     pace.learn(1, 16, 0.4)
     assert pace.batch_size == 1
-    assert len(pace.cut(range(9), dict.fromkeys(range(9), 10), 16384)) == 1
+    assert len(pace.next_window(range(9), dict.fromkeys(range(9), 10), 16384)) == 1
     move(pace, call=0.0001, key=1e-5, calls=60)
     assert pace.batch_size > 10
 
 
 def test_windows_are_smaller_while_replicas_lag() -> None:
     pace, keys = Pace(), dict.fromkeys(range(64), 12)
-    assert len(pace.cut(range(64), keys, 16384)) == 64
+    assert len(pace.next_window(range(64), keys, 16384)) == 64
     pace.record_lag(1.0)
-    assert 32 < len(pace.cut(range(64), keys, 16384)) < 64
+    assert 32 < len(pace.next_window(range(64), keys, 16384)) < 64
     for _ in range(100):
         pace.record_lag(2.0)
-    assert len(pace.cut(range(64), keys, 16384)) < 8
+    assert len(pace.next_window(range(64), keys, 16384)) < 8
     for _ in range(100):
         pace.record_lag(0.0)
-    assert len(pace.cut(range(64), keys, 16384)) == 64
+    assert len(pace.next_window(range(64), keys, 16384)) == 64
 
 
 @given(st.integers(0, 16384), st.integers(1, 16384))
 @examples(100)
 def test_a_window_is_at_most_a_twentieth_of_the_slots_of_its_target(served: int, left: int) -> None:
-    assert len(Pace().cut(range(left), {}, served)) <= max(1, served / 20)
+    assert len(Pace().next_window(range(left), {}, served)) <= max(1, served / 20)

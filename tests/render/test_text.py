@@ -16,7 +16,7 @@ from rich.console import Console
 from clusterboot.base.slots import Slots
 from clusterboot.diagnosis.slow_nodes import Timing, slow_node_warnings
 from clusterboot.errors import Exit, Kind, Location, Problem
-from clusterboot.goal.standalone import Standalone, report
+from clusterboot.goal.standalone import Standalone, conversion_report
 from clusterboot.plan.contents import BalanceTotals
 from clusterboot.plan.restart_order import Restart
 from clusterboot.plan.steps import Failover, Plan, SetEpoch
@@ -182,7 +182,7 @@ MIXED_ROWS = tuple(
     for row in node_rows(MIXED)
 )
 
-ALONE = report(
+ALONE = conversion_report(
     load("version: 1\nnodes: [10.0.0.1:6379]\n", "t.yaml"),
     Standalone(
         "redis_version:7.0.15\ndb0:keys=60000\ndb3:keys=40000\ncmdstat_mget:calls=5210\ncmdstat_select:calls=7\n",

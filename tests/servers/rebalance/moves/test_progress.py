@@ -193,7 +193,7 @@ def test_waiting_for_a_save_counts_while_it_advances(trio: Nodes, monkeypatch: p
     """The save takes at least 2.5 s, and reports how far it has come once a second."""
     saved: list[float] = []
     monkeypatch.setattr(move, "_PROGRESS_SECONDS", 0.05)
-    monkeypatch.setattr(Counting, "note_progress", lambda self, *numbers, of: saved.extend(numbers))
+    monkeypatch.setattr(Counting, "note_progress", lambda self, *numbers, key: saved.extend(numbers))
     set_keys(trio, SOURCE, keys_in(range(500), 5000))
     trio.ok(SOURCE, "CONFIG", "SET", "rdb-key-save-delay", 500)
     trio.ok(SOURCE, "BGSAVE")
