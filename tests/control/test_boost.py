@@ -16,6 +16,7 @@ from clusterboot.nodes.borrowed import (
     ALLOW_MIGRATION,
     BARRIER,
     DISKLESS_LOAD,
+    JOB_LOG,
     NO_FAILOVER,
     NODE_TIMEOUT,
     SLOT_STATS,
@@ -165,6 +166,16 @@ async def test_without_lowered_nodes_that_have_keys_a_run_without_boost_changes_
     assert (await boost.skip("turned off", views)) == (0.337 if low else 15.0)
     assert (boost.report().reason, boost.must_revert) == ("turned off", low)
     assert fleet.changes == []
+
+
+async def test_without_boost_the_longest_timeout_counts_even_if_its_node_was_not_lowered() -> None:
+    fleet = Fleet("ab")
+    fleet.low()
+    fleet.nodes["a"].config = DEFAULT_SETTINGS | {NODE_TIMEOUT: "20000"}
+    fleet.keys = "b"
+    boost, views = await new_boost(fleet)
+    boost.adopt_lowered(views)
+    assert (await boost.skip("b already serves", views)) == 20.0
 
 
 async def test_a_silent_node_delays_a_run_without_boost_for_five_seconds_at_most() -> None:
@@ -491,6 +502,21 @@ async def test_a_node_that_cannot_count_load_is_named() -> None:
     assert not_held.message.startswith("could not temporarily track load on a: a rejected CONFIG SET ")
 
 
+async def test_a_job_log_that_cannot_be_shortened_or_reverted_is_named() -> None:
+    fleet = serving("ab")
+    for node in fleet.nodes.values():
+        node.config[JOB_LOG] = "1000"
+    fleet.refuse("a", "CONFIG", "SET")
+    boost = Boost(fleet, fleet.nodes)
+    await boost.borrow("ab", job_log=True)
+    [refused] = boost.warnings
+    assert refused.message.startswith(f"could not temporarily lower {JOB_LOG} on a: ")
+    fleet.refuse("b", "CONFIG", "SET")
+    with pytest.raises(NodeFailed) as failed:
+        await boost.revert_borrowed("b")
+    assert failed.value.problems[0].message.startswith(f"b may still have a lowered {JOB_LOG}: ")
+
+
 async def test_without_a_helper_nodes_are_held_all_the_same_with_a_warning() -> None:
     fleet = serving("a")
     boost = Boost(fleet, fleet.nodes, Helper(fleet, fails=True))
@@ -655,6 +681,14 @@ async def test_a_new_primary_that_does_not_answer_has_a_low_timeout_no_longer_th
     fleet.then("b", Act(), Act(), Act("silence"))
     assert await boost.end_rejoin_delay("b") is True
     assert low_seconds(fleet) < 0.31
+
+
+@pytest.mark.parametrize("accepted", [0, 1], ids=["CONFIG GET", "CONFIG SET"])
+async def test_ending_the_rejoin_delay_fails_if_the_timeout_cannot_be_lowered(accepted: int) -> None:
+    fleet, boost = await newcomer(0.0)
+    fleet.then("b", *[Act()] * accepted, Act("reject", text="ERR no"))
+    assert await boost.end_rejoin_delay("b") is False
+    assert fleet.nodes["b"].config[NODE_TIMEOUT] == "15000"
 
 
 async def test_a_new_primary_that_refuses_its_own_timeout_still_has_to_be_restored() -> None:

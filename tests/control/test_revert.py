@@ -25,7 +25,7 @@ from clusterboot.nodes.borrowed import (
     originals_to_pin,
     pinned_values,
 )
-from clusterboot.wire.ask import now
+from clusterboot.wire.ask import CLUSTER_INFO, now
 from clusterboot.wire.replies import Command, Rejected, Reply
 from tests.forming.model import Fleet
 from tests.models import virtual_clock
@@ -210,6 +210,20 @@ def test_a_node_that_does_not_answer_delays_no_other_node(how: str, most: float)
     fleet = Cluster(**{how: {"a": ALWAYS}})
     assert list(restore(fleet).not_reverted) == ["a"]
     assert max(fleet.when(name, NO_FAILOVER) for name in "bcdef") < most
+
+
+def test_once_only_a_silent_node_is_left_it_alone_is_asked_and_less_often() -> None:
+    fleet = Cluster(silent={"a": ALWAYS})
+    restore(fleet, linger=20)
+    asked = [sent.node for sent in fleet.sent if sent.command == CLUSTER_INFO and sent.time > 1010]
+    assert set(asked) == {"a"}
+    assert 7 <= len(asked) <= 10, "about once a second"
+
+
+def test_a_timeout_that_a_user_sets_between_two_attempts_to_revert_it_stays() -> None:
+    fleet = Cluster(deaf={"d": (0.0, 1.5)})
+    restore(fleet, by_hand=(1.5, {NODE_TIMEOUT: "7000"}))
+    assert fleet.nodes["d"].config == {**OWN, NODE_TIMEOUT: "7000"}
 
 
 def test_a_node_without_a_mark_is_not_touched() -> None:

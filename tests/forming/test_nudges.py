@@ -81,6 +81,21 @@ async def test_a_busy_node_whose_own_timeout_is_low_gets_the_high_one_too() -> N
     assert boost.handshake_seconds(1.3) == pytest.approx(14.337)
 
 
+async def test_the_timeout_of_busy_nodes_grows_to_a_limit_and_is_then_not_set_again() -> None:
+    fleet = Fleet("ab")
+    boost = await boosted(fleet)
+    for _ in range(4):
+        await boost.adapt_timeouts(40.0, away=[])
+    assert timeouts(fleet, "a") == ["337", "14037", "56037", "60037"]
+
+
+async def test_a_node_that_opens_no_links_gets_a_low_timeout_however_slow_it_is() -> None:
+    fleet = Fleet("a")
+    boost, views = await new_boost(fleet)
+    fleet.then("a", Act(after=4.5), Act(after=4.5))
+    assert (await boost.lower(views, linking=False)) == 0.337
+
+
 async def test_many_nodes_that_were_reset_get_a_low_timeout() -> None:
     boost, views = await new_boost(Fleet(MANY))
     assert (await boost.lower(views, linking=False)) == 0.337

@@ -1,4 +1,4 @@
-"""The mutation run (mutmut): mutates every module that decides or restores settings, one place at a time.
+"""The mutation run (mutmut): mutates every module that decides or reverts settings, one place at a time.
 
     python -m tests.mutants [--folder FOLDER] [--children N] [MODULE ...]
 
@@ -23,7 +23,7 @@ from tests.mutants.survivors import Survivor, accepted, explained, read
 
 # Modules that only write messages are left out: wording, results and most of `diagnosis`. So is topology,
 # which either reads or rejects a file and has hundreds of tests.
-RESTORING = (
+REVERTING = (
     "nodes/borrowed",
     "nodes/leftover_settings",
     "control/revert",
@@ -42,13 +42,9 @@ _DECISIONS = (
 )
 # The fast tests of each part; none needs a server.
 PARTS = {
-    RESTORING: (
-        *(
-            "tests/nodes/test_borrowed.py",
-            "tests/control/test_revert.py",
-            "tests/control/test_boost.py",
-        ),
-        "tests/forming/test_order.py",
+    REVERTING: (
+        *("tests/nodes/test_borrowed.py", "tests/control/test_revert.py", "tests/control/test_boost.py"),
+        *("tests/forming/test_order.py", "tests/forming/test_nudges.py"),
     ),
     DECIDING: _DECISIONS,
     PLACING: _DECISIONS,
@@ -65,7 +61,7 @@ def main() -> int:
     options = argparse.ArgumentParser(prog="python -m tests.mutants")
     options.add_argument("--folder", type=Path, help="work in here and keep it (default: a temporary folder)")
     options.add_argument("--children", type=int, default=2, help="processes at once (default: 2)")
-    options.add_argument("modules", nargs="*", default=[*RESTORING, *DECIDING], metavar="MODULE")
+    options.add_argument("modules", nargs="*", default=[*REVERTING, *DECIDING], metavar="MODULE")
     arguments = options.parse_args()
     with ExitStack() as stack:
         folder = arguments.folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="mutants-")))

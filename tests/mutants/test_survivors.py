@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.harness.modules import ALL
-from tests.mutants.__main__ import DECIDING, PLACING, RESTORING
+from tests.mutants.__main__ import DECIDING, PLACING, REVERTING
 from tests.mutants.survivors import Survivor, accepted, explained, read, spelled
 
 _SHOWN = """# clusterboot.control.revert.xǁRestoringǁrun__mutmut_7: survived
@@ -54,10 +54,10 @@ def test_an_entry_fits_a_function_and_a_removed_or_added_line() -> None:
 
 
 def test_every_entry_has_a_reason_and_is_about_a_mutated_module() -> None:
-    assert all(entry.of([*RESTORING, *DECIDING]) for entry in read())
+    assert all(entry.of([*REVERTING, *DECIDING]) for entry in read())
     with pytest.raises(ValueError, match="not 'function"):
         read("boost.f | limit = 1 | ")
 
 
 def test_all_mutated_modules_exist() -> None:
-    assert {*RESTORING, *DECIDING, *PLACING} <= {module for module, _ in ALL}
+    assert {*REVERTING, *DECIDING, *PLACING} <= {module for module, _ in ALL}

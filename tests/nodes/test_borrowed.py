@@ -180,6 +180,10 @@ def test_only_a_job_log_of_the_default_length_is_shortened(own: str, short: str)
     assert changed | borrowed.values_to_revert(changed) == {**SERVING, borrowed.JOB_LOG: own}
 
 
+def test_the_job_log_is_shortened_only_on_request() -> None:
+    assert held({**SERVING, borrowed.JOB_LOG: "1000"})[borrowed.JOB_LOG] == "1000"
+
+
 def test_a_timeout_is_higher_than_the_nodes_own_only_up_to_the_high_one() -> None:
     own = {**OWN, NODE_TIMEOUT: "5000"}
     timeouts = [borrowed.lowered_values(own, 30_037, high)[NODE_TIMEOUT] for high in (0, 14_037, 60_037)]
