@@ -22,7 +22,7 @@ from clusterboot.base.deadline import Deadline
 from clusterboot.events import Event
 from clusterboot.local.clusters import spawn, stop
 from clusterboot.local.spawned import record_key
-from clusterboot.operations import up as bootstrap
+from clusterboot.operations import up as up_operation
 from clusterboot.render import script, text
 from clusterboot.render.live import LiveReporter
 from clusterboot.render.page import Page
@@ -72,7 +72,7 @@ async def _up(topology: Topology) -> UpResult:
                 _save(console, "joining")
 
         try:
-            return await bootstrap.up(bootstrap.UpRequest(topology, fleet, report, Deadline(60)))
+            return await up_operation.up(up_operation.UpRequest(topology, fleet, report, Deadline(60)))
         finally:
             await fleet.close()
 

@@ -61,7 +61,7 @@ PACKAGES = {
     "yaml": {"topology/document", "topology/syntax"},
     # The plugin gives tests a redis-py client.
     "redis": {"wire/client", "wire/connection", "pytest_plugin"},
-    "rich": {"render", "cli"},
+    "rich": {"render"},
     "typer": {"cli"},
 }
 # No I/O, no clock, no asyncio, no random numbers.

@@ -44,7 +44,7 @@ class Shell:
     color: bool = True
     json_line: bool = False
     defaults: frozenset[str] = frozenset()
-    # `on_exchange` is called for every command sent to a node. It prints --verbose output and calls `log_file`.
+    # Called for every command sent to a node. It prints --verbose output and calls `log_file`.
     on_exchange: OnExchange | None = None
     log_file: LogFile | None = None
     # A command sets this when it makes its first change, so that its JSON reports the change even on failure.

@@ -288,7 +288,8 @@ def _too_few_replicas(facts: Facts) -> Iterator[Problem]:
             step = "if you cannot risk losing any write, start or add replicas instead, and stop here"
             hint = f"lower min-replicas-to-write to {attached}, both at runtime and in the config file"
             lines = (call_line([view.name], f"CONFIG SET min-replicas-to-write {attached}"),)
-            yield problem._replace(hint=hint, server_steps=step, commands=lines, lasting=Lasting.UNTIL_FIXED)
+            problem = problem.with_hint(hint, server_steps=step, commands=lines)
+            yield problem._replace(lasting=Lasting.UNTIL_FIXED)
 
 
 def _cluster_down(facts: Facts) -> Iterator[Problem]:

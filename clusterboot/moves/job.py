@@ -70,8 +70,8 @@ def slots_moving_refusal(node: str, detail: str, hint: str = "wait for that move
 class JobPace(ABC):
     """Limits how many `slots` and `keys` one job may move.
 
-    `exclusive` means that a target imports from only one source at a time. `rest_seconds` is the pause before the
-    next job, in seconds.
+    `exclusive` means that a target imports from only one source at a time. `rest_seconds` is the pause before
+    the next job.
     """
 
     slots: int

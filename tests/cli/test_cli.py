@@ -27,7 +27,7 @@ from clusterboot.commands.process import interrupted_error
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import Exit, NodeFailed
 from clusterboot.local.clusters import SpawnResult
-from clusterboot.operations import up as bootstrap
+from clusterboot.operations import up as up_operation
 from clusterboot.render import troubleshooting
 from clusterboot.results import UpResult
 from clusterboot.topology import Node
@@ -91,13 +91,13 @@ def test_the_default_of_timeout_bounds_a_rebalance_only_while_nothing_moves(
     timeout: float | None,
 ) -> None:
     """An explicit timeout applies to the whole run, its connections and the helper process."""
-    asked: list[bootstrap.UpRequest] = []
+    asked: list[up_operation.UpRequest] = []
 
-    async def up(request: bootstrap.UpRequest) -> UpResult:
+    async def up(request: up_operation.UpRequest) -> UpResult:
         asked.append(request)
         raise NodeFailed.of("x", "no.")
 
-    monkeypatch.setattr(bootstrap, "up", up)
+    monkeypatch.setattr(up_operation, "up", up)
     up_command.up(Shell(quiet=True), file, ConnectOptions(timeout), rebalance=rebalance)
     (request,) = asked
     bounded = timeout is not None or not rebalance
@@ -136,12 +136,12 @@ def test_a_user_at_a_terminal_learns_how_to_connect(
 def test_a_run_that_failed_tells_what_it_had_moved(
     file: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async def up(request: bootstrap.UpRequest) -> UpResult:
+    async def up(request: up_operation.UpRequest) -> UpResult:
         failed = NodeFailed.of("x", "no.")
         failed.partial_result = rebalanced()
         raise failed
 
-    monkeypatch.setattr(bootstrap, "up", up)
+    monkeypatch.setattr(up_operation, "up", up)
     assert up_command.up(Shell(), file, ConnectOptions(), rebalance=True) is Exit.NODE
     shown = capsys.readouterr().err
     assert shown.startswith("4,096 slots with 50,000 keys moved in 2.0 s\n")

@@ -234,7 +234,7 @@ def test_a_log_that_takes_no_more_is_told_once_and_changes_nothing(
 
     def work() -> Exit:
         for _ in range(3000):
-            shell.tap(Exchange("a", "PING", "PONG", False, 0.0))
+            shell.on_exchange(Exchange("a", "PING", "PONG", False, 0.0))
         return Exit.DONE
 
     assert shell.guard("up", work) is Exit.DONE
