@@ -208,6 +208,7 @@ def trees() -> Iterator[tuple[Path, ast.Module]]:
             yield path, syntax_tree(path)
 
 
+@pytest.mark.slow
 def test_names_say_what_a_value_is_and_functions_fit_on_a_screen() -> None:
     riddles, long = [], []
     for path, tree in trees():

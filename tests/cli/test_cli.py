@@ -268,6 +268,7 @@ def redirected(
 
 
 @pytest.mark.parametrize("words", PRINTING)
+@pytest.mark.slow
 def test_output_that_cannot_be_written_is_one_sentence(file: Path, words: str) -> None:
     done = redirected(words, file, ">/dev/full")
     said = "error: cannot write the output: No space left on device. [output-unwritable]\n"

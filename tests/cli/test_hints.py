@@ -13,6 +13,8 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from clusterboot.base.wording import inflect, join_some, join_words
 
 ROOT = Path(__file__).resolve().parents[2] / "clusterboot"
@@ -100,6 +102,7 @@ def hints() -> Iterator[tuple[str, Function, ast.expr]]:
                 yield f"{path.name}:{hint.lineno}: {ast.unparse(hint)}", function, hint
 
 
+@pytest.mark.slow
 def test_no_hint_has_anything_shortened_in_it() -> None:
     shorteners, every_hint = all_shorteners(), list(hints())
     assert [where for where, function, hint in every_hint if tainted(function, hint, shorteners)] == []

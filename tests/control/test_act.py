@@ -113,6 +113,7 @@ def test_a_newcomer_to_redis_sends_extra_meets_while_it_joins(server: str) -> No
     assert senders == ({"a", "d"} if server == "redis" else {"a"})
 
 
+@pytest.mark.slow
 def test_slots_that_others_move_do_not_lead_to_a_new_plan_each() -> None:
     fleet = serving()
     a, b, *_ = fleet.nodes.values()

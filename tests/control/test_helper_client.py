@@ -51,6 +51,7 @@ def test_calling_off_ends_only_a_helper_that_has_not_started(monkeypatch: pytest
 
 
 @pytest.mark.parametrize("beats", [True, False])
+@pytest.mark.slow
 def test_a_helper_waits_as_long_as_it_gets_beats(beats: bool) -> None:
     """A run that moves slots may take hours, but a run that is stopped midway is still noticed."""
     with socket.create_server(("127.0.0.1", 0)) as node:

@@ -16,6 +16,7 @@ OTHER = "id=4 addr=10.0.0.4:40000 name=clusterboot:{}:beef age=7 idle=0 flags=N 
 
 
 @pytest.mark.parametrize("state", ["wants", "moves", None])
+@pytest.mark.slow
 def test_another_run_is_seen_among_any_number_of_clients(state: str | None) -> None:
     async def run(address: str) -> None:
         async with asking([address]) as (fleet, views), cluster_lock(fleet, views):

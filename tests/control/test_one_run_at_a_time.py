@@ -113,6 +113,7 @@ class World:
 @pytest.mark.parametrize(
     ("runs", "nodes", "looks"), [(2, "a", 3), (2, "ab", 1), pytest.param(3, "a", 1, marks=pytest.mark.soak)]
 )
+@pytest.mark.slow
 def test_two_runs_never_hold_a_cluster_at_once(
     runs: int, nodes: str, looks: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

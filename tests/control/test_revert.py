@@ -265,6 +265,7 @@ def test_the_run_that_lowered_a_node_restores_it_without_its_mark(by_hand: dict[
 
 @pytest.mark.parametrize("old", [False, True])
 @pytest.mark.parametrize("key", [NODE_TIMEOUT, SYNC_DELAY, NO_FAILOVER, BARRIER])
+@pytest.mark.slow
 def test_a_node_that_refuses_is_named_and_stays_marked(old: bool, key: str) -> None:
     fleet = Cluster(old=old)
     fleet.instead = lambda name, command: (

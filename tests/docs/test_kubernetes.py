@@ -126,6 +126,7 @@ def test_run_sh_passes_its_arguments_as_they_were_typed(tmp_path: Path, interpre
     ],
     ids=["late failure", "machine gone", "Job deleted"],
 )
+@pytest.mark.slow
 def test_run_sh_says_what_happens_to_its_job(
     tmp_path: Path, shell: str, moments: list[Manifest], status: int, out: str, messages: list[str]
 ) -> None:

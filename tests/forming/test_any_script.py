@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
@@ -90,6 +91,7 @@ def check(fleet: Fleet, run: Run) -> None:
 # A node alternates between silent and slow at the deadline.
 @example({"a": [*[Act()] * 5, _LATE, *[Act("silence")] * 2, _LATE, Act("nonsense"), *[Act(after=0.25)] * 9]})
 @settings(examples(150), suppress_health_check=[HealthCheck.too_slow])
+@pytest.mark.slow
 def test_up_ends_in_time_and_changes_nothing_after_a_refusal(script: Mapping[str, list[Act]]) -> None:
     fleet = Fleet(NAMES, script)
     run = up(fleet, timeout=TIMEOUT)

@@ -182,6 +182,7 @@ def test_old_servers_get_several_settings_in_a_transaction_the_mark_first() -> N
     assert sent.count(("EXEC",)) == sent.count(("MULTI",))
 
 
+@pytest.mark.slow
 def test_a_large_cluster_is_ready_in_one_snapshot_only() -> None:
     """At first all views are complete but slots fail. Once slots are fine, some views are incomplete."""
     # More nodes than two samples can cover, the second being four times as large as the first.

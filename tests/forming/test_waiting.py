@@ -240,6 +240,7 @@ def not_in_sync(code: str) -> Problem:
         ([_STAYS], 3, "not Ready within 5 s, all slots served."),
     ],
 )
+@pytest.mark.slow
 def test_up_stops_some_seconds_after_the_last_change_if_the_reason_lasts(
     codes: list[str], wait: int, head: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -273,6 +274,7 @@ def test_up_stops_some_seconds_after_the_last_change_if_the_reason_lasts(
     ],
     ids=["a sync breaks after ten seconds", "a node was away", "the machine was stopped"],
 )
+@pytest.mark.slow
 def test_a_run_continues_while_something_has_changed_a_moment_ago(
     reasons: list[tuple[float, str]],
     away: Sequence[tuple[float, str]],

@@ -267,6 +267,7 @@ def resizes(draw):
 
 @examples(400)
 @given(resizes(), st.booleans())
+@pytest.mark.slow
 def test_a_rebalance_reaches_the_number_however_often_it_is_interrupted(case, cut_off):
     world, top = case
     before = len(owners(world))

@@ -354,6 +354,7 @@ def test_a_rebalance_reaches_what_the_file_says(case: tuple[World, Topology], cu
 
 @examples(300)
 @given(st.one_of(strays(), changes()))
+@pytest.mark.slow
 def test_a_warning_names_rebalance_exactly_if_a_rebalance_has_stages(case: tuple[World, Topology]) -> None:
     world, top = case
     (plain, missing), (rebalanced, _) = assess(world, top, rebalance=False), assess(world, top)

@@ -108,6 +108,7 @@ FIELDS = st.one_of(
 @given(
     st.lists(st.lists(FIELDS, max_size=11).map(" ".join), max_size=4), st.sampled_from(["\n", "\r\n", "\0"])
 )
+@pytest.mark.slow
 def test_hostile_text_is_parsed_or_raises_value_error(lines: list[str], end: str) -> None:
     text = end.join([*lines, ME])
     try:

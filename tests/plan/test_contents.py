@@ -78,6 +78,7 @@ def parts(owned: Owned, weights: Weights, contents: Contents) -> dict[str, float
 
 @examples(300)
 @given(loaded())
+@pytest.mark.slow
 def test_only_the_excess_of_a_primary_leaves_it(cluster: tuple[Owned, Weights, Contents]) -> None:
     owned, weights, contents = cluster
     if not contents.total(ALL_SLOTS):
@@ -122,6 +123,7 @@ def three(*sizes: int) -> tuple[Owned, Weights, Contents]:
         ("load", (122, 89, 89), True),
     ],
 )
+@pytest.mark.slow
 def test_moves_begin_where_a_primary_is_far_off_its_share(
     by: Balance, sizes: Sequence[int], moves: bool
 ) -> None:

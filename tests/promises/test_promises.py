@@ -212,6 +212,7 @@ def test_command_lines_and_documents_keep_working_on_servers(
     keeps_commands(commit, "servers", tmp_path, servers(any_server, 4))
 
 
+@pytest.mark.slow
 def test_problem_codes_still_exist() -> None:
     promised = {code for commit in COMMITS for code in recorded(commit, "codes.txt")}
     assert promised - {message.code for message in messages()} == set()

@@ -116,6 +116,7 @@ def test_runs_at_the_same_time_end_as_their_commands_do_and_leave_nothing(at_onc
     assert b"garbage cannot be executed: exec format error" in at_once["garbage"].err
 
 
+@pytest.mark.smoke
 def test_the_command_finds_a_cluster_that_is_ready(at_once: dict[str, Ended]) -> None:
     for name, count in (("six", 6), ("topology", 3), ("redis62", 1)):
         if name not in at_once and os.environ.get("CLUSTERBOOT_REQUIRE_SERVERS") != "1":

@@ -82,6 +82,7 @@ def test_a_file_that_is_not_text_is_refused(
 
 
 @pytest.mark.parametrize("part", ["pass", "pass ", "${a", "{{a ", "–", "-a ", "1:", ":"])
+@pytest.mark.slow
 def test_the_search_for_a_cause_in_a_long_value_is_linear(part: str) -> None:
     """A quadratic search would take minutes."""
     value = part * (MIB // 10)

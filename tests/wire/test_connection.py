@@ -228,6 +228,7 @@ def in_pieces(data: bytes, size: int) -> list[bytes]:
     return [data[start : start + size] for start in range(0, len(data), size)]
 
 
+@pytest.mark.slow
 def test_only_the_wanted_lines_of_a_long_list_are_kept(
     read: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -256,6 +257,7 @@ def test_only_the_wanted_lines_of_a_long_list_are_kept(
     ],
     ids=["a line without end", "a line that is too long", "too many wanted lines", "a list without end"],
 )
+@pytest.mark.slow
 def test_a_list_of_any_length_takes_little_memory(
     read: Callable[..., Any], data: bytes, error: type[Exception]
 ) -> None:

@@ -104,6 +104,7 @@ ONLY_UP: dict[str, dict[tuple[str, ...], Answer]] = {
     ("command", "lie"),
     [*(("status", lie) for lie in (LIES | EVIL_ANSWERS)), *(("up", lie) for lie in (EVIL_ANSWERS | ONLY_UP))],
 )
+@pytest.mark.slow
 def test_false_replies_end_in_a_clear_problem_without_escape_sequences(
     command: str, lie: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -205,6 +206,7 @@ def _judge(lines: list[str], cluster: dict[str, str], info: dict[str, str]) -> N
 
 @examples(50)
 @given(NODE_LINES, CLUSTER_FIELDS, FIELDS)
+@pytest.mark.slow
 def test_whatever_a_node_says_ends_in_a_verdict_fit_for_a_terminal(
     lines: list[str], cluster: dict[str, str], info: dict[str, str]
 ) -> None:

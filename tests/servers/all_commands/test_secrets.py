@@ -113,6 +113,7 @@ ODD: dict[str, dict[tuple[str, ...], Answer]] = {
 
 
 @pytest.mark.parametrize("how", ODD)
+@pytest.mark.slow
 def test_no_misbehaving_node_makes_a_password_visible(how: str, search: Search) -> None:
     with Fake(ODD[how]) as fake:
         topology = {"nodes": [fake.address], "auth": {"password": RIGHT}, "plan": {"boost": False}}
